@@ -70,7 +70,7 @@ async fn ask(listener: &TcpListener, address: std::net::SocketAddr, nodes: &[Run
     let is_ready = nodes.iter().all(RunningNode::caught_up);
     server.write_all(if is_ready { b"ready" } else { b"not ready" }).await?;
     drop(server);
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut reply = String::new();
+    client.read_to_string(&mut reply).await?;
+    Ok(reply)
 }

@@ -51,7 +51,7 @@ enum Request {
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-enum Answer {
+enum Reply {
     Done,
     Held(u64),
     Statement { balance: u64, transfers: Vec<(u64, Transfer)> },
@@ -67,7 +67,7 @@ enum Error {
 }
 
 impl Ledger {
-    fn write(&mut self, request: Request, context: &mut Context<'_>) -> Result<Answer, Error> {
+    fn write(&mut self, request: Request, context: &mut Context<'_>) -> Result<Reply, Error> {
         match request {
             Request::Open(account, _) if self.balances.contains(&account) => return Err(Error::Exists),
             Request::Open(account, amount) => self.balances.put(&account, &amount.into()),
@@ -76,7 +76,7 @@ impl Ledger {
                 self.balances.put(&account, &balance.checked_sub(amount.into()).ok_or(Error::Insufficient)?);
                 self.holds.put(&context.token(), &(account, amount.into()));
                 context.set_timer(context.token(), context.now() + HOLD_FOR).map_err(|_| Error::Busy)?;
-                return Ok(Answer::Held(context.token()));
+                return Ok(Reply::Held(context.token()));
             }
             Request::Capture { hold, to } => {
                 let (from, amount) = self.holds.delete(&hold).ok_or(Error::NoHold)?;
@@ -89,7 +89,7 @@ impl Ledger {
             }
             Request::Statement { .. } => return self.query(request, context),
         }
-        Ok(Answer::Done)
+        Ok(Reply::Done)
     }
 
     fn credit(&mut self, account: Uuid, amount: u64) -> Result<(), Error> {
@@ -101,7 +101,7 @@ impl Ledger {
 
 impl Service for Ledger {
     type Request = Request;
-    type Reply = Result<Answer, Error>;
+    type Reply = Result<Reply, Error>;
     type Event = ();
 
     fn classify(request: &Request) -> Class {
@@ -113,10 +113,10 @@ impl Service for Ledger {
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
-        let Request::Statement { account, after } = request else { return Ok(Answer::Done) };
+        let Request::Statement { account, after } = request else { return Ok(Reply::Done) };
         let page = self.by_account.with_prefix(&account).after(after.map(|number| (account, number))).take(PAGE);
         let transfers = page.filter_map(|((_, number), ())| Some((number, self.transfers.get(&number)?))).collect();
-        Ok(Answer::Statement { balance: self.balances.get(&account).ok_or(Error::NoAccount)?, transfers })
+        Ok(Reply::Statement { balance: self.balances.get(&account).ok_or(Error::NoAccount)?, transfers })
     }
 
     fn timer(&mut self, hold: u64, _: &mut Context<'_>) {
@@ -147,8 +147,8 @@ mod tests {
         };
         let check = simulator::check(Ledger::default).invariant(is_conserved).requests(|rng, client| {
             let account = Uuid::from_u128(rng.random_range(0..4));
-            match (client.last_reply::<Result<Answer, Error>>(), rng.random_range(0..4)) {
-                (Some(Ok(Answer::Held(hold))), 0..3) => Request::Capture { hold, to: account },
+            match (client.last_reply::<Result<Reply, Error>>(), rng.random_range(0..4)) {
+                (Some(Ok(Reply::Held(hold))), 0..3) => Request::Capture { hold, to: account },
                 // Account 0 is never opened, so that captures fail half-way.
                 (_, 0) => Request::Open(account.max(ADA), 100),
                 (_, 1) => Request::Statement { account, after: None },
@@ -165,13 +165,13 @@ mod tests {
             let reply = ledger.apply(request, &mut Context::new(QueryContext::at(index), &mut effects));
             (reply, effects.timers.len())
         };
-        assert_eq!(apply(1, Request::Open(ADA, 100)), (Ok(Answer::Done), 0));
+        assert_eq!(apply(1, Request::Open(ADA, 100)), (Ok(Reply::Done), 0));
         for index in 2..62 {
-            let (Ok(Answer::Held(hold)), 1) = apply(index, Request::Hold(ADA, 1)) else { panic!("no hold") };
+            let (Ok(Reply::Held(hold)), 1) = apply(index, Request::Hold(ADA, 1)) else { panic!("no hold") };
             assert_eq!(apply(index, Request::Capture { hold, to: Uuid::nil() }), (Err(Error::NoAccount), 1));
-            assert_eq!(apply(index, Request::Capture { hold, to: ADA }), (Ok(Answer::Done), 0));
+            assert_eq!(apply(index, Request::Capture { hold, to: ADA }), (Ok(Reply::Done), 0));
         }
-        let (Ok(Answer::Statement { transfers, .. }), _) =
+        let (Ok(Reply::Statement { transfers, .. }), _) =
             apply(62, Request::Statement { account: ADA, after: Some(49) })
         else {
             panic!("no statement")

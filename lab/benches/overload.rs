@@ -16,7 +16,7 @@
 //! up, and the load. An argument selects the rows that have all of its words. A `*` marks the rows
 //! that count for the goals in the last table.
 //!
-//! Latencies begin at the first sending, and include operations that got no answer. Clients that
+//! Latencies begin at the first sending, and include operations that got no reply. Clients that
 //! give up after 10 s have a backlog to send, so their recovery counts for no goal.
 
 use std::collections::BTreeMap;

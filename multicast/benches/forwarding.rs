@@ -179,7 +179,7 @@ fn measure_folding(appends: usize, aggregates: bool) -> f64 {
     let len = nodes[0].recv(&mut buffer).expect("the aggregator answers");
     let mut armed = Reader::new(&buffer[HEADER_LEN..len]);
     Envelope::parse(&mut armed).expect("the envelope is valid");
-    let armed = Armed::parse(&mut armed).expect("the answer is valid");
+    let armed = Armed::parse(&mut armed).expect("the reply is valid");
     fold(rounds, &nodes, &listener, role.address(), armed.arm)
 }
 

@@ -12,7 +12,7 @@ pub type Term = u64;
 pub struct NodeId(pub u16);
 
 impl NodeId {
-    /// No node: the replier of an entry without an answer, such as the first entry of a term.
+    /// No node: the replier of an entry without a reply, such as the first entry of a term.
     pub const NONE: Self = Self(0);
     /// Highest valid node id.
     pub const MAX: u16 = 255;

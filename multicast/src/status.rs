@@ -1,6 +1,6 @@
 //! Status report of a role.
 
-/// Answer to the admin request *status* of a role. The format is protobuf, because reports are
+/// Reply to the admin request *status* of a role. The format is protobuf, because reports are
 /// rare, structured, and read by other versions of the program. Fields that a node's report has too
 /// (role, counters, group) have the same tags. So a client can ask an address without knowing what
 /// runs there.

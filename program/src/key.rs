@@ -55,7 +55,7 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Create the key file of a gateway or router. It opens no requests and no answers.
+    /// Create the key file of a gateway or router. It opens no requests and no replies.
     Gateway(RoleArgs),
     /// Create the key file of an aggregator. It opens no requests, and commits nothing.
     Aggregator(RoleArgs),

@@ -59,36 +59,36 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let ids: Vec<u16> = config.nodes.iter().map(|entry| entry.id).collect();
     let options = ClientOptions { give_up: timeout, ..config.client_options() };
     // Nodes and roles share the time limit.
-    let (answers, roles) = thread::scope(|scope| {
+    let (replies, roles) = thread::scope(|scope| {
         let options = &options;
         let ask = |(name, address)| (name, scope.spawn(move || client::role_status(options, address)));
         let asked: Vec<_> = roles(&config).map(ask).collect();
-        let answers = local::ask_all(options, &ids);
+        let replies = local::ask_all(options, &ids);
         let roles = asked.into_iter().map(|(name, thread)| {
-            let answer = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            (name, answer.map_err(|error| error.to_string()))
+            let reply = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            (name, reply.map_err(|error| error.to_string()))
         });
-        (answers, roles.collect::<Vec<(&str, Result<RoleStatus, String>)>>())
+        (replies, roles.collect::<Vec<(&str, Result<RoleStatus, String>)>>())
     });
     // These errors say nothing about the nodes, so a table of unreachable ones would be invented.
-    let mut errors = answers.iter().filter_map(|answer| answer.as_ref().err());
+    let mut errors = replies.iter().filter_map(|reply| reply.as_ref().err());
     if let Some(error) = errors.find(|error| matches!(error, StatusError::Forbidden(_) | StatusError::Connect(_)))
-        && answers.iter().all(Result::is_err)
+        && replies.iter().all(Result::is_err)
     {
         return Err(Failure::new(error));
     }
     let nodes: Vec<(u16, Result<StatusReport, String>)> = ids
         .into_iter()
-        .zip(answers)
-        .map(|(id, answer)| {
-            (answer.as_ref().map_or(id, |report| report.node as u16), answer.map_err(|error| error.to_string()))
+        .zip(replies)
+        .map(|(id, reply)| {
+            (reply.as_ref().map_or(id, |report| report.node as u16), reply.map_err(|error| error.to_string()))
         })
         .collect();
-    let reports: Vec<StatusReport> = nodes.iter().filter_map(|(_, answer)| answer.clone().ok()).collect();
+    let reports: Vec<StatusReport> = nodes.iter().filter_map(|(_, reply)| reply.clone().ok()).collect();
     let leader = local::leader_of(&reports);
     if args.json {
-        let nodes: Vec<Value> = nodes.iter().map(|(id, answer)| to_json(*id, answer)).collect();
-        let roles: Vec<Value> = roles.iter().map(|(name, answer)| role_to_json(name, answer)).collect();
+        let nodes: Vec<Value> = nodes.iter().map(|(id, reply)| to_json(*id, reply)).collect();
+        let roles: Vec<Value> = roles.iter().map(|(name, reply)| role_to_json(name, reply)).collect();
         say(json!({ "config": path, "leader": leader, "nodes": nodes, "roles": roles }));
     } else {
         say(table(&nodes));
@@ -111,8 +111,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 say(format_args!("n{} dropped: {}", report.node, drops(&report.counters)));
             }
         }
-        for (name, answer) in &roles {
-            say(describe_role(name, answer, args.counters));
+        for (name, reply) in &roles {
+            say(describe_role(name, reply, args.counters));
         }
         if leader.is_none() {
             say(no_leader_note(&reports));
@@ -135,8 +135,8 @@ pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static st
 }
 
 /// Text for the aggregator, gateway or router: its gauges, and its drops or all counters.
-fn describe_role(name: &str, answer: &Result<RoleStatus, String>, all: bool) -> String {
-    let status = match answer {
+fn describe_role(name: &str, reply: &Result<RoleStatus, String>, all: bool) -> String {
+    let status = match reply {
         Ok(status) => status,
         Err(error) => return format!("{name}: {error}"),
     };
@@ -149,8 +149,8 @@ fn describe_role(name: &str, answer: &Result<RoleStatus, String>, all: bool) -> 
     format!("{name} at {}: {gauges}\n{name} dropped: {}", status.address, drops(&status.counters))
 }
 
-fn role_to_json(name: &str, answer: &Result<RoleStatus, String>) -> Value {
-    let status = match answer {
+fn role_to_json(name: &str, reply: &Result<RoleStatus, String>) -> Value {
+    let status = match reply {
         Ok(status) => status,
         Err(error) => return json!({ "role": name, "reachable": false, "error": error }),
     };
@@ -208,9 +208,9 @@ fn table(nodes: &[(u16, Result<StatusReport, String>)]) -> Table {
         "durability",
     ]);
     let replies = |report: &StatusReport| counter(report, REPLIES);
-    let total: u64 = nodes.iter().filter_map(|(_, answer)| answer.as_ref().ok()).map(replies).sum();
-    for (id, answer) in nodes {
-        let Ok(report) = answer else {
+    let total: u64 = nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok()).map(replies).sum();
+    for (id, reply) in nodes {
+        let Ok(report) = reply else {
             table.row([format!("n{id}"), "unreachable".to_owned()]);
             continue;
         };
@@ -332,8 +332,8 @@ pub fn counts_drops(name: &str) -> bool {
     DROPS.iter().any(|word| name.contains(word)) && !is_normal
 }
 
-fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
-    let report = match answer {
+fn to_json(id: u16, reply: &Result<StatusReport, String>) -> Value {
+    let report = match reply {
         Ok(report) => report,
         Err(error) => return json!({ "node": id, "reachable": false, "error": error }),
     };
@@ -425,8 +425,7 @@ mod tests {
 
     #[test]
     fn the_table_shows_shares_and_unreachable_nodes() {
-        let nodes =
-            [(1, Ok(report(1, "leader", 30))), (2, Err("no answer".into())), (3, Ok(report(3, "follower", 10)))];
+        let nodes = [(1, Ok(report(1, "leader", 30))), (2, Err("no reply".into())), (3, Ok(report(3, "follower", 10)))];
         let text = table(&nodes).to_string();
         assert!(text.contains("30 (75%)") && text.contains("10 (25%)"), "{text}");
         assert!(text.lines().any(|line| line.starts_with("n2") && line.ends_with("unreachable")), "{text}");

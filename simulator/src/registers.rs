@@ -58,7 +58,7 @@ pub fn describe_request(bytes: &[u8]) -> String {
     }
 }
 
-/// Describes an encoded answer in words.
+/// Describes an encoded reply in words.
 pub fn describe_reply(bytes: &[u8]) -> String {
     decode_reply(bytes).map_or_else(|| format!("malformed ({} B)", bytes.len()), |value| value.to_string())
 }
@@ -90,7 +90,7 @@ impl Registers {
     }
 }
 
-/// Decodes the value in an answer.
+/// Decodes the value in a reply.
 pub fn decode_reply(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.get(..8)?.try_into().ok()?))
 }

@@ -17,7 +17,7 @@ use crate::checkers::{Result, Violation, self_check};
 ///
 /// It lags behind by a random amount, and its jobs end in random order. It must send exactly the
 /// packets of the original, in any order, and reach the same hashes and snapshots. Only the way in
-/// which answers share packets may differ.
+/// which replies share packets may differ.
 #[derive(Debug)]
 pub struct Twin {
     applier: Applier,
@@ -60,7 +60,7 @@ impl Twin {
     }
 
     /// Takes packets that the original has sent. Those for a pull must not be among them: a real pull
-    /// follows an answer that was sent, but the twin may not have sent that answer yet.
+    /// follows a reply that was sent, but the twin may not have sent that answer yet.
     pub fn expect(&mut self, packets: &[(Address, Bytes)]) {
         for (to, packet) in packets {
             for alone in bundles::packets(packet.clone()) {
@@ -93,7 +93,7 @@ impl Twin {
         self.backlog.push_back(work);
     }
 
-    /// Returns the answers to requests that have overtaken a panic, after the twin has
+    /// Returns the replies to requests that have overtaken a panic, after the twin has
     /// [caught up](Self::catch_up). From now on it must agree with the original again.
     pub fn take_early_packets(&mut self) -> Vec<Bytes> {
         self.expected.early.take().unwrap_or_default()

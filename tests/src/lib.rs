@@ -2,7 +2,7 @@
 //! program as real processes with real sockets.
 //!
 //! Tests never sleep for a fixed time. They wait for an event (a line of output, the end of a
-//! process, an answer to a status request), with a deadline that only a hang reaches.
+//! process, a reply to a status request), with a deadline that only a hang reaches.
 
 pub mod chaos;
 pub mod disks;

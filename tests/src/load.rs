@@ -63,11 +63,11 @@ impl Load {
         Self { clients, requests }
     }
 
-    /// Waits until every client has received `more` further answers.
+    /// Waits until every client has received `more` further replies.
     #[track_caller]
     pub fn answered(&self, more: u64) {
         let before = self.clients.answered();
-        until("all clients get answers", || {
+        until("all clients get replies", || {
             self.clients.answered().iter().zip(&before).all(|(now, before)| *now >= before + more)
         });
     }

@@ -22,7 +22,7 @@ pub(super) struct FailoverPhases {
     #[serde(rename = "first_commit_us", serialize_with = "serialize_us")]
     pub(super) first_commit: Duration,
     /// From that commit to the first reply at a client.
-    #[serde(rename = "answer_us", serialize_with = "serialize_us")]
+    #[serde(rename = "reply_us", serialize_with = "serialize_us")]
     pub(super) answer: Duration,
 }
 

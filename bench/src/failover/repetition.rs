@@ -87,7 +87,7 @@ impl Plan<'_> {
         loaded.map_err(trial::failure)?;
         let false_alarms = group.elections().saturating_sub(kind.elections());
         let mut entries = journal.take();
-        entries.answered.retain(|answer| answer.at >= start + WARM_UP);
+        entries.answered.retain(|reply| reply.at >= start + WARM_UP);
         let outage = Outage::new(&entries.answered, fault);
         let phases = outage.as_ref().and_then(|outage| group.phases(fault.began, outage));
         let mut client = Client::connect(&group.options)?;

@@ -13,7 +13,7 @@
 //! throughput does.
 //!
 //! An operation counts if it was due in the measured time, not in the warm-up. An operation without
-//! an answer counts with the time until the client gave up.
+//! a reply counts with the time until the client gave up.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -115,11 +115,11 @@ impl InFlight {
 pub enum End {
     /// The client received a reply.
     Answered,
-    /// The client received no answer and gave up.
+    /// The client received no reply and gave up.
     TimedOut,
     /// The client was told that the operation was not executed.
     Refused,
-    /// Any other answer: a service error, an expired session, or a reply that is no longer cached.
+    /// Any other response: a service error, an expired session, or a reply that is no longer cached.
     Failed,
 }
 

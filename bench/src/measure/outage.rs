@@ -1,8 +1,8 @@
 //! Effect of a fault on clients, computed from the times of their operations.
 //!
 //! A leader that has been stopped cannot order an operation that is sent afterwards. So the first
-//! answer to such an operation proves that a new leader is ordering, whichever node sends the
-//! answer.
+//! reply to such an operation proves that a new leader is ordering, whichever node sends the
+//! reply.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use serde::{Serialize, Serializer};
 pub struct Answered {
     /// Time at which it was first sent.
     pub sent: Instant,
-    /// Time at which its answer arrived.
+    /// Time at which its reply arrived.
     pub at: Instant,
 }
 
@@ -32,13 +32,13 @@ pub struct Fault {
 /// Effect of a fault, as seen by clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Outage {
-    /// From the fault to the first answer to an operation that was sent after it.
+    /// From the fault to the first reply to an operation that was sent after it.
     #[serde(rename = "until_answered_us", serialize_with = "serialize_us")]
     pub until_answered: Duration,
-    /// Longest period without an answer that ended after the fault began.
+    /// Longest period without a reply that ended after the fault began.
     #[serde(rename = "silence_us", serialize_with = "serialize_us")]
     pub silence: Duration,
-    /// Longest period without an answer before the fault: the normal value for this load and
+    /// Longest period without a reply before the fault: the normal value for this load and
     /// machine.
     #[serde(rename = "silence_before_us", serialize_with = "serialize_us")]
     pub silence_before: Duration,
@@ -48,24 +48,24 @@ pub struct Outage {
 }
 
 impl Outage {
-    /// Computes the effect of a fault from all `answers`. Returns `None` if no operation that was
+    /// Computes the effect of a fault from all `replies`. Returns `None` if no operation that was
     /// sent after the fault was answered.
-    pub fn new(answers: &[Answered], fault: Fault) -> Option<Self> {
+    pub fn new(replies: &[Answered], fault: Fault) -> Option<Self> {
         let Fault { began, done, until } = fault;
-        let first = answers.iter().filter(|answer| answer.sent >= done).map(|answer| answer.at).min()?;
-        let mut times: Vec<Instant> = answers.iter().map(|answer| answer.at).collect();
+        let first = replies.iter().filter(|reply| reply.sent >= done).map(|reply| reply.at).min()?;
+        let mut times: Vec<Instant> = replies.iter().map(|reply| reply.at).collect();
         times.sort_unstable();
         let longest = |after: bool| {
             let pairs = times.windows(2).filter(|pair| (pair[1] > began) == after);
-            // Some answers may arrive long after the load has ended.
+            // Some replies may arrive long after the load has ended.
             pairs.map(|pair| pair[1].min(until.max(first)).since(pair[0])).max().unwrap_or_default()
         };
-        let affected = answers.iter().filter(|answer| answer.at > began);
+        let affected = replies.iter().filter(|reply| reply.at > began);
         Some(Self {
             until_answered: first.since(began),
             silence: longest(true),
             silence_before: longest(false),
-            slowest: affected.map(|answer| answer.at.since(answer.sent)).max().unwrap_or_default(),
+            slowest: affected.map(|reply| reply.at.since(reply.sent)).max().unwrap_or_default(),
         })
     }
 }
@@ -87,9 +87,9 @@ mod tests {
         Answered { sent: at(sent), at: at(done) }
     }
 
-    fn outage(answers: &[(u64, u64)], [began, done, until]: [u64; 3]) -> Option<Outage> {
-        let answers: Vec<_> = answers.iter().copied().map(answered).collect();
-        Outage::new(&answers, Fault { began: at(began), done: at(done), until: at(until) })
+    fn outage(replies: &[(u64, u64)], [began, done, until]: [u64; 3]) -> Option<Outage> {
+        let replies: Vec<_> = replies.iter().copied().map(answered).collect();
+        Outage::new(&replies, Fault { began: at(began), done: at(done), until: at(until) })
     }
 
     fn us(us: u64) -> Duration {
@@ -100,8 +100,8 @@ mod tests {
     fn answers_to_earlier_operations_do_not_end_the_outage() {
         // Killed at 1000, dead at 1010. The remaining nodes still answer entries that were
         // committed before.
-        let answers = [(800, 900), (850, 930), (940, 1020), (1005, 1090), (960, 1800), (1100, 1750), (1200, 1760)];
-        let outage = outage(&answers, [1000, 1010, 1500]).expect("the outage has ended");
+        let replies = [(800, 900), (850, 930), (940, 1020), (1005, 1090), (960, 1800), (1100, 1750), (1200, 1760)];
+        let outage = outage(&replies, [1000, 1010, 1500]).expect("the outage has ended");
         assert_eq!(outage.until_answered, us(750));
         assert_eq!((outage.silence, outage.silence_before), (us(660), us(30)));
         assert_eq!(outage.slowest, us(840));
@@ -109,20 +109,20 @@ mod tests {
 
     #[test]
     fn a_silence_that_began_before_the_fault_counts_in_full() {
-        let answers = [(0, 100), (400, 900), (910, 950)];
-        let outage = outage(&answers, [500, 500, 2000]).expect("the outage has ended");
+        let replies = [(0, 100), (400, 900), (910, 950)];
+        let outage = outage(&replies, [500, 500, 2000]).expect("the outage has ended");
         assert_eq!((outage.until_answered, outage.silence), (us(450), us(800)));
     }
 
     #[test]
-    fn a_late_answer_after_the_load_counts_as_slow_but_not_as_silence() {
+    fn a_late_reply_after_the_load_counts_as_slow_but_not_as_silence() {
         let outage =
             outage(&[(0, 100), (510, 600), (590, 690), (490, 9000)], [500, 500, 700]).expect("the outage has ended");
         assert_eq!((outage.silence, outage.slowest), (us(500), us(8510)));
     }
 
     #[test]
-    fn an_outage_without_later_answers_has_no_end() {
+    fn an_outage_without_later_replies_has_no_end() {
         assert_eq!(outage(&[(0, 100), (400, 900)], [500, 500, 2000]), None);
         assert_eq!(outage(&[], [500, 500, 2000]), None);
     }

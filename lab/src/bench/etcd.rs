@@ -81,8 +81,8 @@ impl<'a> Etcd<'a> {
         let mut ask = Vec::new();
         post("/v3/maintenance/status", "{}", &mut ask);
         self.servers().iter().position(|server| {
-            let answer = exchange(*server, &ask);
-            let text = String::from_utf8_lossy(&answer);
+            let reply = exchange(*server, &ask);
+            let text = String::from_utf8_lossy(&reply);
             let body: Option<Value> = text.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok());
             body.is_some_and(|body| body["leader"].is_string() && body["leader"] == body["header"]["member_id"])
         })

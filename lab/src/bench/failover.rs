@@ -77,10 +77,10 @@ fn kill_the_leader(etcd: &mut Etcd<'_>, clock: Clock, events: &Events) -> Result
     let leader = etcd.leader().ok_or_else(|| Failure::new("no etcd member reports itself as the leader"))?;
     let mut servers = etcd.servers().to_vec();
     servers.remove(leader);
-    let (stop, (answers, answered)) = (AtomicBool::new(false), mpsc::channel());
+    let (stop, (replies, answered)) = (AtomicBool::new(false), mpsc::channel());
     let outage = std::thread::scope(|scope| {
         for server in servers.iter().cycle().take(servers.len() * CLIENTS_PER_MEMBER) {
-            let (answers, stop) = (answers.clone(), &stop);
+            let (replies, stop) = (replies.clone(), &stop);
             scope.spawn(move || {
                 let (mut puts, mut put) = (Puts::new(100, 24), Vec::new());
                 while !stop.load(Ordering::Relaxed) {
@@ -88,7 +88,7 @@ fn kill_the_leader(etcd: &mut Etcd<'_>, clock: Clock, events: &Events) -> Result
                     puts.request(&mut put);
                     let sent = clock.now();
                     if puts.answered(&exchange_within(*server, &put, ATTEMPT)) == Ok(true) {
-                        _ = answers.send(Answered { sent, at: clock.now() });
+                        _ = replies.send(Answered { sent, at: clock.now() });
                     }
                 }
             });
@@ -99,7 +99,7 @@ fn kill_the_leader(etcd: &mut Etcd<'_>, clock: Clock, events: &Events) -> Result
             let done = clock.now();
             let deadline = done + TIMEOUT;
             let first = std::iter::from_fn(|| answered.recv_timeout(deadline.since(clock.now())).ok());
-            let first: Vec<Answered> = first.filter(|answer| answer.sent >= done).take(1).collect();
+            let first: Vec<Answered> = first.filter(|reply| reply.sent >= done).take(1).collect();
             Outage::new(&first, Fault { began, done, until: deadline })
         });
         stop.store(true, Ordering::Relaxed);

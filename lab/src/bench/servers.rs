@@ -70,10 +70,10 @@ pub(super) fn exchange_within(server: Address, request: &[u8], timeout: Duration
         let mut stream = TcpStream::connect(server)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.write_all(request)?;
-        let mut answer = vec![0; 1024];
-        let len = stream.read(&mut answer)?;
-        answer.truncate(len);
-        Ok::<_, std::io::Error>(answer)
+        let mut reply = vec![0; 1024];
+        let len = stream.read(&mut reply)?;
+        reply.truncate(len);
+        Ok::<_, std::io::Error>(reply)
     };
     ask().unwrap_or_default()
 }

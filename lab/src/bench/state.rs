@@ -256,9 +256,9 @@ impl Run<'_> {
             Ok(())
         })?;
         let votes = self.median(&format!("{name}, votes"), &times[0], Some(200.0));
-        let answers = self.median(&format!("{name}, answers"), &times[1], Some(1000.0));
+        let replies = self.median(&format!("{name}, answers"), &times[1], Some(1000.0));
         self.figure(&format!("{name}, load"), load.0, "/s", None, &load.1);
-        Ok([votes, answers])
+        Ok([votes, replies])
     }
 
     /// Calls `unready` until it returns no reason. Returns the time since the kill in ms.

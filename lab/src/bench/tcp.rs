@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn replies_are_counted_and_an_unexpected_reply_ends_the_run() {
-        for (answer, good) in [(&b"hi\n"[..], true), (b"no\n", false)] {
+        for (reply, good) in [(&b"hi\n"[..], true), (b"no\n", false)] {
             let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
             let server = Address::from(listener.local_addr().expect("a bound socket has an address"));
             std::thread::spawn(move || {
@@ -170,7 +170,7 @@ mod tests {
                     let mut stream = stream.expect("loopback connections work");
                     std::thread::spawn(move || {
                         let mut request = [0; 6];
-                        while stream.read_exact(&mut request).is_ok() && stream.write_all(answer).is_ok() {}
+                        while stream.read_exact(&mut request).is_ok() && stream.write_all(reply).is_ok() {}
                     });
                 }
             });

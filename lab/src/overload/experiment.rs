@@ -26,7 +26,7 @@ const NUMBER_AT: usize = SHORT - 8;
 /// Number of clients that open their sessions at the same time.
 const OPENED_AT_ONCE: usize = 32;
 
-/// Number of successive intervals with prompt answers that end a recovery.
+/// Number of successive intervals with prompt replies that end a recovery.
 const NORMAL_INTERVALS: usize = 3;
 
 /// Decides when the clients of a flow submit operations.

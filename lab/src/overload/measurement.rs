@@ -27,7 +27,7 @@ pub(super) struct Operation {
 #[derive(Clone, Debug)]
 pub struct Measurement {
     time: Duration,
-    /// Number of answers for each client that submitted an operation or got an answer.
+    /// Number of replies for each client that submitted an operation or got a reply.
     answers: BTreeMap<u32, u64>,
     /// Sorted times from the first sending to the end, for the operations sent during the span.
     latencies: Vec<Duration>,
@@ -83,8 +83,8 @@ impl Measurement {
         self.longest_hold
     }
 
-    /// Returns Jain's index of the answers: 1 if all clients got equally many, and 1/n if one of n
-    /// clients got all. It is 0 without answers.
+    /// Returns Jain's index of the replies: 1 if all clients got equally many, and 1/n if one of n
+    /// clients got all. It is 0 without replies.
     pub fn fairness(&self) -> f64 {
         let squares: u64 = self.answers.values().map(|count| count * count).sum();
         self.answered().pow(2) as f64 / (squares * self.answers.len() as u64).max(1) as f64

@@ -138,7 +138,7 @@ impl Setup {
     /// Lets the clients offer `load` times `peak` operations per second, and then half of `peak`.
     pub fn trial(&self, peak: f64, load: f64) -> Trial {
         let (mut experiment, flows) = (Experiment::new(self), [self.flow(Pace::Rate(peak * load))]);
-        // Shares are chance unless each client has many answers.
+        // Shares are chance unless each client has many replies.
         let measured = Duration::from_secs_f64((100.0 * self.world.clients.min(200) as f64 / peak).clamp(0.5, 20.0));
         experiment.offer(&flows, Duration::from_secs(1).max(self.idle_latency(self.len) * 50));
         let span = experiment.offer(&flows, measured);

@@ -111,7 +111,7 @@ impl<'a> ClientHandle<'a> {
         self.end(1).remove(0).outcome
     }
 
-    /// Submits an operation on the registers and returns the number in its answer.
+    /// Submits an operation on the registers and returns the number in its reply.
     ///
     /// # Panics
     /// If the operation is not answered.
@@ -123,7 +123,7 @@ impl<'a> ClientHandle<'a> {
         }
     }
 
-    /// Waits for the answer to the only operation, and returns the number in it.
+    /// Waits for the reply to the only operation, and returns the number in it.
     ///
     /// # Panics
     /// If the operation is not answered within `limit`.

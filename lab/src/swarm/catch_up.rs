@@ -53,7 +53,7 @@ const PREPARATIONS: f64 = 6.0;
 /// Time until the transfer begins: a follower retransmits its PeerHello after 100 ms, and a heartbeat
 /// follows.
 const BEGUN_WITHIN: Duration = Duration::from_millis(110);
-/// Longest pause after a lost Append or a fetch without an answer.
+/// Longest pause after a lost Append or a fetch without a reply.
 const RETRIED_WITHIN: Duration = Duration::from_millis(256);
 /// Log time after which the nodes hash their states again.
 const HASHED_EVERY: Duration = Duration::from_millis(250);
@@ -282,7 +282,7 @@ fn write(world: &mut World, count: usize, len: usize) -> Result {
             answered += 1;
             if !matches!(completion.outcome, Outcome::Ok(_)) {
                 let what = format!("a write of {len} bytes has ended as {:?}", completion.outcome);
-                return Err(Verdict::Safety(Violation::InvalidAnswer { what }));
+                return Err(Verdict::Safety(Violation::InvalidReply { what }));
             }
         }
     }

@@ -48,7 +48,7 @@ struct Receipt {
     write: u64,
     /// Position of the write in the ledger.
     position: usize,
-    /// Index of the entry, which the client takes from its answer.
+    /// Index of the entry, which the client takes from its reply.
     #[serde(skip)]
     index: LogIndex,
     token: u64,

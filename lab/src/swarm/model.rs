@@ -29,13 +29,13 @@ impl Model for RegisterModel {
     }
 
     fn step(state: &u64, op: &RegisterOp, ret: Option<&u64>) -> Option<u64> {
-        let (after, answer) = match *op {
+        let (after, reply) = match *op {
             RegisterOp::Get => (*state, *state),
             RegisterOp::Set(value) => (value, *state),
             RegisterOp::Cas(old, new) => (if *state == old { new } else { *state }, *state),
             RegisterOp::Add(amount) => (state.wrapping_add(amount), state.wrapping_add(amount)),
         };
-        ret.is_none_or(|ret| *ret == answer).then_some(after)
+        ret.is_none_or(|ret| *ret == reply).then_some(after)
     }
 
     fn observes_only(op: &RegisterOp, ret: Option<&u64>) -> bool {
@@ -77,9 +77,9 @@ mod tests {
 
     fn is_linearizable(operations: &[(u64, u64, RegisterOp, u64)]) -> bool {
         let mut history = History::new();
-        for (call, ret, op, answer) in operations {
+        for (call, ret, op, reply) in operations {
             let ticket = history.call(1, Instant::from_nanos(*call), *op);
-            history.ret(ticket, Instant::from_nanos(*ret), *answer);
+            history.ret(ticket, Instant::from_nanos(*ret), *reply);
         }
         check::<RegisterModel>(&history, 10_000).verdict.is_linearizable()
     }

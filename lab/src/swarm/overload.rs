@@ -1,7 +1,7 @@
 //! The last phase of some runs: clients offer more than a cluster can do (protocol.md §9).
 //!
 //! The phase has a new cluster without any fault, so the overload is the only reason for a missing
-//! answer. Its capacity is low, which keeps the phase short.
+//! reply. Its capacity is low, which keeps the phase short.
 //!
 //! | step | the cluster and its clients must |
 //! |---|---|
@@ -214,7 +214,7 @@ impl Overload {
             return Verdict::Safety(violation.clone());
         }
         if let Some(what) = experiment.sent_but_not_executed() {
-            return Verdict::Safety(Violation::InvalidAnswer { what });
+            return Verdict::Safety(Violation::InvalidReply { what });
         }
         let result = match (experiment.elections(), experiment.expired_sessions()) {
             (0, 0) => result,
@@ -296,7 +296,7 @@ impl Overload {
         })?;
         let bound = self.latency_max(setup);
         require(measured.latency(0.9) <= bound, || format!("a tenth of the sent operations take over {bound:.1?}"))?;
-        // With few answers for each client, the shares are chance.
+        // With few replies for each client, the shares are chance.
         let is_chance = measured.answered() < 10 * setup.world.clients as u64;
         // Each client has its own estimate of the empty path, and the highest one wins most of a link.
         let is_link = matches!(self.bottleneck, Bottleneck::Link { .. });

@@ -1,7 +1,7 @@
-//! The service of the project's own swarm: registers that give answers of any length, with the
+//! The service of the project's own swarm: registers that give replies of any length, with the
 //! requests of their clients and their model.
 //!
-//! The service has two versions. The second one knows further requests, fills long answers in
+//! The service has two versions. The second one knows further requests, fills long replies in
 //! another way, and hashes its state differently. Some runs have a [service with schemas](typed)
 //! instead.
 
@@ -47,7 +47,7 @@ const NEWER_SHARE: f64 = 0.15;
 /// Enough bytes for a snapshot of five chunks.
 const PADDING: usize = 33_000;
 
-/// Lengths of long answers: around the ends of the first packets, many packets, and more than a node
+/// Lengths of long replies: around the ends of the first packets, many packets, and more than a node
 /// sends unasked.
 const REPLY_LENS: [usize; 8] = [17, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
 
@@ -122,7 +122,7 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
         (_, false) => 0,
     };
     // A worker without a log executes copies that the network has made. The parts of two long
-    // answers may then be mixed, if their client has neither a session nor a key.
+    // replies may then be mixed, if their client has neither a session nor a key.
     let is_bare = !client.has_session() && !options.seals;
     let may_mix = is_bare && options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
     let reply_len = if client.details().random_bool(options.long_replies) && !may_mix {
@@ -143,7 +143,7 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     tagged(&request, len_min, reply_len, value | witnessed | panics | pads | newer | rows).into()
 }
 
-/// Returns a request that wants an answer of `reply_len` bytes, with a tag at its end. The tag
+/// Returns a request that wants a reply of `reply_len` bytes, with a tag at its end. The tag
 /// makes it different from all other requests.
 fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<u8> {
     let mut body = request.encode().to_vec();
@@ -153,13 +153,13 @@ fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<
     body
 }
 
-/// Minimum length of an answer: the value of the register, and the hash of the [`Witness`].
+/// Minimum length of a reply: the value of the register, and the hash of the [`Witness`].
 const REPLY_MIN: usize = 16;
-/// Maximum length of an answer that a request can want.
+/// Maximum length of a reply that a request can want.
 const REPLY_MAX: usize = 1 << 16;
 
-/// Makes an answer as long as its request wants, with at least one further word. Each word exceeds
-/// `hash` by a multiple of the version in force, so that no part of an answer fits into another one.
+/// Makes a reply as long as its request wants, with at least one further word. Each word exceeds
+/// `hash` by a multiple of the version in force, so that no part of a reply fits into another one.
 fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
     let wanted = request.len().checked_sub(16).and_then(|at| request[at..].first_chunk::<8>());
     let wanted = wanted.map_or(0, |len| u64::from_be_bytes(*len) as usize);
@@ -170,7 +170,7 @@ fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
     reply.write(&words.as_flattened()[..wanted - 8]);
 }
 
-/// [`Registers`] that give answers of any length, set timers, send messages and panic on request, in
+/// [`Registers`] that give replies of any length, set timers, send messages and panic on request, in
 /// a program of the version `VERSION`.
 #[derive(Clone, Debug, Default)]
 pub struct LongRegisters<const VERSION: u32> {

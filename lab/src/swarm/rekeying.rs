@@ -253,7 +253,7 @@ impl Phase<'_> {
     /// Waits for all writes in flight, and for one more of each of the first `clients`.
     fn write_once(&mut self, clients: usize) -> Result<(), String> {
         (0..clients).for_each(|client| self.write(client));
-        self.until("a client gets no answer", |phase| phase.pending == [0; CLIENTS])?;
+        self.until("a client gets no reply", |phase| phase.pending == [0; CLIENTS])?;
         let (answered, value) = (self.values.len(), self.values.last().map_or(0, |value| *value as usize));
         if value > answered + self.unknown {
             self.fail(format!("{answered} increments were answered, but the register has the value {value}"));

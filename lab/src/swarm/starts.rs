@@ -441,7 +441,7 @@ impl Phase<'_> {
         self.take_replies();
         if was_lost && !self.pending.contains(&probe) && self.value.is_some() {
             let what = "a write was acknowledged after the loss of a majority, without an operator".to_owned();
-            return self.world.report(Violation::InvalidAnswer { what });
+            return self.world.report(Violation::InvalidReply { what });
         }
         if !self.quorums().contains(&false) {
             return;
@@ -480,7 +480,7 @@ impl Phase<'_> {
                 && !matches!(&completion.outcome, Outcome::Ok(reply) if decode_reply(reply).is_some())
             {
                 let what = format!("an increment has ended as {:?}", completion.outcome);
-                self.world.report(Violation::InvalidAnswer { what });
+                self.world.report(Violation::InvalidReply { what });
             }
         }
     }
@@ -505,7 +505,7 @@ impl Phase<'_> {
             return Err("the members do not catch up".to_owned());
         }
         if !self.pending.is_empty() {
-            return Err("the client gets no answer".to_owned());
+            return Err("the client gets no reply".to_owned());
         }
         if world.client(0).core().cluster() != leader.cluster().0 {
             self.write();
@@ -514,7 +514,7 @@ impl Phase<'_> {
         let value = world.service::<Registers>(leader.me().node().0).value(0);
         if let Some(expected) = self.value.replace(value).filter(|expected| *expected != value) {
             let what = format!("after all increments the register must be {expected}, but it is {value}");
-            self.world.report(Violation::InvalidAnswer { what });
+            self.world.report(Violation::InvalidReply { what });
         }
         Ok(())
     }

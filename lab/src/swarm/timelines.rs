@@ -238,7 +238,7 @@ impl<'a> Phase<'a> {
         self.has_load = false;
         self.world.set_network(NetworkConfig::default());
         self.repair();
-        self.until("a client gets no answer", |phase| {
+        self.until("a client gets no reply", |phase| {
             phase.pending.is_empty() && (0..CLIENTS).all(|client| phase.audit.has_answered(client))
         })?;
         self.until("the members do not catch up", |phase| phase.has_caught_up())?;

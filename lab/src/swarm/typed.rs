@@ -53,7 +53,7 @@ fn check_of<V: Version>() -> Check<Parallel<Counter<V>>, Valuewise> {
 fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) -> Bytes {
     let is_read = rng.random_range(0..=options.mix.iter().sum()) <= options.mix[0];
     let class = if is_read { Class::Read } else { Class::Write };
-    // A sessionless client would get no answer if its key belongs to another request.
+    // A sessionless client would get no reply if its key belongs to another request.
     if !is_read && client.has_session() && rng.random_bool(KEYED_SHARE) {
         let key = rng.random_range(0..=client.sent() / 4);
         // With seals, the clients with odd numbers have keys of their own, and share nothing.

@@ -19,7 +19,7 @@ use simulator::streams::stream;
 /// The time that threads spend beside the service's own work.
 #[derive(Clone, Copy, Debug)]
 pub struct Costs {
-    /// For each request on the apply thread: session, cached reply and answer.
+    /// For each request on the apply thread: session, cached reply and response.
     pub entry: Duration,
     /// In addition for each request that passes the scheduler's window.
     pub dispatch: Duration,
@@ -64,7 +64,7 @@ pub enum Load {
 }
 
 /// The apply thread of a node and its workers, each on a core of its own. The real applier makes
-/// all decisions. The model has no network, so a latency lasts from the commit to the answer.
+/// all decisions. The model has no network, so a latency lasts from the commit to the reply.
 #[derive(Clone, Copy, Debug)]
 pub struct Model {
     /// Number of workers; 0 executes everything on one thread.

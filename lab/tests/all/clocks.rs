@@ -67,7 +67,7 @@ fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
 ///
 /// 1. The leader's clock jumps one hour ahead, so log time is ahead of all other clocks.
 /// 2. The leader is killed, and a node with a slower clock leads.
-/// 3. Client 0 writes, its answer is lost, and it waits 700 s before it retransmits.
+/// 3. Client 0 writes, its reply is lost, and it waits 700 s before it retransmits.
 /// 4. The retransmission must be answered with EXPIRED, and must not be executed again.
 #[test]
 fn sessions_expire_under_a_leader_whose_clock_is_behind() {

@@ -202,8 +202,8 @@ fn a_restarted_node_executes_its_log_without_answering() {
         world.kill(id);
     }
     restart_all(&mut world, 3);
-    let answers = std::rc::Rc::new(std::cell::Cell::new(0));
-    let seen = std::rc::Rc::clone(&answers);
+    let replies = std::rc::Rc::new(std::cell::Cell::new(0));
+    let seen = std::rc::Rc::clone(&replies);
     world.lose_when(move |flight| {
         if flight.what == "response" && flight.to == Party::Client(0) {
             seen.set(seen.get() + 1);
@@ -213,7 +213,7 @@ fn a_restarted_node_executes_its_log_without_answering() {
     world.elect();
     converge(&mut world);
     assert!(world.running().iter().all(|id| world.node(*id).unwrap().applied() >= 60));
-    assert_eq!(answers.get(), 0);
+    assert_eq!(replies.get(), 0);
     assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 31);
 }
 

@@ -22,13 +22,13 @@ use simulator::registers::Request;
 use simulator::world::{peer_address, request_address};
 use simulator::{Party, World, WorldConfig};
 
-/// Fetching continues after lost answers.
+/// Fetching continues after lost replies.
 ///
-/// 1. A follower misses more bodies than it may fetch at a time, and the answers to its first
+/// 1. A follower misses more bodies than it may fetch at a time, and the replies to its first
 ///    fetches are lost.
 /// 2. The network heals. The follower must fetch all missing bodies.
 #[test]
-fn fetching_continues_after_lost_answers() {
+fn fetching_continues_after_lost_replies() {
     let mut world = cluster_of(1, 3, |_| {});
     let leader = world.elect();
     let deaf = (1..=3).find(|id| *id != leader).unwrap();
@@ -152,7 +152,7 @@ fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
     let took = world.now().since(healed);
     assert!(
         took < Duration::from_millis(300),
-        "there is a leader and the client retransmits every 100 ms, but the answer took {took:?}"
+        "there is a leader and the client retransmits every 100 ms, but the reply took {took:?}"
     );
 }
 
@@ -239,9 +239,9 @@ fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
     assert!(consistent, "some executed requests were reported as not executed");
 }
 
-/// A client can open a session although the first answer was lost and its entry has left the log.
+/// A client can open a session although the first reply was lost and its entry has left the log.
 #[test]
-fn a_session_opens_although_its_first_answer_was_lost_and_its_entry_is_gone() {
+fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
     let mut world = cluster_of(1, 3, |config| {
         config.clients = 2;
         config.node.limits.retention.entries_max = 8;

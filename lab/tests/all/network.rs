@@ -24,7 +24,7 @@ fn burst(world: &mut Cluster, count: u64) -> Duration {
 }
 
 /// An operation takes four network latencies: request to the leader, Append to the followers,
-/// acknowledgement to the leader, answer to the client. Nothing else takes time.
+/// acknowledgement to the leader, reply to the client. Nothing else takes time.
 #[test]
 fn with_constant_latency_an_operation_takes_four_times_that() {
     let mut world = cluster(3, |config| config.network.latency = Latency::Constant(7 * US));
@@ -135,7 +135,7 @@ fn a_paused_nodes_sockets_fill_up() {
     assert_eq!(world.node(paused).unwrap().applied(), last(&world, leader));
 }
 
-/// No kind of latency loses requests or answers.
+/// No kind of latency loses requests or replies.
 #[test]
 fn every_kind_of_latency_is_survived() {
     let max = Duration::from_millis(30);

@@ -296,9 +296,9 @@ fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
         world.send_raw(me, simulator::world::request_address(leader), packet.into());
     }
     world.run_for(Duration::from_millis(50));
-    let answers = world.mailbox(me);
-    assert_eq!(answers.len(), 1);
-    assert_eq!(decode_reply(&answers[0][8..]), Some(7));
+    let replies = world.mailbox(me);
+    assert_eq!(replies.len(), 1);
+    assert_eq!(decode_reply(&replies[0][8..]), Some(7));
     converge(&mut world);
 }
 

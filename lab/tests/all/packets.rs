@@ -17,7 +17,7 @@ use crate::common::{call_pair, read_pairs_at_once};
 /// Number of pairs of writes that are counted.
 const PAIRS: u64 = 1_000;
 
-/// Datagrams sent and received per pair of writes, without the answers to the client.
+/// Datagrams sent and received per pair of writes, without the replies to the client.
 #[derive(Clone, Copy, Debug)]
 struct Cost {
     leader_sent: f64,
@@ -53,7 +53,7 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     let (before, began) = (counts(&world), world.now());
     write(&mut world, PAIRS);
     let after = counts(&world);
-    // Heartbeats and their answers depend on time, not on operations, so they are subtracted. Under
+    // Heartbeats and their replies depend on time, not on operations, so they are subtracted. Under
     // load, followers answer every second one.
     let heartbeats = world.now().since(began).as_secs_f64() / Duration::from_millis(10).as_secs_f64();
     let others = f64::from(nodes - 1);
@@ -83,7 +83,7 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
 fn write(world: &mut World, count: u64) {
     for _ in 0..count {
         call_pair(world, 0, Request::Add(1, 1));
-        // Leave time for the messages that follow the answers.
+        // Leave time for the messages that follow the replies.
         world.run_for(Duration::from_micros(300));
     }
 }

@@ -105,7 +105,7 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
 fn the_page_opens_at_the_failure_and_its_controls_work() {
     let browser = prerequisites::require!("chromium", Browser::find());
     let Scene { recording, crashed, killed_at, from, to } = scene();
-    let answers = browser.ask(
+    let replies = browser.ask(
         &page(&recording, &about("liveness")),
         &format!(
             r"
@@ -167,36 +167,36 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
     // The page opens at the end of the run: the point where the check gave up on a cluster that did
     // not recover.
     let end = recording.end.as_nanos();
-    assert_eq!(answers["first"]["violation"]["at"], json!(end));
-    assert!(answers["first"]["to"].as_f64().unwrap() > end as f64);
-    assert!(answers["details"].as_str().unwrap().contains(SENTENCE), "{}", answers["details"]);
+    assert_eq!(replies["first"]["violation"]["at"], json!(end));
+    assert!(replies["first"]["to"].as_f64().unwrap() > end as f64);
+    assert!(replies["details"].as_str().unwrap().contains(SENTENCE), "{}", replies["details"]);
 
-    let colours = answers["colours"].as_array().unwrap();
+    let colours = replies["colours"].as_array().unwrap();
     assert!(colours.len() >= 2, "{colours:?}");
     for term in colours {
         assert_eq!(term[1], term[2], "the bar on the canvas has the colour of its term");
-        assert_ne!(term[1], answers["blank"]);
+        assert_ne!(term[1], replies["blank"]);
     }
     assert_ne!(colours[0][1], colours[1][1], "every term has its own colour");
 
-    assert_eq!(answers["without"]["crashes"], json!([]), "the crash is in a hidden column");
+    assert_eq!(replies["without"]["crashes"], json!([]), "the crash is in a hidden column");
     let of_others = |datagram: &&Datagram| ![datagram.from, datagram.to].contains(&Party::Node(crashed));
     let others = recording.datagrams().filter(|datagram| datagram.from != datagram.to).filter(of_others).count();
-    assert_eq!(answers["without"]["shown"], json!(others));
-    assert_eq!(answers["none"]["datagrams"], json!(0));
+    assert_eq!(replies["without"]["shown"], json!(others));
+    assert_eq!(replies["none"]["datagrams"], json!(0));
     let all = recording.datagrams().filter(|datagram| datagram.from != datagram.to).count();
-    assert_eq!(answers["whole"]["datagrams"], json!(all));
+    assert_eq!(replies["whole"]["datagrams"], json!(all));
     let first = recording.datagrams().next().unwrap();
-    assert!(answers["selected"].as_str().unwrap().contains(&recording.summary(first)));
+    assert!(replies["selected"].as_str().unwrap().contains(&recording.summary(first)));
 
     // Keys and mouse work too.
-    let spans: Vec<f64> = answers["spans"].as_array().unwrap().iter().map(|span| span.as_f64().unwrap()).collect();
+    let spans: Vec<f64> = replies["spans"].as_array().unwrap().iter().map(|span| span.as_f64().unwrap()).collect();
     assert!(spans[1] < spans[0] && spans[2] < spans[1] && spans[3] > spans[2], "{spans:?}");
-    assert_eq!(answers["closed"], "");
-    assert!(answers["next"].as_str().unwrap().contains("datagram"), "{}", answers["next"]);
+    assert_eq!(replies["closed"], "");
+    assert!(replies["next"].as_str().unwrap().contains("datagram"), "{}", replies["next"]);
     let killed = format!("n{crashed} is killed");
     for seen in ["tip", "clicked"] {
-        assert!(answers[seen].as_str().unwrap().contains(&killed), "{seen}: {}", answers[seen]);
+        assert!(replies[seen].as_str().unwrap().contains(&killed), "{seen}: {}", replies[seen]);
     }
 }
 

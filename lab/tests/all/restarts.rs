@@ -1,5 +1,5 @@
 //! Schedules with restarts and slow disks. Reviewers found them: each once broke a guarantee or
-//! kept an answer back.
+//! kept a reply back.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -61,8 +61,8 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
     }
     world.heal();
     world.elect();
-    let answers = Rc::new(Cell::new(0));
-    let seen = Rc::clone(&answers);
+    let replies = Rc::new(Cell::new(0));
+    let seen = Rc::clone(&replies);
     world.lose_when(move |flight| {
         if flight.what == "response" && flight.from == Party::Node(old) {
             seen.set(seen.get() + 1);
@@ -84,7 +84,7 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
     });
     let owed = owed.count();
     assert!(owed >= 5, "it is the replier of several new entries");
-    assert_eq!(answers.get(), owed);
+    assert_eq!(replies.get(), owed);
 }
 
 /// A group of one leads at once, because it needs no other vote. But it must not lead the same term

@@ -248,10 +248,10 @@ fn a_snapshot_transfer_survives_changes_of_the_leader() {
     }
 }
 
-/// A session survives a snapshot: a retransmitted request gets its old answer and is not executed
+/// A session survives a snapshot: a retransmitted request gets its old reply and is not executed
 /// again.
 ///
-/// 1. Client 1 writes, and the answer is lost.
+/// 1. Client 1 writes, and the reply is lost.
 /// 2. The group orders 200 more entries, and all nodes take snapshots.
 /// 3. All nodes restart from their snapshots.
 /// 4. Client 1 sends the request again.
@@ -264,7 +264,7 @@ fn sessions_survive_snapshots() {
     });
     world.elect();
     assert_eq!(call(&mut world, 1, Request::Add(7, 1)), 1);
-    // The answer is lost. Afterwards only the snapshots contain the session.
+    // The reply is lost. Afterwards only the snapshots contain the session.
     world.lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
     let ticket = world.submit(1, Kind::Write, Request::Add(7, 1).encode());
     world.run_for(Duration::from_millis(20));

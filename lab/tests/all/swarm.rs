@@ -84,7 +84,7 @@ fn recent_seeds_are_clean() {
         395_920_622_154,
         // A node without tables that had gone back began to install a snapshot of the next format.
         18_442_242_228_540_639_082,
-        // A follower behind a long queue of its link still gave a third of the answers.
+        // A follower behind a long queue of its link still gave a third of the replies.
         18_442_243_191_042_312_668,
         // Outdated wishes for entries of the journal crowded out a new one, and nothing was read.
         473_946_404_372,
@@ -127,7 +127,7 @@ fn recent_seeds_are_clean() {
         18_442_244_672_476_112_753,
         // A stale store sent an acknowledgement that was due before its refusal.
         434_577_082_467,
-        // False alarm: a log of three entries had lost the entry whose answer the dead leader owed.
+        // False alarm: a log of three entries had lost the entry whose reply the dead leader owed.
         1_010_734_573_825,
         // False alarm: the first Append to a follower that catches up was lost.
         18_442_247_536_596_867_271,
@@ -135,7 +135,7 @@ fn recent_seeds_are_clean() {
         602_853_889_633,
         // A follower in step got the entries from the leader's journal one read for each timeout.
         193_870_509_926,
-        // False alarm: 126 messages overtook an answer, and a packet protector's window had only 64 packets.
+        // False alarm: 126 messages overtook a reply, and a packet protector's window had only 64 packets.
         249_459_186_776,
         // False alarm: a replier needed a snapshot, and had asked a dead node for it.
         18_442_242_590_492_043_160,
@@ -246,7 +246,7 @@ const KEPT: &[u64] = &[
     217903098191,
     // A short queue lost the copies for the last nodes in every round of a long request, without end.
     18442241840594081407,
-    // A check refused an answer to the address of a valid token, which an attacker can pass on to a client.
+    // A check refused a reply to the address of a valid token, which an attacker can pass on to a client.
     18442244137248207899,
     // A worker behind a router executed two copies of a request, and the client joined both replies.
     342571446768,
@@ -262,7 +262,7 @@ const KEPT: &[u64] = &[
     674646699929,
     // A client with a list of the nodes sent every request twice after an overload.
     7002765,
-    // Each late answer of a distant replier counted as the loss of a long request.
+    // Each late reply of a distant replier counted as the loss of a long request.
     530975436,
     // A voter had moved before it knew its cluster, and so believed none of the new members.
     591882783917,
@@ -277,9 +277,9 @@ const KEPT: &[u64] = &[
     5003059,
     // A snapshot that waited for a slow service counted as all the entries that it covers.
     520801177198,
-    // The answer to a first copy counted for the latest one, so all waiting operations were repeated.
+    // The reply to a first copy counted for the latest one, so all waiting operations were repeated.
     572034493130,
-    // The replica with workers got a pull before it had sent the answer.
+    // The replica with workers got a pull before it had sent the reply.
     1051094737852,
     // Copies of long requests kept a link full, and keep-alives were lost in its queue.
     150408825771,
@@ -347,7 +347,7 @@ const KEPT: &[u64] = &[
     713782715988,
     // Each snapshot was too old when the follower asked for it again.
     533216048786,
-    // An entry whose answer the leader had inherited left the log before the leader answered.
+    // An entry whose reply the leader had inherited left the log before the leader answered.
     389267515629,
     // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long
     // one.
@@ -361,7 +361,7 @@ const KEPT: &[u64] = &[
     735101292931,
     // The swarm did not wait until a leader without a quorum had resigned.
     18442245892457014038,
-    // The steady-state check expected an answer from a replier that needed a snapshot.
+    // The steady-state check expected a reply from a replier that needed a snapshot.
     361764953863,
     // The operator took a node for dead that it had just replaced.
     279528992417,

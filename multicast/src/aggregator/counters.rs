@@ -29,7 +29,7 @@ r2p2::counters! {
     /// Arm requests that are late, belong to an earlier term, or come from a second leader of the
     /// term.
     arms_refused_stale,
-    /// Answers dropped because too many were waiting. Leaders retransmit their requests.
+    /// Replies dropped because too many were waiting. Leaders retransmit their requests.
     replies_dropped,
     /// Appends of the current arming.
     appends_accepted,

@@ -121,7 +121,7 @@ pub struct Aggregator {
     heard: Vec<Option<Instant>>,
     /// Number of armings so far.
     count: u64,
-    /// Answers to leaders that wait to be sent.
+    /// Replies to leaders that wait to be sent.
     answers: Vec<(Address, Bytes)>,
     /// Appends that wait to be forwarded, oldest first.
     relayed: VecDeque<(To, Bytes)>,
@@ -129,8 +129,8 @@ pub struct Aggregator {
     counters: Counters,
 }
 
-/// Limit on the waiting answers, which suffices for one batch. Leaders retransmit their requests.
-const ANSWERS_MAX: usize = 64;
+/// Limit on the waiting replies, which suffices for one batch. Leaders retransmit their requests.
+const REPLIES_MAX: usize = 64;
 /// Limit on the Appends that wait to be forwarded, which suffices for one batch. Leaders retransmit
 /// them.
 const RELAYED_MAX: usize = 512;
@@ -283,7 +283,7 @@ impl Aggregator {
                 return;
             }
             if theirs == ours {
-                // This is a copy of the request, or the answer to it was lost.
+                // This is a copy of the request, or the reply to it was lost.
                 let id = before.id;
                 self.answer(from, envelope, arm.request, id);
                 return;
@@ -299,7 +299,7 @@ impl Aggregator {
     }
 
     fn answer(&mut self, to: Address, asked: &Envelope, request: u64, arm: u64) {
-        if self.answers.len() >= ANSWERS_MAX {
+        if self.answers.len() >= REPLIES_MAX {
             self.counters.replies_dropped += 1;
             return;
         }

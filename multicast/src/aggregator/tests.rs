@@ -326,11 +326,11 @@ fn forwarded_appends_at_the_limit_and_one_past_it() {
 #[test]
 fn answers_at_the_limit_and_one_past_it() {
     let mut harness = Harness::new(3);
-    for _ in 0..ANSWERS_MAX + 1 {
+    for _ in 0..REPLIES_MAX + 1 {
         harness.send_arm(1, TERM, 1, |_| {});
     }
     assert_eq!(harness.count("replies_dropped"), 1);
-    for _ in 0..ANSWERS_MAX {
+    for _ in 0..REPLIES_MAX {
         assert!(harness.next_armed().is_some());
     }
     assert_eq!(harness.next_armed(), None);
@@ -435,7 +435,7 @@ impl Harness {
         let mut from = Reader::new(body);
         let (_, kind) = Envelope::parse(&mut from).expect("the envelope is valid");
         assert_eq!(kind, kind::ARMED);
-        Some(Armed::parse(&mut from).expect("the answer is valid"))
+        Some(Armed::parse(&mut from).expect("the reply is valid"))
     }
 
     pub(super) fn receive(&mut self, from: Address, envelope: &Envelope, kind: u8, write: impl FnOnce(&mut Writer)) {

@@ -15,10 +15,10 @@ pub struct GatewayConfig {
     /// Addresses from which nodes send FEEDBACK. Other senders are ignored unless a known node
     /// reports them as members.
     pub nodes: BTreeSet<Address>,
-    /// Limit on the admitted requests without an answer (at least 1).
+    /// Limit on the admitted requests without a reply (at least 1).
     pub in_flight_max: usize,
     /// Admit only as many requests as the group can answer within this time, judged by its latest
-    /// rate of answers. The value must be well above the delay of an answer without load.
+    /// rate of replies. The value must be well above the delay of a reply without load.
     pub delay_target: Option<Duration>,
     /// Time after which the credit of an unanswered request returns (at least 1 ms).
     pub credit_deadline: Duration,

@@ -34,7 +34,7 @@ r2p2::counters! {
     packets_refused_wrong_policy,
     /// Packets of requests for another cluster.
     packets_refused_other_cluster,
-    /// Requests whose source cannot receive an answer.
+    /// Requests whose source cannot receive a reply.
     packets_refused_unusable_source,
     /// Requests that were forwarded before, or whose header is too long.
     packets_refused_not_forwardable,

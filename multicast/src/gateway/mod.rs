@@ -6,7 +6,7 @@
 //!
 //! Clients send their requests to a [`Gateway`] as to a single server. It forwards admitted
 //! requests to all nodes, with the client's address in the extension *forwarded*. Nodes identify
-//! the request by that address and answer the client directly, so answers do not pass through the
+//! the request by that address and answer the client directly, so replies do not pass through the
 //! gateway. It answers a request that it does not admit with DROP, and nodes never receive it.
 //!
 //! # Admission
@@ -16,7 +16,7 @@
 //!
 //! The gateway remembers admitted operations for as long as clients may retransmit them. A
 //! retransmission passes without another credit, even if no new request is admitted: the group
-//! knows the operation, and usually answers from its cache. A request without a session is
+//! knows the operation, and usually replies from its cache. A request without a session is
 //! remembered only while it holds a credit, because its client may reuse the rid afterwards. The
 //! packets of a multi-packet message are all admitted or all refused, in whatever order they
 //! arrive.
@@ -29,7 +29,7 @@
 //! # Limit
 //! The limit is [`GatewayConfig::in_flight_max`]. With [`GatewayConfig::delay_target`] it is also
 //! the number of requests that the group can answer within that time, according to its latest rate
-//! of answers. Requests that would be answered too late are refused immediately.
+//! of replies. Requests that would be answered too late are refused immediately.
 //!
 //! # Nodes
 //! Initially the gateway uses the nodes of its configuration. Nodes report the members of their
@@ -151,7 +151,7 @@ impl Gateway {
         self.directory.epoch()
     }
 
-    /// Returns the number of admitted requests without an answer.
+    /// Returns the number of admitted requests without a reply.
     pub fn in_flight(&self) -> usize {
         self.credits.out()
     }

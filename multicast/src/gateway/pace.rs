@@ -1,12 +1,12 @@
 //! Adaptive limit on the requests in flight, for a target delay.
 //!
-//! By Little's law the delay of an answer is the number of requests in flight divided by the rate
-//! of answers. The limit is therefore the rate times the target delay. The rate is the highest of
+//! By Little's law the delay of a reply is the number of requests in flight divided by the rate
+//! of replies. The limit is therefore the rate times the target delay. The rate is the highest of
 //! the last [`WINDOWS`] windows, as in BBR. In a window without refusals the load may have been
 //! low, so it counts only if its rate exceeds the known one.
 //!
 //! If the limit is too low, each window has a higher rate than the one before, and the limit rises.
-//! This requires a target above the minimum delay of an answer. If the group gets slower, its
+//! This requires a target above the minimum delay of a reply. If the group gets slower, its
 //! earlier rates are forgotten after [`WINDOWS`] windows.
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ const WINDOWS: usize = 10;
 /// Minimum limit. With 0 no request would ever be answered.
 const FLOOR: usize = 16;
 
-/// Limit on the requests in flight: the measured rate of answers times a target delay.
+/// Limit on the requests in flight: the measured rate of replies times a target delay.
 #[derive(Debug)]
 pub(super) struct Pace {
     target: Duration,
@@ -31,7 +31,7 @@ pub(super) struct Pace {
     /// Whether a request was refused in this window, which means that the group had as many
     /// requests as permitted.
     saturated: bool,
-    /// Answers per second in the last windows, as a ring buffer.
+    /// Replies per second in the last windows, as a ring buffer.
     rates: [f64; WINDOWS],
     next: usize,
     limit: usize,
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     /// Simulates a server that answers one request every `service`, and none earlier than after
-    /// `least`. A request arrives every `interval` for `duration`. Returns the answers per second
+    /// `least`. A request arrives every `interval` for `duration`. Returns the replies per second
     /// and the longest delay in the second half.
     fn run(
         pace: &mut Pace,

@@ -134,7 +134,7 @@ fn credits_of_unanswered_requests_return_at_the_deadline() {
     assert_eq!(one(&mut gateway, at(99), 1, 3), Fate::Dropped);
     gateway.handle_timeout(at(100));
     assert_eq!((gateway.in_flight(), one(&mut gateway, at(100), 1, 3)), (0, Fate::Passed));
-    // A late answer must not return another credit.
+    // A late reply must not return another credit.
     hand_in(&mut gateway, at(101), NODE, &write_feedback(&feedback(1, 0)));
     assert_eq!((gateway.in_flight(), gateway.credits().feedback_ignored_without_credit), (1, 1));
 }
@@ -159,7 +159,7 @@ fn retransmissions_of_admitted_requests_need_no_credit() {
         assert_eq!(hand_in(&mut gateway, at(1), client(1), packet), Fate::Passed);
     }
     assert_eq!((gateway.in_flight(), gateway.gateway_counters().requests_admitted), (3, 3));
-    // The request was answered, and its answer was lost. The group has the answer in its cache.
+    // The request was answered, and its reply was lost. The group has the reply in its cache.
     hand_in(&mut gateway, at(2), NODE, &write_feedback(&feedback(1, 0)));
     assert_eq!(hand_in(&mut gateway, at(2), client(1), &packets[3]), Fate::Passed);
     assert_eq!(hand_in(&mut gateway, at(2), client(1), &packets[0]), Fate::Passed);

@@ -4,7 +4,7 @@ use super::{MessageError, Reader, Writer};
 use crate::Format;
 use crate::id::{LogIndex, Term};
 
-/// A follower's answer to an Append or a Heartbeat. With an arm id it is a member's acknowledgement
+/// A follower's reply to an Append or a Heartbeat. With an arm id it is a member's acknowledgement
 /// for the aggregator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendAck {
@@ -38,16 +38,16 @@ pub struct AppendAck {
     /// The message answers a Heartbeat. The leader may then retransmit a lost probe.
     pub heartbeat: bool,
     /// That Heartbeat was a copy by unicast, and none to the group has arrived since the last
-    /// answer.
+    /// reply.
     pub of_copy: bool,
     /// Mean time for which datagrams of clients have lately waited in the sender's socket, in
-    /// microseconds. Only the answer to a Heartbeat carries it.
+    /// microseconds. Only the reply to a Heartbeat carries it.
     pub socket_wait_us: u32,
     /// Mean time for which entries have lately waited for the sender's disk, in microseconds. Only
-    /// the answer to a Heartbeat carries it.
+    /// the reply to a Heartbeat carries it.
     pub disk_wait_us: u32,
     /// Mean time for which entries have lately waited for the sender's service, in microseconds. Only
-    /// the answer to a Heartbeat carries it.
+    /// the reply to a Heartbeat carries it.
     pub service_wait_us: u32,
     /// Number of the sender's question for a read index, or 0 (protocol.md §5.8). 0 with an arm id.
     pub read_question: u64,

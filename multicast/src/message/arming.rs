@@ -11,7 +11,7 @@ pub const MEMBERS_MAX: usize = 16;
 /// Request of a leader to collect acknowledgements from now on. The envelope has the leader's term.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Arm {
-    /// The leader's number for this request. The answer repeats it, so that a late answer is not
+    /// The leader's number for this request. The reply repeats it, so that a late reply is not
     /// taken for another.
     pub request: u64,
     /// Epoch of the latest membership in the leader's log. That membership is committed and not
@@ -40,7 +40,7 @@ pub struct ArmMember {
     pub address: Address,
 }
 
-/// Answer of the aggregator to an [`Arm`].
+/// Reply of the aggregator to an [`Arm`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Armed {
     /// Number of the request.

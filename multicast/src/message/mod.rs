@@ -62,7 +62,7 @@ pub struct Envelope {
     /// Random number that the sending process drew at its start. It distinguishes two processes
     /// with the same identity (protocol.md §7.5).
     pub boot_id: u64,
-    /// Term of the sender. In a vote request and its answer it is the term of the election. In
+    /// Term of the sender. In a vote request and its reply it is the term of the election. In
     /// [`Armed`] and [`AggCommit`] it is the term of the leader that armed the aggregator.
     pub term: Term,
     /// Number of the last batch that the sender has stored; 0 if it stores nothing.

@@ -25,7 +25,7 @@ r2p2::counters! {
     packets_refused_unexpected_type,
     /// Requests whose policy is not load-balanced.
     packets_refused_wrong_policy,
-    /// Requests whose source cannot receive an answer.
+    /// Requests whose source cannot receive a reply.
     packets_refused_unusable_source,
     /// Requests that were forwarded before, or whose header is too long.
     packets_refused_not_forwardable,

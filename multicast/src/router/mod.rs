@@ -3,7 +3,7 @@
 //!
 //! Clients send their requests to a [`Router`], which performs no I/O. It forwards each request to
 //! one worker, with the client's address in the extension *forwarded*. The worker answers the
-//! client directly, and reports the answer to the router by FEEDBACK. All packets of a request go
+//! client directly, and reports the reply to the router by FEEDBACK. All packets of a request go
 //! to the same worker. The router does not read request bodies.
 //!
 //! # Choice of the worker
@@ -124,7 +124,7 @@ impl Router {
         self.credits.counters()
     }
 
-    /// Returns the number of forwarded requests without an answer.
+    /// Returns the number of forwarded requests without a reply.
     pub fn in_flight(&self) -> usize {
         self.credits.out()
     }

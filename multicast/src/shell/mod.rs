@@ -451,8 +451,8 @@ enum Question {
     Status {
         /// The client's number for the request.
         rid: u16,
-        /// A random number that the answer repeats, so that an attacker cannot replay an old
-        /// answer.
+        /// A random number that the reply repeats, so that an attacker cannot replay an old
+        /// reply.
         nonce: Option<u64>,
     },
     /// Another request, which only nodes support.

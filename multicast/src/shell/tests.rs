@@ -131,8 +131,8 @@ fn the_shell_answers_status_requests_itself() {
     // Requests that only nodes support are counted and not answered.
     ask(&client, &role, 8, b"members");
     ask(&client, &role, 9, b"status");
-    let answer = receive(&client);
-    let packet = Packet::new_checked(&answer[..]).expect("the packet is valid");
+    let reply = receive(&client);
+    let packet = Packet::new_checked(&reply[..]).expect("the packet is valid");
     let header = Header::parse(&packet).expect("the header is valid");
     assert_eq!((header.kind, header.rid, header.extensions.admin), (MessageType::Response, 9, true));
     let status = RoleStatus::decode(packet.payload()).expect("the report is valid");

@@ -47,12 +47,12 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
     let mut socket = Socket::new(domain, Type::DGRAM.nonblocking(), Some(protocol)).ok()?;
     // The kernel has answered when this call returns.
     socket.send(&request.concat()).ok()?;
-    let mut answer = [0; 512];
-    let len = socket.read(&mut answer).ok()?;
-    let field = |at: usize| answer[..len].get(at..)?.first_chunk().copied().map(u32::from_ne_bytes);
+    let mut reply = [0; 512];
+    let len = socket.read(&mut reply).ok()?;
+    let field = |at: usize| reply[..len].get(at..)?.first_chunk().copied().map(u32::from_ne_bytes);
     // Without the connection, the kernel may describe a listener. A closed socket has no inode, and
     // user 0.
-    let is_connection = answer[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && answer[20..24] == *ports.as_flattened();
+    let is_connection = reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && reply[20..24] == *ports.as_flattened();
     (is_connection && field(INODE_AT)? != 0).then_some(field(UID_AT)?)
 }
 

@@ -11,7 +11,7 @@ use r2p2_udp::Clock;
 use super::contact::{Contact, Options, parse_node};
 use crate::output::{Failure, tell};
 
-/// Time limit for one answer of one member, so that a dead member does not use up the timeout.
+/// Time limit for one reply of one member, so that a dead member does not use up the timeout.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Choose the node whose state is right, if the replicas differ and cannot decide that.

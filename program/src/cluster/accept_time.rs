@@ -11,7 +11,7 @@ use r2p2_udp::Clock;
 use super::contact::{Contact, Options, no_leader};
 use crate::output::{Failure, tell};
 
-/// Time limit for one answer of one member, so that a dead member does not use up the timeout.
+/// Time limit for one reply of one member, so that a dead member does not use up the timeout.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Confirm that the clocks of the nodes are right, and set the cluster's time of day to them.

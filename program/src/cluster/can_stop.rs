@@ -12,11 +12,11 @@ use crate::output::{Failure, say};
 ///
 /// Only voters count that are ready, as `hovercraft cluster wait` defines it. During a change of
 /// the members they must be a majority both before and after it. The command waits until --timeout
-/// for such a majority. The answer reserves nothing, so stop one node at a time, and ask again
+/// for such a majority. The reply reserves nothing, so stop one node at a time, and ask again
 /// before the next.
 ///
 /// No node can stop while the replicas differ and an operator has to decide, or while the service
-/// has panicked during an upgrade. The answer then says what to do.
+/// has panicked during an upgrade. The reply then says what to do.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 0 if the node can stop. Exit code 1 if it cannot, or if that is unknown.\n\n\
     Examples:\n  \

@@ -64,7 +64,7 @@ impl From<OperatorError> for Failure {
     fn from(error: OperatorError) -> Self {
         let failure = Self::new(&error);
         match error {
-            OperatorError::NoAnswer { .. } => failure
+            OperatorError::NoReply { .. } => failure
                 .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
                 .todo("Start the cluster, or add a current member to the configuration."),
             OperatorError::Refused { refusal, .. } => match refusal.reason {

@@ -45,7 +45,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
         findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|leader| outdated(leader, node).or_else(|| behind(node))));
     }
-    let roles = interval.roles.iter().filter(|(_, answer)| answer.is_none()).map(|(name, _)| format!("the {name}"));
+    let roles = interval.roles.iter().filter(|(_, reply)| reply.is_none()).map(|(name, _)| format!("the {name}"));
     findings.extend(interval.silent.iter().map(|id| format!("n{id}")).chain(roles).map(|name| {
         Warning
             .of("NodeDown", format!("{name} does not answer"))
@@ -158,7 +158,7 @@ fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
 
 /// Finds an aggregator that runs, but does not answer the leader.
 fn unused_aggregator(interval: &Interval) -> Option<Finding> {
-    let runs = interval.roles.iter().any(|(name, answer)| *name == "aggregator" && answer.is_some());
+    let runs = interval.roles.iter().any(|(name, reply)| *name == "aggregator" && reply.is_some());
     let [unanswered, confirmed, late] = ["unanswered", "confirmed", "confirmed_late"]
         .map(|end| interval.increase(&format!("node.aggregator_arms_{end}")));
     (runs && unanswered > 0 && confirmed + late == 0).then(|| {
@@ -383,8 +383,8 @@ mod tests {
     fn programs_that_have_missed_a_change_of_the_format_are_named() {
         let missed = |all: &mut Interval| (all.nodes[0].now.format_in_force, all.nodes[2].now.program_format) = (2, 1);
         assert_eq!(causes(missed), ["NodeBehind"]);
-        let unanswered = |all: &mut Interval, answer| {
-            all.roles.push(("aggregator", answer));
+        let unanswered = |all: &mut Interval, reply| {
+            all.roles.push(("aggregator", reply));
             all.nodes[0].now.counters = vec![CounterValue { name: "node.aggregator_arms_unanswered".into(), value: 1 }];
         };
         assert_eq!(causes(|all| unanswered(all, Some(0))), ["aggregator"]);

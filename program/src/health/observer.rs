@@ -83,7 +83,7 @@ impl Observer {
     /// running nodes would otherwise be shown as silent.
     fn ask(&mut self) -> Result<Interval, Failure> {
         let (mut interval, last) = (Interval::default(), &self.last);
-        let (mut answers, mut forbidden) = (BTreeMap::new(), None);
+        let (mut replies, mut forbidden) = (BTreeMap::new(), None);
         thread::scope(|scope| {
             let asked = self
                 .nodes
@@ -99,20 +99,20 @@ impl Observer {
                 *before = now;
             }
             for (id, thread) in asked {
-                let answer = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-                match answer {
-                    Ok(activity) => _ = answers.insert(activity.now.node, (id, activity)),
+                let reply = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                match reply {
+                    Ok(activity) => _ = replies.insert(activity.now.node, (id, activity)),
                     Err(error @ OperatorError::Forbidden(_)) => forbidden = Some(error),
                     Err(_) => {}
                 }
             }
         });
-        if let Some(error) = forbidden.filter(|_| answers.is_empty()) {
+        if let Some(error) = forbidden.filter(|_| replies.is_empty()) {
             return Err(Failure::new(error));
         }
         // With one name for all nodes, only its report tells which node has an address.
         let mut rest = std::mem::take(&mut self.nodes);
-        for (node, (asked, activity)) in answers {
+        for (node, (asked, activity)) in replies {
             self.nodes.extend(rest.remove(&asked).map(|connection| (node, connection)));
             interval.nodes.push(activity);
             if node != asked {
@@ -129,7 +129,7 @@ impl Observer {
 fn ask_node(operator: &mut Operator, address: Address, last: &Interval) -> Result<Activity, OperatorError> {
     let asked = wall_time();
     let report = operator.status(address, TIMEOUT)?;
-    // An equal clock shows a time between question and answer.
+    // An equal clock shows a time between question and reply.
     let ahead = match counter(&report, "process.time_us") {
         0 => 0.0,
         time => (time as f64 - time.max(asked).min(wall_time()) as f64) / 1e6,

@@ -149,7 +149,7 @@ pub struct Timing {
     /// and to count as in step.
     pub fresh: Duration,
     /// Minimum time before an unacknowledged Append is retransmitted. The timeout adapts upwards,
-    /// and doubles while there is no answer.
+    /// and doubles while there is no reply.
     pub append_retry_min: Duration,
     /// Maximum time before an unacknowledged Append is retransmitted, unless two round trips to the
     /// follower take longer.

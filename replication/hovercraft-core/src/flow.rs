@@ -2,7 +2,7 @@
 //! snapshots (protocol.md §7.1, §7.2, §7.4).
 //!
 //! A [`Flow`] limits the bytes in flight with the controller of [`r2p2::congestion`]. A
-//! [`RoundTrip`] says how long to wait for an answer.
+//! [`RoundTrip`] says how long to wait for a reply.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const MIN: usize = 8 << 10;
 /// whole message, so random loss would otherwise allow only one long message in each round trip.
 const LOSS_MAX: usize = 8 << 10;
 
-/// Longest wait for an answer, however long the round trip is.
+/// Longest wait for a reply, however long the round trip is.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The meaning of one round trip for a window.
@@ -107,7 +107,7 @@ impl Flow {
     }
 }
 
-/// The time to wait for the answer of one node. It follows the measured round trip.
+/// The time to wait for the reply of one node. It follows the measured round trip.
 #[derive(Debug)]
 pub(crate) struct RoundTrip {
     estimator: RttEstimator,
@@ -118,14 +118,14 @@ pub(crate) struct RoundTrip {
 }
 
 impl RoundTrip {
-    /// Creates an estimate that waits for `initial` until the first answer, and never less than
+    /// Creates an estimate that waits for `initial` until the first reply, and never less than
     /// `min`. Waits double up to `near_wait_max`, or up to two round trips if that is longer.
     pub(crate) fn new(initial: Duration, min: Duration, near_wait_max: Duration) -> Self {
         let estimator = RttEstimator::new(initial, min, WAIT_MAX.max(near_wait_max));
         Self { estimator, near_wait_max, bound: Duration::ZERO }
     }
 
-    /// Time to wait for the answer to a message that is sent now.
+    /// Time to wait for the reply to a message that is sent now.
     pub(crate) fn timeout(&self) -> Duration {
         self.estimator.timeout().min(self.wait_max())
     }
@@ -135,9 +135,9 @@ impl RoundTrip {
         self.estimator.smoothed()
     }
 
-    /// Records an answer that came `elapsed` after the first copy of its message.
+    /// Records a reply that came `elapsed` after the first copy of its message.
     ///
-    /// If the message was retransmitted, the round trip may be shorter. Such answers still raise the
+    /// If the message was retransmitted, the round trip may be shorter. Such replies still raise the
     /// longest wait step by step. Otherwise every message to a distant node would be repeated, and
     /// its round trip would never be measured.
     pub(crate) fn answered(&mut self, elapsed: Duration, was_retransmitted: bool) {
@@ -150,7 +150,7 @@ impl RoundTrip {
         }
     }
 
-    /// Records that no answer came within `waited`. Returns the next wait.
+    /// Records that no reply came within `waited`. Returns the next wait.
     pub(crate) fn timed_out(&mut self, waited: Duration) -> Duration {
         self.estimator.timed_out(waited);
         self.estimator.doubled(waited).min(self.wait_max())
@@ -167,7 +167,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Sends a message until its answer comes after `round_trip`. Returns the number of repetitions.
+    /// Sends a message until its reply comes after `round_trip`. Returns the number of repetitions.
     fn exchange(estimate: &mut RoundTrip, round_trip: Duration) -> usize {
         let mut wait = estimate.timeout();
         let (mut waited, mut repeats) = (wait, 0);

@@ -17,7 +17,7 @@
 extern crate r2p2;
 
 /// Whether the deliberate mistake of this name is active; see `mutation`. Only test builds have
-/// mutations. In all other builds the answer is the constant `false`, so the mistake is not
+/// mutations. In all other builds the reply is the constant `false`, so the mistake is not
 /// compiled.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {

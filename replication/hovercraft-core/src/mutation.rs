@@ -53,8 +53,8 @@ mutations! {
     // Congestion control.
     SentNotExecuted "sent-not-executed" "§9"
         "An operation that was sent and given up ends as not executed";
-    AnswersMixed "answers-mixed" "§3.2"
-        "A long answer has no digest, so the packets of two answers are joined";
+    RepliesMixed "replies-mixed" "§3.2"
+        "A long reply has no digest, so the packets of two replies are joined";
     // Membership.
     TwoChangesAtOnce "two-changes-at-once" "§7.6"
         "The leader proposes a membership before the previous one is committed";
@@ -174,7 +174,7 @@ mutations! {
     AnyTimeoutNowObeyed "any-timeout-now-obeyed" "§7.3"
         "A node campaigns although a leader of an earlier term asks for it";
     AnyArmedAccepted "any-armed-accepted" "§8"
-        "A leader uses the arm id in the answer to an earlier request";
+        "A leader uses the arm id in the reply to an earlier request";
     AggregatorCountsAnyProcess "aggregator-counts-any-process" "§8"
         "The aggregator counts acknowledgements of a process that the leader does not know";
     // Requests and sessions.

@@ -11,7 +11,7 @@
 extern crate r2p2;
 
 /// Whether the deliberate mistake of this name is active; see `hovercraft_core::mutation`. Without
-/// the feature `mutations` the answer is the constant `false`.
+/// the feature `mutations` the reply is the constant `false`.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($mutation:ident) => {

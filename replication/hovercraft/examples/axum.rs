@@ -27,7 +27,7 @@ async fn add(
         Outcome::Ok(count) => Ok(format!("{count}\n")),
         Outcome::NotExecuted(NotExecuted::Refused(_)) => Err((StatusCode::CONFLICT, "not executed: refused\n")),
         Outcome::NotExecuted(_) => Err((StatusCode::SERVICE_UNAVAILABLE, "not executed: try again\n")),
-        _ => Err((StatusCode::GATEWAY_TIMEOUT, "no answer: it may have been executed\n")),
+        _ => Err((StatusCode::GATEWAY_TIMEOUT, "no reply: it may have been executed\n")),
     }
 }
 

@@ -10,12 +10,12 @@ pub mod subject;
 
 use r2p2::Instant;
 
-/// One operation of one client, from its invocation to its answer, if it was answered.
+/// One operation of one client, from its invocation to its reply, if it was answered.
 ///
 /// | `ret` | `output` | meaning |
 /// |---|---|---|
 /// | some | some | answered: took effect between `call` and `ret`, with this output |
-/// | some | none | executed by `ret`, but the answer is lost (protocol.md §3.3) |
+/// | some | none | executed by `ret`, but the reply is lost (protocol.md §3.3) |
 /// | none | none | unknown: takes effect at any time after `call`, or never (protocol.md §6.9) |
 ///
 /// An operation that was certainly not executed is not kept. The history only counts it
@@ -30,7 +30,7 @@ pub struct Operation<I, O> {
     pub ret: Option<Instant>,
     /// The request.
     pub input: I,
-    /// The answer.
+    /// The reply.
     pub output: Option<O>,
 }
 
@@ -69,7 +69,7 @@ impl<I, O> History<I, O> {
         Ticket(self.slots.len() - 1)
     }
 
-    /// Records the answer of an operation.
+    /// Records the reply of an operation.
     ///
     /// # Panics
     /// If the operation already has an outcome, or if `now` is before its invocation.
@@ -77,7 +77,7 @@ impl<I, O> History<I, O> {
         self.close(ticket, now).output = Some(output);
     }
 
-    /// Records that the operation has been executed, but that its answer is lost.
+    /// Records that the operation has been executed, but that its reply is lost.
     ///
     /// # Panics
     /// If the operation already has an outcome, or if `now` is before its invocation.
@@ -134,7 +134,7 @@ impl<I, O> History<I, O> {
         let slot = self.slots[ticket.0].as_mut();
         let operation = slot.filter(|operation| operation.ret.is_none());
         let Some(operation) = operation else { panic!("{ticket:?} already has an outcome") };
-        assert!(operation.call <= now, "{ticket:?} has an answer from before it was invoked");
+        assert!(operation.call <= now, "{ticket:?} has a reply from before it was invoked");
         operation.ret = Some(now);
         operation
     }
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "already has an outcome")]
-    fn a_second_answer_panics() {
+    fn a_second_reply_panics() {
         let mut history = History::new();
         let ticket = history.call(1, at(1), ());
         history.ret(ticket, at(2), ());
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "before it was invoked")]
-    fn an_answer_before_the_invocation_panics() {
+    fn a_reply_before_the_invocation_panics() {
         let mut history = History::new();
         let ticket = history.call(1, at(2), ());
         history.ret(ticket, at(1), ());

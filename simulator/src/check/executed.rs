@@ -249,7 +249,7 @@ impl Progress {
 }
 
 impl Executed {
-    /// Returns each write with its context and its answer, in the order of the log.
+    /// Returns each write with its context and its reply, in the order of the log.
     pub fn writes(&self) -> impl Iterator<Item = (&Bytes, QueryContext, &Answer)> {
         self.calls.values().filter_map(|(call, done, _)| match &call.action {
             Action::Write(request) => Some((request, call.context, &done.answer)),
@@ -390,7 +390,7 @@ impl Executed {
         self.indices.get(request).into_iter().flatten().copied()
     }
 
-    /// Returns the calls of a request at this index, with their answers.
+    /// Returns the calls of a request at this index, with their replies.
     pub(crate) fn answers(&self, index: LogIndex, request: &Bytes) -> impl Iterator<Item = (&Call, &Answer)> {
         let writes = self.calls.range((index, 0)..=(index, u32::MAX)).map(|(_, call)| call);
         let reads = self.reads.get(&index).into_iter().flatten();

@@ -1,9 +1,9 @@
-//! Checks of a finished run: the answers that clients have received, against the log that the nodes
+//! Checks of a finished run: the replies that clients have received, against the log that the nodes
 //! have executed.
 //!
 //! | check | finds |
 //! |---|---|
-//! | every answer is that of an execution | mixed up, damaged or invented replies |
+//! | every response is that of an execution | mixed up, damaged or invented replies |
 //! | exactly the requests that the version lacks are refused | misread or rejected requests |
 //! | operations do not take effect more often than clients have submitted them | lost deduplication |
 //! | the log agrees with real time | stale reads |
@@ -39,7 +39,7 @@ pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> 
     })
 }
 
-/// Length in bytes up to which an answer certainly has only one packet.
+/// Length in bytes up to which a reply certainly has only one packet.
 const UNMIXED_MAX: usize = 1024;
 
 /// Returns the last calls in the log that shows a mistake, or else in the first log.
@@ -58,7 +58,7 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
         return Verdict::Clean;
     }
     // A worker without a log executes copies that the network has made, and every node executes
-    // copies of sessionless reads. The parts of two long answers may then be mixed, unless
+    // copies of sessionless reads. The parts of two long replies may then be mixed, unless
     // the client has a key and therefore gets a digest.
     let executes_copies = options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
     let is_long =
@@ -66,14 +66,14 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     let may_mix =
         |operation: &Operation| !options.seals && (executes_copies || operation.is_read) && is_long(operation);
     let mut checked = operations.iter().filter(|operation| operation.has_session || !may_mix(operation));
-    if let Some(what) = checked.find_map(|operation| wrong_answer(plan, &logs, operation)) {
-        return Verdict::Safety(Violation::InvalidAnswer { what });
+    if let Some(what) = checked.find_map(|operation| wrong_reply(plan, &logs, operation)) {
+        return Verdict::Safety(Violation::InvalidReply { what });
     }
     if let Some(what) = wrong_refusal(plan, &logs, operations) {
-        return Verdict::Safety(Violation::InvalidAnswer { what });
+        return Verdict::Safety(Violation::InvalidReply { what });
     }
     if let Some(what) = logs.iter().find_map(|log| (plan.audit)(log)) {
-        return Verdict::Safety(Violation::InvalidAnswer { what });
+        return Verdict::Safety(Violation::InvalidReply { what });
     }
     for log in &mut logs {
         log.finding = replay(plan, log, &mut stream(options.seed, "restores", 0));
@@ -84,10 +84,10 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     // The workers of a router are independent, so there is no common log.
     let (None, [log]) = (options.router(), &logs[..]) else { return Verdict::Clean };
     if let Some(what) = executed_too_often(plan, log, operations) {
-        return Verdict::Safety(Violation::InvalidAnswer { what });
+        return Verdict::Safety(Violation::InvalidReply { what });
     }
     if let Some(what) = against_real_time(plan, operations) {
-        return Verdict::Safety(Violation::StaleAnswer { what });
+        return Verdict::Safety(Violation::StaleReply { what });
     }
     let indices = indices(log, operations);
     let mut undecided = Verdict::Clean;
@@ -102,8 +102,8 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     undecided
 }
 
-/// Describes an answer that no execution of the request has given.
-fn wrong_answer(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Operation) -> Option<String> {
+/// Describes a reply that no execution of the request has given.
+fn wrong_reply(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Operation) -> Option<String> {
     let received = match &operation.end.as_ref()?.1 {
         Outcome::Ok(reply) => Answer::Reply(reply.clone()),
         Outcome::ServiceError(message) => Answer::Error(message.clone()),
@@ -228,8 +228,8 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
     })
 }
 
-/// Returns for each operation the index at which it was executed, if any. Equal writes without an
-/// answer get the indices that are left, in the order of their submission.
+/// Returns for each operation the index at which it was executed, if any. Equal writes without a
+/// reply get the indices that are left, in the order of their submission.
 pub(crate) fn indices(log: &Executed, operations: &[Operation]) -> Vec<Option<LogIndex>> {
     let mut left: BTreeMap<&Bytes, VecDeque<LogIndex>> = BTreeMap::new();
     for operation in operations {

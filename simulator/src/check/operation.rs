@@ -22,7 +22,7 @@ pub(crate) struct Operation {
     pub(crate) call: Instant,
     /// Time and outcome, if there is one. A cancelled operation has an unknown outcome.
     pub(crate) end: Option<(Instant, Outcome)>,
-    /// Index at which the service has executed it, as follows from the entry that the answer named.
+    /// Index at which the service has executed it, as follows from the entry that the reply named.
     pub(crate) index: Option<LogIndex>,
 }
 

@@ -313,7 +313,7 @@ impl Texts {
         text
     }
 
-    /// Describes the answer to a request.
+    /// Describes the reply to a request.
     pub(super) fn answer(&self, answer: &Answer) -> String {
         match answer {
             Answer::Reply(reply) => shorten(&(self.reply)(reply)),

@@ -97,7 +97,7 @@ impl Calls {
         if entry.kind == EntryKind::Tick {
             self.keep_up(&TickEntry::parse(body).unwrap_or_default(), sessions);
         }
-        // The module `answers` checks the call of a request on every node.
+        // The module `replies` checks the call of a request on every node.
         let is_request = usize::from(matches!(effect, Effect::Wrote | Effect::Queried));
         let callbacks = calls.get(is_request..).unwrap_or_default();
         invariant!(are_calls(callbacks, after), "the entry causes only the callbacks {after:?}");

@@ -36,7 +36,7 @@
 //! | 8 | log time never decreases | [`log_time`] |
 //! | 8 | session tables, cached replies and expiry depend only on the log: hashes | [`same_state`] |
 //! | 8 | the same, for the decisions that they lead to | [`at_most_once`] |
-//! | 9 | all answers to a write are equal, and all that name one entry to a read | [`same_answer`] |
+//! | 9 | all replies to a write are equal, and all that name one entry to a read | [`same_reply`] |
 //! | 9 | clients see a linearizable history (checked after a run) | [`history::linearizability`] |
 //! | 10 | equal logs lead to equal states | [`same_state`] |
 //! | 11 | everything is bounded | [`memory`] |
@@ -53,7 +53,7 @@
 //! | 3.8 | a node executes the operations that a bundle holds, each with its own number | [`bundled`] |
 //! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
 //! | 4 | no two processes answer each other for ever | [`exchanges`] |
-//! | 5.7 | the replier alone answers, with the reply of the service, which the session keeps | [`answers`] |
+//! | 5.7 | the replier alone answers, with the reply of the service, which the session keeps | [`replies`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`process::direct_reads`] |
 //! | 5.8 | a direct read runs behind an entry that is proposed after it was sent | [`stated`] |
 //! | 5.10, 5.11 | the service learns of each session and its end; nodes keep its messages | [`calls`] |
@@ -93,7 +93,6 @@
 
 pub mod admission;
 pub mod aggregated;
-pub mod answers;
 pub mod at_most_once;
 pub mod bodies;
 pub mod bundled;
@@ -123,10 +122,11 @@ pub mod process;
 pub mod read_only;
 pub mod recent;
 pub mod replier_queue;
+pub mod replies;
 pub mod restored;
 pub mod routing;
-pub mod same_answer;
 pub mod same_log;
+pub mod same_reply;
 pub mod same_state;
 pub mod sealed;
 pub mod self_check;
@@ -204,7 +204,7 @@ pub struct Checkers {
     calls: calls::Calls,
     plain_once: plain_once::PlainOnce,
     log_time: log_time::LogTime,
-    same_answer: same_answer::SameAnswer,
+    same_reply: same_reply::SameReply,
     aggregated: aggregated::Aggregated,
     numbers: bundled::Numbers,
     /// Number of callbacks of each node's service so far, and the version that it executes.
@@ -249,7 +249,7 @@ impl Checkers {
             // request at different moments.
             plain_once: plain_once::PlainOnce::new(config.limits.plain),
             log_time: log_time::LogTime::default(),
-            same_answer: same_answer::SameAnswer::default(),
+            same_reply: same_reply::SameReply::default(),
             aggregated: aggregated::Aggregated::default(),
             numbers: bundled::Numbers::default(),
             callbacks: BTreeMap::new(),
@@ -321,9 +321,9 @@ impl Checkers {
 
     /// Records an entry that workers may answer before any node has executed it in log order.
     pub(crate) fn scheduled(&mut self, Committed { index, entry, part, .. }: &Committed) {
-        self.same_answer.ordered(entry);
+        self.same_reply.ordered(entry);
         if !part.is_last {
-            self.same_answer.precedes_others(*index, entry);
+            self.same_reply.precedes_others(*index, entry);
         }
     }
 
@@ -502,7 +502,7 @@ impl Checkers {
 
     /// Checks a packet that a node sends to a client.
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
-        self.same_answer.answered(node, packet)
+        self.same_reply.answered(node, packet)
     }
 
     /// Checks an entry that a node has executed, or one operation of a bundle.
@@ -635,7 +635,7 @@ impl Checkers {
 
     /// Checks a node that answers a read that has no log entry of its own.
     pub(crate) fn read_directly(&mut self, node: &Node, applied: LogIndex, request: &RequestHead) -> Result {
-        self.same_answer.ordered(&Entry { read_only: true, request: *request, ..Entry::term_start() });
+        self.same_reply.ordered(&Entry { read_only: true, request: *request, ..Entry::term_start() });
         self.stated.reads(node.me().node(), (node.consensus().log().term_at(applied), applied), request)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! - An outcome that a node decides is that of the datagram that has just arrived. This datagram
 //!   names the operation and its cluster.
-//! - An answer of one packet ends its operation at once.
+//! - A reply of one packet ends its operation at once.
 //! - An operation that was sent never ends as unsent. Only a DROP of a request without a session
 //!   says that it was not executed, so such a request is sent once.
 //! - No operation stays in flight when the client has changed to another cluster.
@@ -66,17 +66,15 @@ impl Outcomes {
         reply_max: usize,
         ticket_of: impl Fn(&Header) -> Option<Ticket>,
     ) {
-        for (answer, body) in bundles::operations(packet) {
-            let (of, is_whole) = (&answer.extensions, answer.first && answer.last && body.len() <= reply_max);
+        for (reply, body) in bundles::operations(packet) {
+            let (of, is_whole) = (&reply.extensions, reply.first && reply.last && body.len() <= reply_max);
             let is_usual = of.bundle.is_none() && of.digest.is_none() && of.status != Some(ReplyStatus::NotLeader);
             let is_named = |(request, _): &(Header, _)| {
                 let asked = &request.extensions;
-                names(&answer, request)
-                    && of.cluster == asked.cluster
-                    && of.session.is_some() == asked.session.is_some()
+                names(&reply, request) && of.cluster == asked.cluster && of.session.is_some() == asked.session.is_some()
             };
-            if answer.kind == MessageType::Response && is_whole && is_usual {
-                self.answered.extend(ticket_of(&answer).filter(|of| self.sent.get(of).is_some_and(is_named)));
+            if reply.kind == MessageType::Response && is_whole && is_usual {
+                self.answered.extend(ticket_of(&reply).filter(|of| self.sent.get(of).is_some_and(is_named)));
             }
         }
         self.arrived = Some((from, packet.clone()));
@@ -93,7 +91,7 @@ impl Outcomes {
             bundles::operations(packet)
                 .any(|(answer, body)| answer.kind == kind && names(&answer, request) && fits(*source, &answer, body))
         };
-        // Only the first packet of an answer has its status.
+        // Only the first packet of a reply has its status.
         let is_answer = |status, reply: Option<&Bytes>| {
             has_arrived(MessageType::Response, &|source, Header { first, last, extensions, .. }, body| {
                 let has_body = |reply: &Bytes| (!first || reply.starts_with(body)) && (!last || reply.ends_with(body));
@@ -131,7 +129,7 @@ impl Outcomes {
         self.arrived = None;
         let ignored = self.answered.drain(..).find(|ticket| self.sent.contains_key(ticket));
         if let Some(ticket) = ignored {
-            return self.violation(format!("ignores the answer to {ticket:?}"));
+            return self.violation(format!("ignores the reply to {ticket:?}"));
         }
         let is_stale = |(request, _): &(Header, _)| request.extensions.cluster.is_some_and(|named| named != cluster);
         if std::mem::replace(&mut self.cluster, cluster) != cluster && self.sent.values().any(is_stale) {

@@ -46,7 +46,7 @@ impl Restored {
     }
 
     /// Restores the present state of the original, unless the copy follows an earlier snapshot.
-    /// No answer of the original may wait for a flush.
+    /// No reply of the original may wait for a flush.
     ///
     /// # Errors
     /// The copy cannot restore the snapshot, or has another state afterwards.
@@ -98,15 +98,15 @@ impl Restored {
         Ok(())
     }
 
-    /// Takes the `answers` that a flush of the original has sent.
+    /// Takes the `replies` that a flush of the original has sent.
     ///
     /// # Errors
     /// The copy sends other ones, or cannot be restored.
-    pub fn flush(&mut self, answers: &[(Address, Bytes)], original: &Applier) -> Result {
+    pub fn flush(&mut self, replies: &[(Address, Bytes)], original: &Applier) -> Result {
         let mut sent = Vec::new();
         self.copy.flush(&mut |to, packet| sent.extend(bundles::has_answers(&packet).then_some((to, packet))));
-        if self.since.is_some() && sent != answers {
-            return Err(self.violation(format!("at index {} it sends {sent:?}, not {answers:?}", original.applied())));
+        if self.since.is_some() && sent != replies {
+            return Err(self.violation(format!("at index {} it sends {sent:?}, not {replies:?}", original.applied())));
         }
         if std::mem::take(&mut self.is_due) { self.restore(original) } else { Ok(()) }
     }

@@ -5,7 +5,7 @@
 //! - A protector passes on only packets that a protector has sealed, and only unaltered.
 //! - It passes on each request, announcement and message of a member at most once.
 //! - It passes on none of these from before its own start, or for another receiver.
-//! - The protector of a node passes on a request only if its answer goes to its sender, or is short.
+//! - The protector of a node passes on a request only if its reply goes to its sender, or is short.
 //!   An attacker who reads the packets to another host can also bring that host's token to the
 //!   sender. The token then proves all that it can.
 //! - During a replacement of keys, a node or a network role knows the key of each packet for it.
@@ -73,7 +73,7 @@ struct PacketRecord {
     position: usize,
     /// Upper bound on the time of the packet's salt.
     salt_time_max: WallTime,
-    /// Number of the secret that its sender uses, from 0. An answer may be under an earlier one.
+    /// Number of the secret that its sender uses, from 0. A reply may be under an earlier one.
     secret: u32,
     wire: Bytes,
     passed_by: Vec<ProtectorId>,
@@ -176,7 +176,7 @@ impl SealedPackets {
         }
     }
 
-    /// Records the destination of a sealed packet. An answer or a challenge to a client has the
+    /// Records the destination of a sealed packet. A reply or a challenge to a client has the
     /// token for that address.
     pub fn addressed(&mut self, wire: &[u8], to: Address) {
         if PacketName::of(wire).is_some_and(|name| name.has(&[Purpose::Answer])) {
@@ -205,7 +205,7 @@ impl SealedPackets {
         if packet.secret < protector.steps / 3 {
             return broken(format!("accepts a packet of {sender} under a key that was dropped"));
         }
-        // The cores recognise old answers and old FEEDBACK by their names (rules 9 and 15).
+        // The cores recognise old replies and old FEEDBACK by their names (rules 9 and 15).
         if name.has(&[Purpose::Answer, Purpose::Refusal, Purpose::Feedback]) {
             return Ok(());
         }
@@ -222,7 +222,7 @@ impl SealedPackets {
             && let Some(at) = answered_at(wire, from).filter(|at| at.ip() != client_address(number).ip())
             && (!has_token_for(at) || has_token_for(client_address(number)))
         {
-            return broken(format!("accepts a request of {sender} whose answer goes to {at}"));
+            return broken(format!("accepts a request of {sender} whose reply goes to {at}"));
         }
         match packet.receiver {
             // All aggregators have one address.
@@ -244,7 +244,7 @@ fn token_of(wire: &[u8]) -> Option<Token> {
     seal_of(wire)?[TOKEN_AT..].first_chunk().copied()
 }
 
-/// Returns the address that gets the answer to a request from the address `from`. `None` for a
+/// Returns the address that gets the reply to a request from the address `from`. `None` for a
 /// request for a session or for the members, which needs no token.
 fn answered_at(wire: &[u8], from: Address) -> Option<Address> {
     let extensions = Packet::new_checked(wire).and_then(|packet| Header::parse(&packet)).ok()?.extensions;
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_may_go_to_another_host_only_with_a_token_for_that_host_alone() {
+    fn a_reply_may_go_to_another_host_only_with_a_token_for_that_host_alone() {
         for (hosts, is_exempt) in [(&[][..], false), (&[1], false), (&[0], true), (&[0, 1], false)] {
             let (mut checker, mut request) = (SealedPackets::default(), wire(Purpose::Request, 1).to_vec());
             // The request has a single packet.
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_answer_or_a_packet_from_a_clock_that_is_ahead_may_be_older_than_its_receiver() {
+    fn only_a_reply_or_a_packet_from_a_clock_that_is_ahead_may_be_older_than_its_receiver() {
         for (purpose, lead, is_exempt) in [
             (Purpose::Request, CLOCK_TOLERANCE, false),
             (Purpose::Request, CLOCK_TOLERANCE + 1, true),

@@ -1,6 +1,6 @@
 //! A client uses its sessions as protocol.md §3.3, §5.8, §5.10 and §5.11 say.
 //!
-//! - A session opens only with the answer to the client's latest request for one, and is left
+//! - A session opens only with the reply to the client's latest request for one, and is left
 //!   after the status EXPIRED. An application that has chosen an expiry time learns of each end.
 //! - Each operation has a new seq within the window. The first unacknowledged seq passes each
 //!   operation that has ended, and no other.
@@ -107,15 +107,15 @@ impl SessionUse {
     /// Checks a datagram that the client `core` has just handled.
     ///
     /// # Errors
-    /// The client has opened a session without the answer to its request.
+    /// The client has opened a session without the reply to its request.
     pub fn received(&mut self, packet: &[u8], core: &Client) -> Result {
         let header = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)).ok();
         let answer_to = |request: &Header| {
-            let answer = header.filter(|of| of.kind == MessageType::Response && of.rid == request.rid)?.extensions;
-            let (said, asked) = (answer.session?, request.extensions.session?);
+            let reply = header.filter(|of| of.kind == MessageType::Response && of.rid == request.rid)?.extensions;
+            let (said, asked) = (reply.session?, request.extensions.session?);
             let is_named = if asked.client == 0 { said.seq == asked.seq } else { said == asked };
-            let is_of_cluster = answer.cluster.zip(request.extensions.cluster).is_none_or(|(of, ours)| of == ours);
-            (is_named && is_of_cluster).then_some((said.client, answer.status))
+            let is_of_cluster = reply.cluster.zip(request.extensions.cluster).is_none_or(|(of, ours)| of == ours);
+            (is_named && is_of_cluster).then_some((said.client, reply.status))
         };
         if let Some((request, sent, taken)) = &self.update
             && let Some((id, status)) = answer_to(request)
@@ -129,7 +129,7 @@ impl SessionUse {
         let used = asked.map(|(_, sent)| sent);
         self.sessions.insert(id, Session { used, has_older_events: core.has_event(), ..Session::default() });
         (self.current, self.owes_end) = (Some(id), true);
-        self.demand(used.is_some(), id, "opens the session without the answer to its request")
+        self.demand(used.is_some(), id, "opens the session without the reply to its request")
     }
 
     /// Records the outcome of an operation whose `first` packet was sent at the time `sent`.

@@ -1,4 +1,4 @@
-//! An entry states what its client has stated: where the answer goes, and which operations the
+//! An entry states what its client has stated: where the reply goes, and which operations the
 //! client has given up (protocol.md §3.3). Nothing of that may get lost or change on the way to the
 //! leader, which may be a detour over other nodes.
 //!

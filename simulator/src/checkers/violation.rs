@@ -397,12 +397,12 @@ pub enum Violation {
          {node}, and {known:?} on another node"
     )]
     EffectsDiffer { node: NodeId, index: LogIndex, found: Effect, known: Effect },
-    /// See [`super::same_answer`].
+    /// See [`super::same_reply`].
     #[error(
-        "all answers to an operation are equal (protocol.md §6.9): {first} answers seq {seq} of session {client} with \
+        "all replies to an operation are equal (protocol.md §6.9): {first} answers seq {seq} of session {client} with \
          {known:02x?} (entry {first_index}), and {second} with {found:02x?} (entry {second_index})"
     )]
-    AnswersDiffer {
+    RepliesDiffer {
         client: u64,
         seq: u64,
         first: NodeId,
@@ -451,9 +451,9 @@ pub enum Violation {
     /// See [`history::linearizability`].
     #[error("clients see a linearizable history (protocol.md §6.9): part {part}: {verdict}")]
     NotLinearizable { part: String, verdict: String },
-    /// A client received an answer that the service never gives.
+    /// A client received a reply that the service never gives.
     #[error("clients receive valid answers (protocol.md §6.9): {what}")]
-    InvalidAnswer { what: String },
+    InvalidReply { what: String },
     /// See [`super::matched`].
     #[error(
         "a follower acknowledges only its leader's entries (protocol.md §5.5): {node} acknowledges entry {index} \
@@ -493,9 +493,9 @@ pub enum Violation {
     /// See [`super::calls`].
     #[error("the log decides the calls of the service (protocol.md §5.9): at index {index}, this fails: {what}")]
     WrongCalls { index: LogIndex, what: String },
-    /// See [`super::answers`].
-    #[error("a node sends exactly the answers that its work demands (protocol.md §5.7): on {node}, {what}")]
-    WrongAnswers { node: NodeId, what: String },
+    /// See [`super::replies`].
+    #[error("a node sends exactly the replies that its work demands (protocol.md §5.7): on {node}, {what}")]
+    WrongReplies { node: NodeId, what: String },
     /// A client has done more than its key permits.
     #[error("a client has only the rights of its key (protocol.md §3.5): index {index} holds {what}")]
     RightsExceeded { index: LogIndex, what: &'static str },
@@ -522,7 +522,7 @@ pub enum Violation {
     ClustersMix { what: String },
     /// The order of the log contradicts real time.
     #[error("an operation sees all operations that were answered before it (protocol.md §6.9): {what}")]
-    StaleAnswer { what: String },
+    StaleReply { what: String },
     /// Copies of the service differ although they have executed the same log; see
     /// [`crate::check()`].
     #[error("the service is not deterministic: {what}")]

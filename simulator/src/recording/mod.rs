@@ -34,7 +34,7 @@ pub struct RecordingConfig {
     pub moments_max: usize,
     /// Describes the body of a request in a few words.
     pub request: fn(&[u8]) -> String,
-    /// Describes the body of a successful answer in a few words.
+    /// Describes the body of a successful reply in a few words.
     pub reply: fn(&[u8]) -> String,
 }
 

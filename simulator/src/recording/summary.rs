@@ -210,11 +210,11 @@ fn acknowledgement(term: u64, ack: &AppendAck) -> String {
         Some(reject) => format!("rejects {}, try {} of term {}", reject.index, reject.hint, reject.hint_term),
         None => format!("match {matched}"),
     };
-    let answers = if *heartbeat { " (heartbeat)" } else { "" };
+    let replies = if *heartbeat { " (heartbeat)" } else { "" };
     let under = if *arm == 0 { String::new() } else { format!(", arm id {:08x}", arm >> 32) };
     let asks =
         if ack.read_question == 0 { String::new() } else { format!(", asks for read index {}", ack.read_question) };
-    format!("term {term}: {says}, commit {commit}, applied {applied}{answers}{under}{asks}")
+    format!("term {term}: {says}, commit {commit}, applied {applied}{replies}{under}{asks}")
 }
 
 /// The first 32 bits of a request's identity, which is enough to tell requests apart.

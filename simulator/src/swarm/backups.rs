@@ -86,6 +86,6 @@ pub fn is_exempt(error: &BackupError) -> bool {
         BackupError::NoLeader(_)
             | BackupError::NoSuchNode
             | BackupError::NotTaken(_)
-            | BackupError::Operator(OperatorError::NoAnswer { .. } | OperatorError::Refused { .. })
+            | BackupError::Operator(OperatorError::NoReply { .. } | OperatorError::Refused { .. })
     )
 }

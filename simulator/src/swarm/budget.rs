@@ -18,7 +18,7 @@ use crate::checkers::{self, Violation};
 use crate::world::{Sent, Traffic};
 
 /// Factor by which the traffic may exceed that of the normal case. Timers are not exact, and a
-/// timeout may end just before the answer arrives.
+/// timeout may end just before the reply arrives.
 const SLACK: f64 = 1.25;
 /// Interval at which nodes state their hashes, and announce themselves to a gateway or router.
 pub(super) const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
@@ -226,7 +226,7 @@ struct Prices {
     to_nodes: f64,
     /// 1 if there is a gateway or router, else 0.
     frontends: f64,
-    /// Answers to one request. A direct copy may be executed before that of the gateway arrives.
+    /// Replies to one request. A direct copy may be executed before that of the gateway arrives.
     answers: f64,
     /// Number of clients with sessions.
     clients: f64,
@@ -282,7 +282,7 @@ impl Prices {
         self.message(MEMBER_LEN * self.members as usize)
     }
 
-    /// A message of the leader to all followers, and their answers.
+    /// A message of the leader to all followers, and their replies.
     fn round(&self, len: usize) -> Cost {
         let direct = self.message(len) * self.to_group + self.message(0) * (self.running - 1.0);
         // The aggregator passes an Append on, and announces its commit.
@@ -358,7 +358,7 @@ impl Prices {
         self.message(self.packet_max - SHORT_LEN) + self.update()
     }
 
-    /// A keep-alive or a SACK of a client, its answer, and the FEEDBACK about it.
+    /// A keep-alive or a SACK of a client, its reply, and the FEEDBACK about it.
     fn update(&self) -> Cost {
         self.message(0) * (self.to_nodes + (1.0 + self.frontends) * self.answers)
     }

@@ -194,7 +194,7 @@ impl fmt::Display for Options {
             f,
             "workload   {clients} clients with sessions, {plain_clients} without, {operations} operations each \
              ({pipeline} in flight, mean pause {think:?}), {registers} registers, get:set:cas:add {mix:?}, cancelled \
-             {cancels}, large requests {large}, oversized requests {oversized}, long answers {long_replies}, wrong \
+             {cancels}, large requests {large}, oversized requests {oversized}, long replies {long_replies}, wrong \
              kinds {wrong_kinds}, policy {policy:?}, window of {seq_window} seqs, rests until expiry {rests}"
         )
     }

@@ -111,8 +111,8 @@ pub enum FaultKind {
     SnapshotStoreFull,
     /// A bit flips in the newest snapshot of a running node, or in a record of its journal.
     BitRot,
-    /// Copies of the answers to a client arrive much later, when it has used their rids again.
-    LateAnswers,
+    /// Copies of the replies to a client arrive much later, when it has used their rids again.
+    LateReplies,
     /// The next step of one kind takes long on each node, or a node hangs directly after its start.
     SlowStep,
     /// No node reaches another one, for longer than short sessions last.
@@ -203,7 +203,7 @@ pub(super) const PROFILES: &[Profile] =
         kind(FaultKind::WrongDate, "wrongdate", (5, 0), |o| any(o.wrong_dates)),
         kind(FaultKind::SnapshotStoreFull, "archivefull", (6, 5), |o| any(o.disk_faults)),
         kind(FaultKind::BitRot, "bitrot", (2, 0), |o| any(o.disk_faults && o.disk.is_some())),
-        kind(FaultKind::LateAnswers, "lateanswers", (2, 3), |o| any(o.few_rids.is_some() && o.router().is_none())),
+        kind(FaultKind::LateReplies, "lateanswers", (2, 3), |o| any(o.few_rids.is_some() && o.router().is_none())),
         kind(FaultKind::SlowStep, "slowstep", (1, 4), |o| any(o.slow_steps && o.mode != Mode::Unreplicated)),
         kind(FaultKind::Outage, "outage", (3, 4), |o| o.outage_min().is_some().into()),
         kind(FaultKind::Tail, "tail", (4, 2), |o| {

@@ -314,7 +314,7 @@ impl Injector {
             FaultKind::VoteRot => (1..=world.hosts())
                 .filter(|_| rng.random())
                 .for_each(|id| world.host_mut(id).volume_mut().rot_at_vote()),
-            FaultKind::LateAnswers => {
+            FaultKind::LateReplies => {
                 let client = options.plain_clients + rng.random_range(0..options.clients);
                 self.stragglers.start_answers(world, fault.id, client);
             }

@@ -44,7 +44,7 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
             world.block(Party::Node(other), Party::Node(one));
         }
         LastingFault::Deaf => {
-            // Followers must repeat these answers, because the leader hears no retransmission.
+            // Followers must repeat these replies, because the leader hears no retransmission.
             let (mut first, until) = (0..3, world.now() + Duration::from_millis(50));
             world.lose_when(move |flight| flight.what == "response" && flight.at < until && first.next().is_some());
             world.lose_when(move |flight| {

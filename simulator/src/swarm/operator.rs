@@ -558,7 +558,7 @@ pub fn known_batch(world: &World, id: u16) -> Option<u64> {
 }
 
 /// Returns whether every client that needs addresses of nodes knows one that stays. It learns the
-/// others with its next answer.
+/// others with its next reply.
 fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool) -> bool {
     // A member that leaves is part of the membership until the change is finished.
     let stays = |at: &Address| {

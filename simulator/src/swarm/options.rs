@@ -233,7 +233,7 @@ pub struct Options {
     pub registers: u64,
     /// Weights of the operations get, set, cas and add.
     pub mix: [u32; 4],
-    /// Share of operations that want a longer answer than 8 bytes.
+    /// Share of operations that want a longer reply than 8 bytes.
     pub long_replies: f64,
     /// Share of operations that the client takes for a read although they write, or the reverse.
     pub wrong_kinds: f64,
@@ -248,7 +248,7 @@ pub struct Options {
     pub large: f64,
     /// Share of requests that are longer than the nodes accept.
     pub oversized: f64,
-    /// Mean time between an answer and the client's next operation.
+    /// Mean time between a reply and the client's next operation.
     pub think: Duration,
     /// Share of operations after which a client stays idle until its session expires.
     pub rests: f64,
@@ -278,7 +278,7 @@ pub struct Options {
     pub abandons: bool,
     /// Whether windows and queues are small, and counters begin just before they wrap.
     pub small_windows: bool,
-    /// Number of rids of the clients with sessions, if they have few. Copies of answers then arrive
+    /// Number of rids of the clients with sessions, if they have few. Copies of replies then arrive
     /// late at times.
     pub few_rids: Option<usize>,
     /// Whether single steps with snapshots, reads of the journal, and starts are slow.
@@ -519,7 +519,7 @@ impl Options {
         config.sessions.seq_window = self.seq_window;
         config.client.seq_window = self.seq_window;
         config.sessions.cache_bytes_max = self.reply_cache_bytes_max;
-        // A client that gave up would hide a missing answer.
+        // A client that gave up would hide a missing reply.
         config.client.give_up = Duration::from_secs(3600);
         config.client.remote = self.nats || self.multicast_failures;
         config.client.direct_reads = self.direct_reads;

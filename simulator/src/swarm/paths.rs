@@ -26,7 +26,7 @@ impl PathFaults {
             FaultKind::Nat => {
                 // Clients without a session come first. They cannot retransmit.
                 let client = options.plain_clients + rng.random_range(0..options.clients);
-                // Answers to requests through a gateway do not pass a symmetric NAT (protocol.md
+                // Replies to requests through a gateway do not pass a symmetric NAT (protocol.md
                 // §7.16).
                 let strictest = if options.gateway.is_some() { Nat::Cone } else { Nat::Symmetric };
                 world.set_nat(client, [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)]);

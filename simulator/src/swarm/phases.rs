@@ -247,8 +247,8 @@ fn judge_run(
     if let Some(what) = watch.first() {
         return Verdict::Safety(Violation::ErrorLogged { what });
     }
-    if let Some(invalid_answer) = &workload.invalid_answer {
-        return Verdict::Safety(Violation::InvalidAnswer { what: invalid_answer.clone() });
+    if let Some(invalid_reply) = &workload.invalid_reply {
+        return Verdict::Safety(Violation::InvalidReply { what: invalid_reply.clone() });
     }
     let verdict = judge::judge(options, plan, &workload.logs, &workload.operations);
     if matches!(verdict, Verdict::Safety(_)) {

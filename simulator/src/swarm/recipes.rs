@@ -10,7 +10,7 @@
 //! - When a node stops, the other members that have their data are a quorum.
 //! - When `cluster wait` returns, each awaited node is a member, and has its vote.
 //!
-//! An answer reserves nothing. So the operator gives up if a machine fails for good meanwhile.
+//! A reply reserves nothing. So the operator gives up if a machine fails for good meanwhile.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -134,12 +134,12 @@ impl Recipe {
         if self.names_nodes {
             self.step = Step::Asks { id };
             operator.terminal().start(world, "can-stop", Some(id), async move |operator| {
-                // A cluster that never answers must not pass for one that objects.
+                // A cluster that never replies must not pass for one that objects.
                 operator.overview(UNLIMITED).await?;
                 match operator.can_stop(NodeId(id), 2 * BRIEFLY).await {
                     Ok(verdict) => Ok(verdict.reasons.is_empty()),
                     // A fault may silence all nodes for longer than this time limit.
-                    Err(OperatorError::NoAnswer { .. }) => Ok(false),
+                    Err(OperatorError::NoReply { .. }) => Ok(false),
                     Err(error) => Err(error),
                 }
             });
@@ -183,7 +183,7 @@ impl Recipe {
     }
 
     /// Checks the nodes for which `cluster wait` has waited. Any of them may have crashed since its
-    /// answer, so only facts count that a crash does not change.
+    /// reply, so only facts count that a crash does not change.
     fn check_ready(&self, world: &mut World, operator: &Operator, started: Option<u16>) {
         let members = operator.committed();
         let all = members.members.keys().map(|member| member.node().0).filter(|_| !self.names_nodes);

@@ -221,15 +221,15 @@ mod tests {
     use super::*;
     use crate::swarm::{FaultKind, Options};
 
-    fn invalid_answer() -> Verdict {
-        Verdict::Safety(Violation::InvalidAnswer { what: String::new() })
+    fn invalid_reply() -> Verdict {
+        Verdict::Safety(Violation::InvalidReply { what: String::new() })
     }
 
     /// Fails if the run has both needed faults, loss, and more than 10 operations.
     fn broken(options: &Options, needed: [FaultId; 2]) -> Verdict {
         let ids: Vec<FaultId> = schedule(options).iter().map(|fault| fault.id).collect();
         if needed.iter().all(|id| ids.contains(id)) && options.network.loss > 0.0 && options.operations > 10 {
-            invalid_answer()
+            invalid_reply()
         } else if options.clients == 1 {
             Verdict::Liveness("a different bug".to_owned())
         } else {
@@ -247,7 +247,7 @@ mod tests {
             .find_map(|case| {
                 let options = case.options();
                 let report = Report::of(&options, broken(&options, needed()));
-                (report.verdict == invalid_answer() && schedule(&options).len() > 10 && options.nodes > 3)
+                (report.verdict == invalid_reply() && schedule(&options).len() > 10 && options.nodes > 3)
                     .then_some((case, report))
             })
             .expect("some seed draws such a run")
@@ -261,7 +261,7 @@ mod tests {
             Report::of(&options, broken(&options, needed()))
         };
         let shrunk = shrink(&Simulation::of_registers(), &case, &first, run, |_| true);
-        assert!(shrunk.complete && shrunk.report.verdict == invalid_answer());
+        assert!(shrunk.complete && shrunk.report.verdict == invalid_reply());
         let options = shrunk.case.options();
         let left: BTreeSet<FaultId> = schedule(&options).iter().map(|fault| fault.id).collect();
         assert_eq!(left, BTreeSet::from(needed()), "{}", shrunk.case);

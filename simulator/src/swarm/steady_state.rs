@@ -47,7 +47,7 @@ const AT_DEATH: usize = 3;
 /// Runs the check. `affected` nodes have a fault that never ends. The error describes the first
 /// thing that is not as it should be.
 pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload, affected: &BTreeSet<u16>) -> Result {
-    // A slow disk delays answers for longer than the check waits.
+    // A slow disk delays replies for longer than the check waits.
     if !affected.is_empty() && options.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
     }
@@ -73,7 +73,7 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
             world.remove_rule(rule);
         }
         if is_sent && steady_state.outcome(world, client, FOUND_WITHIN).is_none() {
-            return Err(format!("client {client} gets no answer after addresses have changed"));
+            return Err(format!("client {client} gets no reply after addresses have changed"));
         }
     }
     Ok(())
@@ -81,7 +81,7 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
 
 struct SteadyStateCheck<'a> {
     options: &'a Options,
-    /// Draws the requests, and keeps the answers. They are checked at the end of the run.
+    /// Draws the requests, and keeps the replies. They are checked at the end of the run.
     workload: &'a mut Workload,
     /// Whether no fault is left.
     is_healthy: bool,
@@ -230,7 +230,7 @@ impl SteadyStateCheck<'_> {
     /// Executes one operation.
     fn call(&mut self, world: &mut World, client: usize, kind: Kind) -> Result {
         let mut has_waited_for_dead_node = false;
-        // The first answer may be that the session has expired.
+        // The first reply may be that the session has expired.
         for _ in 0..3 {
             self.lose_copies(world);
             let (lists_dead_node, timeouts) =
@@ -245,7 +245,7 @@ impl SteadyStateCheck<'_> {
                 None | Some(Outcome::Unknown) if self.losing.is_none() && client < self.options.without_sessions() => {
                     return Ok(());
                 }
-                None => return Err(format!("{} and got no answer within {ANSWERED_WITHIN:?}", what())),
+                None => return Err(format!("{} and got no reply within {ANSWERED_WITHIN:?}", what())),
                 Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_))) => {
                     return Ok(());
                 }
@@ -362,7 +362,7 @@ fn lose_retransmissions(world: &mut World) -> u64 {
         }
         // Questions for the members and session updates are retransmitted until they are answered.
         let is_update = header.extensions.session.is_some_and(|session| session.client != 0 && session.seq == 0);
-        // A direct read that gets no answer becomes an ordered one, which has a first copy of its
+        // A direct read that gets no reply becomes an ordered one, which has a first copy of its
         // own.
         let is_direct = header.policy == Policy::Fixed;
         let copy = (flight.to, is_direct, header.first, header.order);
@@ -374,7 +374,7 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 /// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
 /// drops old requests. A packet protector refuses a sender that has yet to prove itself, and the packet protector of that
 /// sender does not always retransmit the packet (protocol.md §3.5). A client's packet protector with a small window
-/// takes an answer for a copy if a burst of the service's messages has overtaken it.
+/// takes a reply for a copy if a burst of the service's messages has overtaken it.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         let counters = node.counters();

@@ -3,7 +3,7 @@
 //!
 //! Random latency delays single datagrams, and a retransmission soon replaces each. This fault
 //! holds back all messages of some kinds, so that the cluster has moved on when they arrive. Copies
-//! of the answers to a client are held back in the same way. A filter is similar, but its datagrams
+//! of the replies to a client are held back in the same way. A filter is similar, but its datagrams
 //! never arrive.
 
 use std::cell::RefCell;
@@ -24,8 +24,8 @@ use crate::{Party, World};
 /// Maximum number of datagrams that one fault keeps. Further ones are lost, unless it keeps copies.
 const HELD_MAX: usize = 256;
 
-/// Maximum number of copies of answers that one fault keeps.
-const ANSWERS_MAX: usize = 48;
+/// Maximum number of copies of replies that one fault keeps.
+const REPLIES_MAX: usize = 48;
 
 /// Time that the node needs to check a snapshot. It suffices for the held entries to arrive
 /// meanwhile.
@@ -58,7 +58,7 @@ pub(super) struct Stragglers(BTreeMap<FaultId, (u64, Rc<RefCell<Held>>)>);
 #[derive(Debug, Default)]
 struct Held {
     datagrams: Vec<Datagram>,
-    /// The node whose messages are held, or `None` for the answers to a client.
+    /// The node whose messages are held, or `None` for the replies to a client.
     node: Option<u16>,
     /// Whether the node hears no other node until it has checked its snapshot.
     is_deaf: bool,
@@ -103,7 +103,7 @@ impl Stragglers {
         self.0.insert(id, (rule, shared));
     }
 
-    /// Begins to hold back copies of the answers to a client with a session.
+    /// Begins to hold back copies of the replies to a client with a session.
     pub(super) fn start_answers(&mut self, world: &mut World, id: FaultId, client: usize) {
         let shared = Rc::<RefCell<Held>>::default();
         let held = shared.clone();
@@ -111,7 +111,7 @@ impl Stragglers {
             let datagrams = &mut held.borrow_mut().datagrams;
             if matches!(flight.from, Party::Node(_))
                 && flight.to == Party::Client(client)
-                && datagrams.len() < ANSWERS_MAX
+                && datagrams.len() < REPLIES_MAX
             {
                 datagrams.push((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
             }
@@ -191,7 +191,7 @@ fn deliver(world: &mut World, datagrams: Vec<Datagram>) {
         };
         let (from, to) = match (from, to) {
             (Party::Node(id), Party::Client(number)) => {
-                world.count("answers_held_back");
+                world.count("replies_held_back");
                 (world.host(id).addresses().requests, client_address(number))
             }
             _ => (address(from), address(to)),

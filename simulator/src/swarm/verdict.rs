@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn violations_of_one_checker_are_of_one_kind() {
-        let kind_of = |what: &str| Verdict::Safety(Violation::InvalidAnswer { what: what.to_owned() }).kind();
+        let kind_of = |what: &str| Verdict::Safety(Violation::InvalidReply { what: what.to_owned() }).kind();
         assert_eq!(kind_of("a"), kind_of("b"));
         assert_ne!(kind_of("a"), Verdict::Safety(Violation::ErrorLogged { what: "a".to_owned() }).kind());
         assert_ne!(kind_of("a"), Verdict::Liveness("a".to_owned()).kind());

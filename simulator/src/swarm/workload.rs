@@ -49,8 +49,8 @@ pub(super) struct Workload {
     cache_bytes_min: usize,
     /// Number of operations that were answered.
     pub(super) answered: u64,
-    /// First answer that refuses an operation, or loses a reply, without need.
-    pub(super) invalid_answer: Option<String>,
+    /// First response that refuses an operation, or loses a reply, without need.
+    pub(super) invalid_reply: Option<String>,
 }
 
 struct ClientWork {
@@ -120,7 +120,7 @@ impl Workload {
             operations: Vec::new(),
             cache_bytes_min: options.reply_cache_bytes_max,
             answered: 0,
-            invalid_answer: None,
+            invalid_reply: None,
         }
     }
 
@@ -373,7 +373,7 @@ impl Workload {
         }
         let operation = &mut self.operations[place];
         let len = operation.request.len();
-        // Refusals and lost answers must have a reason. Replies are compared with the log later.
+        // Refusals and lost replies must have a reason. Replies are compared with the log later.
         let is_wrong = match &completion.outcome {
             Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_)) => {
                 len > options.request_max
@@ -390,12 +390,12 @@ impl Workload {
             Outcome::NotExecuted(_) => true,
         };
         if is_wrong {
-            self.invalid_answer.get_or_insert_with(|| {
+            self.invalid_reply.get_or_insert_with(|| {
                 let outcome: String = format!("{:02x?}", completion.outcome).chars().take(200).collect();
                 format!("client {number} sent {len} bytes, and received {outcome}")
             });
         }
-        // Other answers may name an entry that has executed nothing.
+        // Other replies may name an entry that has executed nothing.
         let is_executed = matches!(completion.outcome, Outcome::Ok(_) | Outcome::ServiceError(_));
         // A direct copy of a read may be executed behind the bundle that has the read.
         let is_from = |index: &u64| {

@@ -89,7 +89,7 @@ pub struct WorldConfig {
     /// A lower limit than usual for the packets under one salt.
     pub salt_packets_max: Option<u32>,
     /// Number of rids of the clients with sessions, if it is not that in `client`. A sessionless
-    /// client would take a late answer for that of its new request.
+    /// client would take a late reply for that of its new request.
     pub rid_count: Option<usize>,
     /// See [`ApplierConfig::rounds_after`](hovercraft_core::applier::ApplierConfig::rounds_after).
     pub rounds_after: Option<u64>,

@@ -34,7 +34,7 @@ impl ExitDetectionConfig {
     }
 }
 
-/// Failovers: periods without answers after the exit of a leader.
+/// Failovers: periods without replies after the exit of a leader.
 #[derive(Debug, Default)]
 pub(super) struct Failovers {
     /// Time at which a leader's process ended, and the highest commit index of any node at that
@@ -55,7 +55,7 @@ impl Failovers {
         self.since.get_or_insert((now, commit));
     }
 
-    /// Records that a client has the answer to the entry `index`. That ends the failover if the entry
+    /// Records that a client has the reply to the entry `index`. That ends the failover if the entry
     /// was committed after the leader's exit.
     pub(super) fn answered(&mut self, now: Instant, index: Option<LogIndex>) {
         if let Some((since, commit)) = self.since
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failover_lasts_from_the_first_exit_to_the_answer_of_a_new_entry() {
+    fn a_failover_lasts_from_the_first_exit_to_the_reply_of_a_new_entry() {
         let (mut failovers, at) = (Failovers::default(), Instant::from_nanos);
         failovers.leader_ended(at(10), 5);
         failovers.leader_ended(at(20), 6);

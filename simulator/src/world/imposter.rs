@@ -221,7 +221,7 @@ fn for_node(
         17 if !is_node && node.consensus().is_leader() => {
             envelope.term = node.consensus().term();
             message = Message::Armed(Armed { request: FAR, arm: 7 });
-            "the answer to a request that was not sent"
+            "the reply to a request that was not sent"
         }
         18 if node.cluster().is_complete() => {
             envelope.cluster.0 = node.cluster().0 ^ 1 << rng.random_range(0..64);

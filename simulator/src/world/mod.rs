@@ -150,7 +150,7 @@ const RARE_COUNTERS: [&str; 7] = [
     "slow_starts",
     "power_losses",
     "votes_lost",
-    "answers_held_back",
+    "replies_held_back",
     "leaders_with_shorter_log",
     "leaders_with_much_shorter_log",
 ];
@@ -171,7 +171,7 @@ pub struct World {
     clients: Vec<ClientHost>,
     /// The clients with completions that were not taken yet.
     completed: BTreeSet<usize>,
-    /// The last entry that an answer to a client has named.
+    /// The last entry that a reply to a client has named.
     acknowledged: LogIndex,
     aggregators: Vec<RoleHost<Aggregator>>,
     gateway: RoleHost<Forwarder>,
@@ -408,7 +408,7 @@ impl World {
     }
 
     /// Returns the duration of every failover: the time from the exit of a leader until a client
-    /// had the answer to an operation that was committed afterwards.
+    /// had the reply to an operation that was committed afterwards.
     pub fn failovers(&self) -> &[Duration] {
         self.failovers.durations()
     }
@@ -1259,7 +1259,7 @@ impl World {
         self.checkers[0].numbers().last_of(index)
     }
 
-    /// Returns the index that the service has seen for an operation in the bundle that its answer names.
+    /// Returns the index that the service has seen for an operation in the bundle that its reply names.
     /// `None` if that entry is no bundle with the operation.
     pub(crate) fn number_in_bundle(&mut self, client: usize, completion: &Completion) -> Option<u64> {
         let name = self.clients[client].own_fate().name(completion.ticket)?;
@@ -1444,7 +1444,7 @@ impl World {
         *self.ended_totals.entry(name).or_default() += 1;
     }
 
-    /// Returns the last entry that an answer to a client has named.
+    /// Returns the last entry that a reply to a client has named.
     pub(crate) fn acknowledged(&self) -> LogIndex {
         self.acknowledged
     }
@@ -1903,7 +1903,7 @@ impl World {
     }
 
     /// Passes to another world what this one has sent to it since the last call: all multicast, and
-    /// answers to its hosts. The first call only connects the worlds.
+    /// replies to its hosts. The first call only connects the worlds.
     pub fn pass_to(&mut self, other: &mut Self) {
         for (from, to, packet) in self.outside.take_exports() {
             other.observer.faults_mut().of_neighbour += 1;

@@ -22,9 +22,9 @@ use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
 use crate::bundles;
 use crate::check::observed::Observed;
-use crate::checkers::answers::Answers;
 use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::process::ProcessCheckers;
+use crate::checkers::replies::Replies;
 use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers, Violation};
@@ -98,8 +98,8 @@ pub(super) struct Process {
     self_check: SelfCheck,
     /// `None` in a world without checks.
     checkers: Option<ProcessCheckers>,
-    /// The answers that the applier owes, from its first work on, if the checkers are on.
-    answers: Option<Answers>,
+    /// The replies that the applier owes, from its first work on, if the checkers are on.
+    owed_replies: Option<Replies>,
     /// See [`HostSettings::may_halt`](super::HostSettings::may_halt).
     may_halt: bool,
     /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
@@ -126,7 +126,7 @@ impl Process {
     ) -> Self {
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
         Self {
-            answers: None,
+            owed_replies: None,
             node,
             applier,
             thread: ServiceThread::default(),
@@ -289,31 +289,32 @@ impl Process {
     }
 
     /// Ends a batch of work, unless the service goes on with a young one. The node must not learn of an
-    /// applied entry before its answers have left.
+    /// applied entry before its replies have left.
     pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
         if self.is_unflushed && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice) {
             self.flush(now, drained);
         }
     }
 
-    /// Sends the waiting answers and the feedback of the applier, and lets its copies follow.
+    /// Sends the waiting replies and the feedback of the applier, and lets its copies follow.
     fn flush(&mut self, now: Instant, drained: &mut Drained) {
         let earlier = drained.replies.len();
         (self.batch_began, self.is_unflushed) = (now, false);
         self.applier.flush(&mut |to, packet| {
             if bundles::has_answers(&packet) { &mut drained.replies } else { &mut drained.feedback }.push((to, packet));
         });
-        let answers = &drained.replies[earlier..];
-        let owed = self.answers.as_mut().map_or(Ok(()), |owed| owed.sent(answers).and_then(|()| owed.flushed()));
-        let restored = self.restored.as_mut().map_or(Ok(()), |copy| copy.flush(answers, &self.applier));
+        let owed_replies = &drained.replies[earlier..];
+        let owed =
+            self.owed_replies.as_mut().map_or(Ok(()), |owed| owed.sent(owed_replies).and_then(|()| owed.flushed()));
+        let restored = self.restored.as_mut().map_or(Ok(()), |copy| copy.flush(owed_replies, &self.applier));
         let twin = self.twin.as_mut().map_or(Ok(()), |twin| {
-            twin.expect(answers);
+            twin.expect(owed_replies);
             self.for_twin.drain(..).try_for_each(|(work, digest)| twin.follow(work, digest))
         });
         drained.judge(restored.and(twin).and(owed));
     }
 
-    /// Carries out work for the applier, and checks its results. A bundle leaves its answers to
+    /// Carries out work for the applier, and checks its results. A bundle leaves its replies to
     /// [`end_batch`](Self::end_batch).
     pub(super) fn apply(
         &mut self,
@@ -395,7 +396,7 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) -> Result<bool, ApplyPanic> {
-        let Self { node, applier, for_twin, twin, restored, answers, .. } = self;
+        let Self { node, applier, for_twin, twin, restored, owed_replies, .. } = self;
         if let Work::Query { request, .. } = work {
             drained.judge(checkers.read_directly(node, applier.applied(), request));
         }
@@ -417,9 +418,9 @@ impl Process {
             }
             let is_pull = matches!(work, Work::Pull { .. });
             if checkers.are_on() && !is_pull {
-                let answers = answers.get_or_insert_with(|| Answers::new(node.me().node()));
-                drained.judge(answers.handled(&work, effect, calls.as_deref(), applier));
-                drained.judge(answers.sent(&packets));
+                let owed_replies = owed_replies.get_or_insert_with(|| Replies::new(node.me().node()));
+                drained.judge(owed_replies.handled(&work, effect, calls.as_deref(), applier));
+                drained.judge(owed_replies.sent(&packets));
             }
             if Observed::is_damaged(applier) {
                 // The copies have not met the fault.
@@ -450,7 +451,7 @@ impl Process {
     }
 
     /// Gives the twin the operation on which the service has panicked, and later ones. Its workers may
-    /// answer later requests, which must get the same answers when the entry is skipped.
+    /// answer later requests, which must get the same replies when the entry is skipped.
     fn overtake_panic(&mut self, work: Work, checkers: &mut Checkers) {
         let (Some(twin), Work::Apply(committed), Some(halt)) = (&mut self.twin, &work, self.applier.halt()) else {
             return;
@@ -461,7 +462,7 @@ impl Process {
         }
     }
 
-    /// Lets the twin finish, and checks the answers that it has given behind a panic.
+    /// Lets the twin finish, and checks the replies that it has given behind a panic.
     fn settle_twin(&mut self, checkers: &mut Checkers) -> checkers::Result {
         self.finish_workers()?;
         let early = self.twin.as_mut().map(Twin::take_early_packets).unwrap_or_default();
@@ -515,7 +516,7 @@ impl Process {
         finished.and(installed)
     }
 
-    /// Stops the node, because the disk has failed under its state. No waiting answer leaves it.
+    /// Stops the node, because the disk has failed under its state. No waiting reply leaves it.
     fn lose_state(&mut self, error: StorageError) {
         (self.has_lost_state, self.is_unflushed, self.twin, self.restored) = (true, false, None, None);
         self.node.handle_storage_error(error);
@@ -539,7 +540,7 @@ impl Process {
         self.report_left = self.owes_report().then_some(now);
     }
 
-    /// Makes the report that was left, unless answers have begun to wait since.
+    /// Makes the report that was left, unless replies have begun to wait since.
     pub(super) fn take_left_report(&mut self, now: Instant) {
         if self.report_left.is_some() && !self.is_unflushed {
             self.report_applied(now);
@@ -571,7 +572,7 @@ impl Process {
     }
 }
 
-/// Returns whether the answer to this work may share a packet.
+/// Returns whether the reply to this work may share a packet.
 fn is_from_bundle(work: &Work) -> bool {
     let request = match work {
         Work::Apply(committed) => &committed.entry.request,

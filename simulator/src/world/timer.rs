@@ -1,6 +1,6 @@
 //! The clock and the deadline of a process, and the one event that wakes the process.
 //!
-//! Most deadlines move back: each answer postpones the next retransmission. An event that is then
+//! Most deadlines move back: each reply postpones the next retransmission. An event that is then
 //! too early stays in the schedule, and another one follows it. So there is not one event for every
 //! deadline that ever was.
 

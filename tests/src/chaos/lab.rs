@@ -107,7 +107,7 @@ impl Lab {
         for host in hosts {
             add_namespace(&host.name())?;
             if (network, *host) == (Network::Nat, Host::Clients) {
-                // Behind a symmetric NAT, answers to requests through a gateway cannot arrive.
+                // Behind a symmetric NAT, replies to requests through a gateway cannot arrive.
                 lab.add_nat(if hosts.contains(&Host::Gateway) { "" } else { "fully-random" })?;
             } else {
                 lab.plug(&host.name(), address(*host))?;

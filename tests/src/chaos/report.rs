@@ -65,7 +65,7 @@ pub struct Report {
     pub longest_gap: Duration,
     /// End of that period.
     pub longest_gap_until: Duration,
-    /// Longest time from healing all faults until every client got several answers.
+    /// Longest time from healing all faults until every client got several replies.
     pub longest_recovery: Duration,
     /// Leaders of all terms.
     pub leaders: Leaders,
@@ -203,7 +203,7 @@ impl fmt::Display for Report {
         )?;
         writeln!(
             f,
-            "recovery         all clients got answers within {:.0} ms after healing",
+            "recovery         all clients got replies within {:.0} ms after healing",
             self.longest_recovery.as_secs_f64() * 1e3
         )?;
         writeln!(

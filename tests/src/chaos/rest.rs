@@ -1,4 +1,4 @@
-//! Ends a round: heals all faults, waits until clients get answers, collects their records, and
+//! Ends a round: heals all faults, waits until clients get replies, collects their records, and
 //! waits until the members are stable and all replicas have the same state.
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use r2p2::Instant;
 use super::run::Chaos;
 use super::setup::Host;
 
-/// Number of answers that every client must get after healing.
+/// Number of replies that every client must get after healing.
 const ANSWERED_AGAIN: u64 = 20;
 
 impl Chaos {
@@ -28,12 +28,12 @@ impl Chaos {
         Ok(())
     }
 
-    /// Waits until all clients get answers, collects their records, and waits until all replicas
+    /// Waits until all clients get replies, collects their records, and waits until all replicas
     /// are equal.
     pub(super) fn wait_until_stable(&mut self) -> io::Result<Record> {
         let before = self.load.answered();
         let healed = self.clock.now();
-        let served = self.until("some clients still get no answers", |chaos| {
+        let served = self.until("some clients still get no replies", |chaos| {
             let now = chaos.load.answered();
             Ok(now.iter().zip(&before).all(|(now, before)| *now >= before + ANSWERED_AGAIN))
         })?;

@@ -225,7 +225,7 @@ impl Chaos {
     fn judge(&mut self, round: u64, mut record: Record) -> io::Result<()> {
         let mut history = self.decode(&mut record);
         self.load.read(&checked::reads_of(checked::keys(&history)));
-        // The run has failed already. Without the last answers, writes would look lost that are
+        // The run has failed already. Without the last replies, writes would look lost that are
         // not.
         if self.has_enough_violations()
             || !self

@@ -119,7 +119,7 @@ fn commands_without_a_running_cluster_suggest_up() {
 }
 
 #[test]
-fn commands_without_an_answer_suggest_status() {
+fn commands_without_a_reply_suggest_status() {
     let config = Configured::new(|_| {});
     let finished = run(["kv", "--config", &config.path(), "--timeout", "0.3", "set", "a", "1"]);
     let why = finished.bad(1);

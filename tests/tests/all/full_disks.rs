@@ -160,7 +160,7 @@ fn nodes_with_full_disks_take_no_entries_and_nothing_is_lost() {
     let refused =
         run(["kv".as_ref(), "--config".as_ref(), path.as_os_str(), "set".as_ref(), "a".as_ref(), "1".as_ref()]);
     assert_ne!(refused.code, Some(0), "{refused:?}");
-    // Answers that were in flight when the second disk was filled may have arrived since.
+    // Replies that were in flight when the second disk was filled may have arrived since.
     assert!(load.total() <= before + 3 * 8, "one of three nodes must not acknowledge anything");
     // A node starts on a full disk, and goes on by itself when there is room.
     cluster.start_if_full(2);

@@ -156,7 +156,7 @@ fn clients_behind_nat_discover_the_nodes() {
     load.finish();
 }
 
-/// Nodes answer from `requests`, so the NAT would drop each answer to a request for
+/// Nodes answer from `requests`, so the NAT would drop each reply to a request for
 /// `group_requests`. After a leader transfer the client sends its reads to all nodes, and only the
 /// leader answers.
 #[test]
@@ -176,7 +176,7 @@ fn clients_behind_nat_avoid_the_port_for_group_requests() {
         }
         on_clients(|| run(["cluster", "transfer", "--config", CONFIG, "--timeout", "60"])).good();
     }
-    // With lucky timing, a retransmission to a single node would have got its answer too.
+    // With lucky timing, a retransmission to a single node would have got its reply too.
     let status = status();
     assert_eq!([1, 2, 3].map(|id| counter(&status, id, "socket.received_datagrams.group_requests")), [0; 3]);
 }

@@ -56,7 +56,7 @@ fn each_operation_is_measured_once_and_its_stages_add_up() {
             let reads = sum(&status, "/counters/applier.reads_executed");
             reads > 0.0 && sum(&status, "/latency/operation.duration/count") == 3.0 + reads
         });
-        let stages = ["order", "commit", "execute", "answer"]
+        let stages = ["order", "commit", "execute", "reply"]
             .map(|stage| sum(&status, &format!("/latency/operation.stage_duration.{stage}/sum_us")));
         let rest = sum(&status, "/latency/operation.duration/sum_us") - stages.iter().sum::<f64>();
         // A follower of three commits an entry in the turn in which it receives it.
@@ -73,11 +73,11 @@ fn a_trace_follows_an_operation_through_client_and_nodes() {
     config.timing.tolerate_stalls();
     let cluster = start(config, &[&variable]);
     kv(&cluster, &[&variable], ["incr", "x"]);
-    // The client, three nodes with three stages each, and the answer of one node.
+    // The client, three nodes with three stages each, and the reply of one node.
     let spans: Vec<Value> = (0..14).map(|_| exported.recv_timeout(HANG).expect("a span arrives")).collect();
     let all = |field: &str| spans.iter().map(|span| span[field].as_str().unwrap()).collect::<BTreeSet<_>>();
     assert_eq!((all("traceId").len(), all("spanId").len()), (1, 14), "{spans:#?}");
-    assert_eq!(all("name"), ["client", "leader", "follower", "order", "commit", "execute", "answer"].into());
+    assert_eq!(all("name"), ["client", "leader", "follower", "order", "commit", "execute", "reply"].into());
     assert_eq!(&all("parentSpanId") - &all("spanId"), [""].into());
 }
 

@@ -23,7 +23,7 @@ use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{Scratch, Up, alive, counter, multicast_works, run, run_in, until};
 
-/// Time after which no answer is to be expected. The nodes answer within a millisecond.
+/// Time after which no reply is to be expected. The nodes answer within a millisecond.
 const SILENCE: Duration = Duration::from_millis(300);
 
 /// A socket that can send to the nodes, also by multicast.
@@ -61,7 +61,7 @@ fn terms(up: &Up) -> Vec<u64> {
 /// messages that remove nodes or ask for votes, commands of operators, and requests that claim a
 /// key.
 #[test]
-fn a_stranger_changes_nothing_and_gets_no_answer() {
+fn a_stranger_changes_nothing_and_gets_no_reply() {
     let up = Up::with_stable_leader(FanOut::Unicast);
     up.kv(&["set", "balance", "100"]).good();
     let (config, before) = (up.config(), terms(&up));
@@ -109,7 +109,7 @@ fn a_stranger_changes_nothing_and_gets_no_answer() {
         }
     }
     assert!(sent > 1000);
-    assert_eq!(received(&socket), 0, "a stranger gets no answer");
+    assert_eq!(received(&socket), 0, "a stranger gets no reply");
     assert_eq!(up.kv(&["get", "balance"]).good(), "100");
     assert_eq!(terms(&up), before, "no election took place");
     assert!(up.ids().into_iter().all(|id| alive(up.pid(id))));
@@ -343,8 +343,8 @@ fn another_user_needs_the_token_for_metrics() {
         prerequisites::require!("root", prerequisites::holds(set_user(own) != own, "only root can change its user"));
         let mut stream = stream.unwrap();
         write!(stream, "GET /{path} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n").unwrap();
-        let answer = std::io::read_to_string(stream).unwrap();
-        assert_eq!(answer.starts_with("HTTP/1.1 401 "), is_refused, "{path}: {answer}");
+        let reply = std::io::read_to_string(stream).unwrap();
+        assert_eq!(reply.starts_with("HTTP/1.1 401 "), is_refused, "{path}: {reply}");
     }
 }
 

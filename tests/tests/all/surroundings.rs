@@ -117,9 +117,9 @@ fn readiness_is_reported_over_http() {
         let mut stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(60))).ok()?;
         write!(stream, "GET /{path} HTTP/1.1\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        answer.split(' ').nth(1).map(str::to_owned)
+        let mut reply = String::new();
+        stream.read_to_string(&mut reply).ok()?;
+        reply.split(' ').nth(1).map(str::to_owned)
     };
     cluster.start(1);
     until("the node answers", || ask("livez").as_deref() == Some("200"));

@@ -293,7 +293,7 @@ fn diverge_after_a_snapshot(leader: u16) {
     cluster.call("first", r#"{"Add": ["9", "job 9"]}"#).good();
     cluster.jobs.insert(9, "job 9".to_owned());
     let after = (1..=3).filter_map(|id| cluster.nodes.applied(id)).max();
-    let blame = "the upgrade changes the behaviour of the service without a higher `VERSION`. Answers from entry ";
+    let blame = "the upgrade changes the behaviour of the service without a higher `VERSION`. Replies from entry ";
     until("node 1 blames the upgrade", || cluster.nodes.log(1).contains(blame));
     let log = cluster.nodes.log(1);
     let affected = log.split(blame).nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());

@@ -56,7 +56,7 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
     let set = Request::Set { key: "k".into(), value: "v".into() };
     assert_eq!(ask(2, 7, &set), Response::Stored);
     assert_eq!(ask(3, 8, &Request::Get { key: "k".into() }), Response::Value(Some("v".into())));
-    // Each request is answered once, by one node. A second answer would be taken for the answer to
+    // Each request is answered once, by one node. A second reply would be taken for the reply to
     // the next request.
     for rid in 100..200 {
         assert_eq!(ask(2, rid, &Request::Incr { key: "n".into(), delta: 1 }), Response::Number(i64::from(rid) - 99));

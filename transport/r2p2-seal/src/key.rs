@@ -101,11 +101,11 @@ pub fn is_equal(one: &[u8], other: &[u8]) -> bool {
 pub enum Purpose {
     /// Messages between nodes.
     Members = 1,
-    /// Status requests to network roles, and their answers.
+    /// Status requests to network roles, and their replies.
     Roles = 2,
     /// Requests of one client.
     Request = 3,
-    /// Answers of nodes to one client.
+    /// Replies of nodes to one client.
     Answer = 4,
     /// Refusals of gateways and routers to one client.
     Refusal = 5,
@@ -147,7 +147,7 @@ impl Purpose {
     }
 
     /// Whether the sender of a packet of this type has to prove that the packet is not a recorded
-    /// one. The thread that sends answers and FEEDBACK receives nothing, so it could not. Their
+    /// one. The thread that sends replies and FEEDBACK receives nothing, so it could not. Their
     /// receivers recognise old ones by their numbers.
     pub(crate) const fn demands_proof(self, kind: u8) -> bool {
         match self {
@@ -181,7 +181,7 @@ impl KeyName {
         Self { client: None, purpose, epoch, expiry: 0 }
     }
 
-    /// Name of the key for answers to the client with this number.
+    /// Name of the key for replies to the client with this number.
     pub const fn to_client(purpose: Purpose, epoch: u8, number: u32) -> Self {
         Self { client: ClientKey::of_answer(number), purpose, epoch, expiry: 0 }
     }

@@ -50,7 +50,7 @@ pub(crate) struct Options {
     pub(crate) token: u64,
     /// The [`receiver`] for which the packet is, or 0 for all.
     pub(crate) receiver: u32,
-    /// Gives the header the greatest length, so that an answer of three times the length of the
+    /// Gives the header the greatest length, so that a reply of three times the length of the
     /// packet has room for the members of a group.
     pub(crate) pad: bool,
 }

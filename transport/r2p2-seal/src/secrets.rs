@@ -63,7 +63,7 @@ impl ClusterSecrets {
         &self.members
     }
 
-    /// Returns the secrets for requests and answers.
+    /// Returns the secrets for requests and replies.
     pub fn clients(&self) -> &[(u8, Secret)] {
         &self.clients
     }
@@ -175,7 +175,7 @@ impl ClusterSecrets {
 pub struct ClientKeys {
     /// Key for its requests.
     pub request: Key,
-    /// Key for the answers of nodes.
+    /// Key for the replies of nodes.
     pub answer: Key,
     /// Key for the refusals of gateways and routers.
     pub refusal: Key,

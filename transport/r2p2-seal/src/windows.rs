@@ -21,7 +21,7 @@ const OLD_SALTS_MAX: usize = 64;
 /// Numbers remembered for each salt of a client.
 const CLIENT_WINDOW: u64 = 4096;
 /// Numbers remembered for each salt of a node. Its packets arrive on several sockets, and those of
-/// one socket may wait in the receive buffer. A node counts its answers to all clients together.
+/// one socket may wait in the receive buffer. A node counts its replies to all clients together.
 pub(crate) const NODE_WINDOW: u64 = 65_536;
 
 /// A salt that was accepted.

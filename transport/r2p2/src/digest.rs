@@ -84,14 +84,14 @@ mod tests {
     fn matches_another_implementation() {
         let key = DigestKey::default();
         let long: Vec<u8> = (0..4000).map(|at| (at % 251) as u8).collect();
-        let answers = [
+        let replies = [
             (None, &b""[..], 0x8568d546c576b06af75ae17401d68a39),
             (None, b"set k v", 0xaf766e00313896470c02f29be2197c01),
             (Some((7, 8)), b"set k v", 0x3e194896ec231cebcb905a88f3153401),
             (Some((7, 8)), &long, 0xd12bd73699d90d99511409182c08e572),
         ];
-        for (session, body, answer) in answers {
-            assert_eq!(digest(&key, session, body), Digest(answer));
+        for (session, body, reply) in replies {
+            assert_eq!(digest(&key, session, body), Digest(reply));
         }
     }
 

@@ -47,7 +47,7 @@ impl MessageHead {
     /// Returns the head with the digest of `body`, if the message has extensions and needs several
     /// packets of `packet_max` bytes (protocol.md §3.2).
     ///
-    /// Two answers to one request may have the same name and other bytes. The digest keeps a client
+    /// Two replies to one request may have the same name and other bytes. The digest keeps a client
     /// from joining their packets. A client that has sent no extensions cannot read one.
     #[inline]
     #[must_use]
@@ -56,7 +56,7 @@ impl MessageHead {
         if may_be_cut
             && self.extensions != Extensions::default()
             && Cut::new(&self, body, packet_max).is_ok_and(|cut| cut.packets > 1)
-            && !mutated!(AnswersMixed)
+            && !mutated!(RepliesMixed)
         {
             let session = self.extensions.session.map(|session| (session.client, session.seq));
             self.extensions.digest = Some(crate::digest(&crate::DigestKey::default(), session, body));

@@ -6,7 +6,7 @@ use std::time::Duration;
 ///
 /// The timeout is the smoothed round trip plus a margin, between `min` and `max`. The margin is four
 /// times the variation, and at least a quarter of the round trip, because a steady path has none.
-/// Only exchanges with a single copy give a sample, because an answer does not tell which copy it
+/// Only exchanges with a single copy give a sample, because a reply does not tell which copy it
 /// belongs to (Karn's algorithm). A round trip longer than the timeout would therefore never be
 /// measured. To prevent that, each timeout doubles the lower bound for later requests until the
 /// next sample.
@@ -58,17 +58,17 @@ impl RttEstimator {
         self.measured.map(|measured| Duration::from_nanos(measured.smoothed))
     }
 
-    /// Records that no answer arrived within `waited`.
+    /// Records that no reply arrived within `waited`.
     pub fn timed_out(&mut self, waited: Duration) {
         self.floor = self.floor.max(self.doubled(waited));
     }
 
-    /// Returns how long to wait for the answer to the first copy of a request sent now.
+    /// Returns how long to wait for the reply to the first copy of a request sent now.
     pub fn timeout(&self) -> Duration {
         self.estimate.max(self.floor).clamp(self.min, self.max)
     }
 
-    /// Returns the wait that follows a wait of `waited` without an answer.
+    /// Returns the wait that follows a wait of `waited` without a reply.
     pub fn doubled(&self, waited: Duration) -> Duration {
         waited.saturating_mul(2).min(self.max)
     }

@@ -100,7 +100,7 @@ impl Findings {
                     self.settled.insert(key.clone(), value);
                 }
             }
-            _ => found.push("the final read got no answer".to_owned()),
+            _ => found.push("the final read got no reply".to_owned()),
         }
         let verdict = kv::check(part, BUDGET_DEFAULT).verdict;
         match verdict {

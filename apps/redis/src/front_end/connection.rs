@@ -813,7 +813,7 @@ impl Connection {
             (answered * WINDOW_BYTES / output_len.max(1)).clamp(1, (2 * answered).clamp(WINDOW_START, WINDOW_MAX));
     }
 
-    /// Notes the answer to `WATCH`: its log index, and whether each of its keys exists.
+    /// Notes the reply to `WATCH`: its log index, and whether each of its keys exists.
     pub(super) fn watch(&mut self, index: u64, exist: Vec<bool>) {
         let Some(Input::Command(command)) = self.queue.front() else { return };
         for (key, existed) in command.arguments().skip(1).zip(exist) {

@@ -82,7 +82,7 @@ struct Sample {
     parts: usize,
     /// Time that clients have needed to send these parts.
     turnaround: Duration,
-    /// The shortest time that the cluster has needed for an answer.
+    /// The shortest time that the cluster has needed for a reply.
     round_trip: Option<Duration>,
 }
 

@@ -22,11 +22,11 @@ use crate::resp::write;
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
 const SESSION_EXPIRY: Duration = Duration::from_secs(4);
-/// Time without any answer after which a link that reaches no leader gives its parts up.
+/// Time without any reply after which a link that reaches no leader gives its parts up.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The id that [`Job::Collect`] has in place of a connection's.
 pub(super) const COLLECT: u64 = u64::MAX;
-/// Time after which a request without an answer has an unknown outcome. A server may be silent for
+/// Time after which a request without a reply has an unknown outcome. A server may be silent for
 /// so long.
 const GIVE_UP: Duration = Duration::from_secs(300);
 /// Limit on the commands in flight. The last part may exceed it.
@@ -39,7 +39,7 @@ const SHARED_LEN_MAX: usize = 32 << 10;
 const READ_PARTS_MIN: usize = 16;
 
 pub(super) const UNKNOWN: &str =
-    "ERR the outcome is unknown: an answer of the cluster is missing; read the state before you repeat a write";
+    "ERR the outcome is unknown: a reply of the cluster is missing; read the state before you repeat a write";
 
 /// The parts of a request: the id of each connection, and the number of replies that it expects.
 pub(super) type Parts = Vec<(u64, usize)>;
@@ -507,7 +507,7 @@ mod tests {
         link.queue(part(0, "incr"));
         finish(&mut link);
 
-        // The link reads no answer, so its window fills. Each part needs a request of its own.
+        // The link reads no reply, so its window fills. Each part needs a request of its own.
         (1..=500).for_each(|id| link.queue(Part { output_len: BURST_MAX, ..part(id, "incr") }));
         link.flush(link.client.now()).unwrap();
         let sent = link.in_flight.len();

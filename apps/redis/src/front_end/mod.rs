@@ -223,7 +223,7 @@ impl FrontEnd {
         }
     }
 
-    /// Passes on the answers of the cluster, accepts and serves connections, and sends their
+    /// Passes on the replies of the cluster, accepts and serves connections, and sends their
     /// commands.
     fn turn(&mut self, has_news: bool) -> io::Result<()> {
         self.users.follow_files(self.now);

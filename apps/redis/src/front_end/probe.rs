@@ -262,7 +262,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn commands_are_refused_before_the_first_answer_and_without_a_majority_but_not_under_overload() {
+    fn commands_are_refused_before_the_first_reply_and_without_a_majority_but_not_under_overload() {
         let mut probe = Probe::new(None);
         assert!(!probe.has_result() && fail(&mut probe, START, false));
         assert_eq!(probe.refusal(), Some("LOADING this front end does not reach its cluster: no node answers"));

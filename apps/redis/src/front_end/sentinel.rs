@@ -1,4 +1,4 @@
-//! [`Sentinel`]: the answers by which client libraries find a front end that works.
+//! [`Sentinel`]: the replies by which client libraries find a front end that works.
 //!
 //! Every front end accepts writes. So each one names itself as the master while it reaches the
 //! cluster, and nothing otherwise. A client then asks the next address in its list, at once and without
@@ -48,7 +48,7 @@ pub(super) struct Client {
     pub(super) has_asked: bool,
 }
 
-/// The state of the cluster, as far as the answers of the [`Sentinel`] show it.
+/// The state of the cluster, as far as the replies of the [`Sentinel`] show it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cluster {
     /// Whether the front end reaches a majority of the nodes.
@@ -122,7 +122,7 @@ impl Sentinel {
         self.listed_at == Some(changed_at)
     }
 
-    /// Takes the answer to a report with this listing. A front end that has started again at its
+    /// Takes the reply to a report with this listing. A front end that has started again at its
     /// address has neither gone nor come.
     pub(super) fn adopt(&mut self, peers: Vec<Listing>, changed_at: u64) -> Changes {
         let lacking_in = |all: &[Listing], other: &[Listing]| {

@@ -15,7 +15,7 @@ use crate::resp::{read, write};
 
 /// Longest wait in one read.
 pub(super) const TICK: Duration = Duration::from_millis(100);
-/// Time after which a source that owes an answer counts as lost, as with `repl-timeout`.
+/// Time after which a source that owes a reply counts as lost, as with `repl-timeout`.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Time limit for a connection to be accepted, and for a write.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -194,7 +194,7 @@ struct Holder {
     signals: Receiver<c_int>,
     /// Whether the lock service has answered.
     has_reply: bool,
-    /// Since when the cluster owes an answer, if the client has noticed that.
+    /// Since when the cluster owes a reply, if the client has noticed that.
     silent_since: Option<Instant>,
     /// Whether the last request has ended without a reply.
     has_failed: bool,
@@ -235,7 +235,7 @@ impl Holder {
             match self.silent_since {
                 _ if now < end => self.turn(end)?,
                 Some(_) => {
-                    return Err(no_answer(self.client.last_error()).means("The command was not started.").into());
+                    return Err(no_reply(self.client.last_error()).means("The command was not started.").into());
                 }
                 None => return Err(self.busy()),
             }
@@ -431,7 +431,7 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
             Outcome::ServiceError(why) => return Err(service_error(&why)),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
             Outcome::NotExecuted(NotExecuted::Overloaded) => return Err(overloaded()),
-            _ => return Err(no_answer(client.last_error())),
+            _ => return Err(no_reply(client.last_error())),
         };
         after = locks.last().map(|lock| lock.name.clone());
         if after.is_none() {
@@ -444,7 +444,7 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
     }
 }
 
-fn no_answer(last_error: LastError) -> Failure {
+fn no_reply(last_error: LastError) -> Failure {
     match last_error {
         LastError::Key(refusal) => Failure::new(refusal),
         last_error => Failure::new("the cluster does not answer").todo(format!("Cause: {last_error}.")),

@@ -37,7 +37,7 @@ pub(crate) fn kind_of(request: Request) -> Kind {
     if matches!(request, Request::Get(_)) { Kind::Read } else { Kind::Write }
 }
 
-/// Runs one operation to its end and returns the value in the answer.
+/// Runs one operation to its end and returns the value in the reply.
 pub(crate) fn call(world: &mut Cluster, client: usize, request: Request) -> u64 {
     world.submit(client, kind_of(request), request.encode());
     value(&drain(world, client, 1)[0])
@@ -58,7 +58,7 @@ pub(crate) fn begin_pair(world: &mut Cluster, client: usize, request: Request) -
     ticket
 }
 
-/// Runs the operations of [`begin_pair`] to their end, and returns the value in the answer to
+/// Runs the operations of [`begin_pair`] to their end, and returns the value in the reply to
 /// `request`.
 pub(crate) fn call_pair(world: &mut Cluster, client: usize, request: Request) -> u64 {
     let ticket = begin_pair(world, client, request);

@@ -44,13 +44,13 @@ fn begin(s: &mut Scenario) {
 }
 
 /// §8: once entries overlap, single ones pass the aggregator too, and half of the heartbeats need no
-/// answer.
+/// reply.
 #[test]
 fn under_load_the_leader_hears_little_from_its_followers() {
     let mut s = cluster(9).registers();
     let [leader, ..] = s.cast::<9>();
     begin(&mut s);
-    let (entries, answers) =
+    let (entries, replies) =
         (s.watch("append_ack").to(leader).which(is_no_heartbeat), s.watch("append_ack").to(leader));
     let follower = s.followers()[0];
     let heartbeats = s.watch("heartbeat").to(follower);
@@ -59,7 +59,7 @@ fn under_load_the_leader_hears_little_from_its_followers() {
         s.client(0).value(Add(1, 1));
     }
     assert_eq!(entries.hits(), 0);
-    assert!((8 * 8..=8 * 12).contains(&answers.hits()), "{} answers to 20 heartbeats", answers.hits());
+    assert!((8 * 8..=8 * 12).contains(&replies.hits()), "{} replies to 20 heartbeats", replies.hits());
 }
 
 #[test]
@@ -73,8 +73,8 @@ fn the_leader_receives_acknowledgements_as_one_message() {
     for expected in 2..=50 {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
-    assert_eq!(direct.hits(), 0, "only answers to heartbeats go directly to the leader");
-    // A few notices remain, for entries that an answer to a heartbeat commits before the AggCommit
+    assert_eq!(direct.hits(), 0, "only replies to heartbeats go directly to the leader");
+    // A few notices remain, for entries that a reply to a heartbeat commits before the AggCommit
     // arrives.
     assert!(notices.hits() <= 10, "nodes that receive AggCommits need no commit notices: {}", notices.hits());
     assert!(folded.hits() >= 4 * 49, "all four followers acknowledge every entry: {}", folded.hits());

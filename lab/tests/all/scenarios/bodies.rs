@@ -171,7 +171,7 @@ fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
 /// §7.1 [each ForwardIds message moves the whole body]
 ///
 /// 1. A follower learns of a write through a snapshot, so its log does not have the entry.
-/// 2. Much later it receives a copy of that write. The leader fetches it and answers from its
+/// 2. Much later it receives a copy of that write. The leader fetches it and replies from its
 ///    cache.
 #[test]
 fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
@@ -235,7 +235,7 @@ fn forward_ids_begin_again_for_a_new_leader() {
 /// raised a false alarm with seed 18442242497156279496.
 ///
 /// 1. Only one follower receives 200 requests. Its ForwardIds messages arrive after it has forgotten them.
-/// 2. The leader asks for one body at a time, so each answer causes its next Fetch. An exchange may
+/// 2. The leader asks for one body at a time, so each reply causes its next Fetch. An exchange may
 ///    have 76 datagrams here.
 #[test]
 fn a_leader_that_gives_up_one_forwarded_id_after_the_other_is_in_no_endless_exchange() {

@@ -60,7 +60,7 @@ impl StateMachine for Fragile {
 }
 
 /// Returns a cluster whose client puts up to eight operations into a bundle, because earlier ones have
-/// shared their answers.
+/// shared their replies.
 fn bundling(change: impl FnOnce(&mut WorldConfig)) -> Scenario {
     let setup = Scenario::cluster(3).with(|config| config.client.bundle_max = BUNDLE_MAX.into());
     let mut s = setup.with(change).of(Fragile::default);
@@ -99,7 +99,7 @@ fn replies(s: &mut Scenario, count: usize) -> Vec<Option<u64>> {
 const WRITES: [Request; 4] = [Add(1, 1), Add(1, 10), Add(1, 100), Add(1, 1000)];
 
 #[test]
-fn operations_of_one_turn_share_a_request_an_entry_and_an_answer() {
+fn operations_of_one_turn_share_a_request_an_entry_and_a_reply() {
     let mut s = bundling(|_| {});
     let [leader, _, _] = s.cast();
     let (requests, answers, last) =
@@ -202,12 +202,12 @@ fn only_the_operations_that_panic_are_skipped() {
 #[test]
 fn a_huge_reply_goes_alone_and_the_others_share_a_packet() {
     let mut s = bundling(|_| {});
-    let (requests, answers) = (watch(&mut s, "request", 4), watch(&mut s, "response", 3));
+    let (requests, replies) = (watch(&mut s, "request", 4), watch(&mut s, "response", 3));
     s.client(0).begin_together([Get(0), Get(40_000 << 32), Get(100 << 32), Get(0)]);
     let len = |end: Completion| if let Outcome::Ok(reply) = end.outcome { Some(reply.len()) } else { None };
     let lengths: Vec<_> = ends(&mut s, 4).into_iter().map(len).collect();
     assert_eq!(lengths, [8, 40_000, 100, 8].map(Some));
-    assert_eq!((requests.hits(), answers.hits()), (3, 1));
+    assert_eq!((requests.hits(), replies.hits()), (3, 1));
 }
 
 #[test]

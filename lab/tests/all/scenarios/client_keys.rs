@@ -31,12 +31,12 @@ impl Client {
     fn open(s: &mut Scenario, number: u32, rights: u8) -> Self {
         let at = Address::new([10, 9, 9, number as u8], 900);
         let mut client = Self { at, key: ClientKey { number, rights }, rid: 0, session: 0 };
-        let answer = client.ask(s, 0, 1 << 40, b"").expect("the group opens a session");
-        client.session = answer.extensions.session.expect("the answer names the session").client;
+        let reply = client.ask(s, 0, 1 << 40, b"").expect("the group opens a session");
+        client.session = reply.extensions.session.expect("the reply names the session").client;
         client
     }
 
-    /// Sends an operation of `session` to the group, and returns the answer.
+    /// Sends an operation of `session` to the group, and returns the reply.
     fn ask(&mut self, s: &mut Scenario, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
         let packet = self.request(session, seq, body);
         s.send_raw_to_group(self.at, packet);
@@ -44,7 +44,7 @@ impl Client {
         self.answer(s)
     }
 
-    /// Sends a command to one node, and returns its answer.
+    /// Sends a command to one node, and returns its reply.
     fn command(&mut self, s: &mut Scenario, node: u16, command: &AdminCommand) -> Option<Message> {
         let extensions = Extensions { admin: true, key: Some(self.key), ..Extensions::default() };
         let packet = self.write(extensions, &command.encode());
@@ -69,21 +69,21 @@ impl Client {
 
     fn answer(&self, s: &mut Scenario) -> Option<Message> {
         let mut reassembler = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
-        let mut answers = s.mailbox(self.at).into_iter().filter_map(|packet| {
+        let mut replies = s.mailbox(self.at).into_iter().filter_map(|packet| {
             let message = reassembler.accept(Instant::ZERO, self.at, &packet).expect("nodes send valid packets")?;
             let key = message.extensions.key.map(|key| key.number);
-            assert_eq!(key, Some(self.key.number), "every answer names the key for which it is to be sealed");
+            assert_eq!(key, Some(self.key.number), "every reply names the key for which it is to be sealed");
             (message.rid == self.rid && message.kind == MessageType::Response).then_some(message)
         });
-        answers.next()
+        replies.next()
     }
 }
 
-/// The answer of the service, or why there is none.
-fn value(answer: Option<Message>) -> Result<u64, Option<ReplyStatus>> {
-    let answer = answer.ok_or(None)?;
-    match answer.extensions.status {
-        None => Ok(decode_reply(&answer.body).expect("the service answers with a value")),
+/// The reply of the service, or why there is none.
+fn value(reply: Option<Message>) -> Result<u64, Option<ReplyStatus>> {
+    let reply = reply.ok_or(None)?;
+    match reply.extensions.status {
+        None => Ok(decode_reply(&reply.body).expect("the service answers with a value")),
         status => Err(status),
     }
 }
@@ -113,8 +113,8 @@ fn an_idempotency_key_belongs_to_its_client_key() {
     s.elect();
     let writes = [1, 2, 1, 2].map(|number| {
         let mut client = Client::open(&mut s, number, ALL);
-        let answer = client.ask(&mut s, client.session, 1, &with_key(&encode(&true), "order 1"));
-        decode::<Seen>(&answer.expect("the group answers").body).expect("the reply is valid").0
+        let reply = client.ask(&mut s, client.session, 1, &with_key(&encode(&true), "order 1"));
+        decode::<Seen>(&reply.expect("the group answers").body).expect("the reply is valid").0
     });
     assert_eq!(writes, [1, 2, 1, 2]);
 }
@@ -211,7 +211,7 @@ fn a_flood_of_session_updates_delays_no_other_client() {
     let last = s.last(leader);
     s.release(&stalled);
     s.run_for(Duration::from_millis(50));
-    let index = modest.answer(&mut s).and_then(|answer| answer.extensions.entry_index);
+    let index = modest.answer(&mut s).and_then(|reply| reply.extensions.entry_index);
     assert!(index.is_some_and(|index| index <= last + 1), "{index:?} after {last}");
 }
 

@@ -33,7 +33,7 @@ fn a_later_operation_may_overtake_an_earlier_one() {
 /// §3.3 [a timed-out SET 1 executed after SET 2]
 ///
 /// 1. The client sends SET 1. The network delays all copies, and the client gives up.
-/// 2. The client sends SET 2 and gets the answer.
+/// 2. The client sends SET 2 and gets the reply.
 /// 3. The copies of SET 1 arrive. They must not be executed.
 #[test]
 fn an_abandoned_write_is_fenced_by_the_next_one() {
@@ -110,7 +110,7 @@ fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
 
 /// §3.3 [an expired client retransmits an increment]
 ///
-/// 1. An increment is executed, but its answer is lost.
+/// 1. An increment is executed, but its reply is lost.
 /// 2. The session expires after 600 s without use.
 /// 3. The client retransmits after 700 s. The increment must not be executed again, and the client
 ///    must be told that its session has expired.
@@ -132,11 +132,11 @@ fn a_retransmission_in_an_expired_session_is_not_executed() {
         let mut s = setup.registers();
         s.elect();
         assert_eq!(s.client(0).value(Add(1, 1)), 1);
-        let answers = s.lose("response").to(CLIENT);
+        let replies = s.lose("response").to(CLIENT);
         s.client(0).begin(Add(1, 1));
         s.run_for(Duration::from_secs(650));
         assert_eq!(s.client(1).value(Get(1)), 2, "the write was executed, and this read advances log time");
-        s.stop(&answers);
+        s.stop(&replies);
         assert_eq!(s.client(0).end_within(Duration::from_secs(1000), 1)[0].outcome, Outcome::Expired);
         assert_eq!(s.client(1).value(Get(1)), 2);
         assert_eq!(s.client(0).value(Add(1, 1)), 3, "a new session serves the next operation");
@@ -180,7 +180,7 @@ fn an_hour_without_a_leader_expires_no_session() {
     s.converge();
 }
 
-/// §5.7, §7.8: the replier dies after the entry is committed and before its answer arrives. The
+/// §5.7, §7.8: the replier dies after the entry is committed and before its reply arrives. The
 /// leader must answer the retransmission from the session's cache.
 #[test]
 fn the_leader_answers_again_after_the_replier_crashed() {
@@ -190,9 +190,9 @@ fn the_leader_answers_again_after_the_replier_crashed() {
         for n in 1..=5 {
             assert_eq!(s.client(0).value(Add(1, 1)), n);
         }
-        let answers = s.lose("response").from(replier);
+        let replies = s.lose("response").from(replier);
         s.client(0).begin_many(12, Add(1, 1));
-        s.until("an answer of the replier is lost", |_| answers.hits() > 0);
+        s.until("a reply of the replier is lost", |_| replies.hits() > 0);
         s.kill(replier);
         assert_eq!(s.client(0).values(12), (6..=17).collect::<Vec<u64>>(), "seed {seed}");
         s.converge();
@@ -200,9 +200,9 @@ fn the_leader_answers_again_after_the_replier_crashed() {
 }
 
 /// §3.2 [a read answered again by another replica at a later index must not fill the gaps of the
-/// first answer]: both answers have several packets, and both lose some.
+/// first reply]: both replies have several packets, and both lose some.
 #[test]
-fn fragments_of_two_answers_are_not_mixed() {
+fn fragments_of_two_replies_are_not_mixed() {
     for seed in 0..20 {
         let mut s = Scenario::cluster(3).seed(seed).clients(2).of(Wide::default);
         s.elect();
@@ -213,13 +213,13 @@ fn fragments_of_two_answers_are_not_mixed() {
             let Outcome::Ok(body) = s.client(0).end(1).remove(0).outcome else { panic!("seed {seed} round {round}") };
             assert_eq!(body.len(), 16_000);
             let words: BTreeSet<&[u8]> = body.chunks(8).collect();
-            assert_eq!(words.len(), 1, "seed {seed} round {round}: the reply mixes two answers");
+            assert_eq!(words.len(), 1, "seed {seed} round {round}: the reply mixes two responses");
         }
     }
 }
 
 /// Registers that answer each read with the value of register 1, repeated 2000 times. So a mixture
-/// of two answers is visible.
+/// of two replies is visible.
 #[derive(Default)]
 struct Wide(Registers);
 
@@ -253,12 +253,12 @@ fn a_reused_rid_names_a_new_request() {
         let mut packet = vec![0xcc, 8, 2, 0xc0, high, low, 0, 1];
         packet.extend_from_slice(&request.encode());
         s.send_raw_to_group(me, packet.into());
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         s.run_until(Duration::from_millis(20), |world| {
-            answers.extend(world.mailbox(me));
-            !answers.is_empty()
+            replies.extend(world.mailbox(me));
+            !replies.is_empty()
         });
-        answers.first().and_then(|answer| decode_reply(&answer[8..]))
+        replies.first().and_then(|reply| decode_reply(&reply[8..]))
     };
     assert_eq!(send(7, Add(1, 1)), Some(1));
     assert_eq!(send(7, Add(1, 2)), Some(3), "the same rid with another body is a new request");

@@ -54,9 +54,9 @@ fn a_client_that_pauses_keeps_its_session() {
     assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
 }
 
-/// §9 [keep-alives take effect and their answers are lost, and the client drops its locks]
+/// §9 [keep-alives take effect and their replies are lost, and the client drops its locks]
 #[test]
-fn a_client_keeps_a_session_whose_keep_alives_get_no_answers() {
+fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
     let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(200 * MS)).registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -141,7 +141,7 @@ fn a_slow_service_answers_hundreds_of_clients_in_time() {
 
 /// §7.8 [a queue of reads multiplies itself]
 ///
-/// A read takes longer than several timeouts of its client. Its first answer is lost.
+/// A read takes longer than several timeouts of its client. Its first reply is lost.
 #[test]
 fn an_unreplicated_node_executes_a_waiting_read_once() {
     let setup = Scenario::cluster(1).with(|config| {
@@ -230,7 +230,7 @@ fn clients_do_not_split_into_those_with_bundles_and_those_without() {
     }
 }
 
-/// §9: a sudden overload never stops all answers. The same seeds had 0.6 s without any.
+/// §9: a sudden overload never stops all replies. The same seeds had 0.6 s without any.
 #[test]
 fn a_sudden_overload_does_not_stop_all_answers() {
     let (mut experiment, flows) = overloaded_processors(1, Kind::Read, 179, 23_250.0);

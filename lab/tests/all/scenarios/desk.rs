@@ -218,7 +218,7 @@ pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> Answ
         !done.is_empty()
     });
     match &done[0].1.outcome {
-        Outcome::Ok(answer) => decode(answer).expect("the answer is valid"),
+        Outcome::Ok(reply) => decode(reply).expect("the reply is valid"),
         other => panic!("{other:?}"),
     }
 }

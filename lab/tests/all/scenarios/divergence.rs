@@ -83,9 +83,9 @@ fn a_diverged_replica_answers_nothing() {
     s.client(0).begin(Add(1, 1));
     until_diverged(&mut s, leader);
     s.stop(&lost);
-    let answers = s.watch("response").from(leader).which(|flight| flight.packet.ends_with(&2_u64.to_be_bytes()));
+    let replies = s.watch("response").from(leader).which(|flight| flight.packet.ends_with(&2_u64.to_be_bytes()));
     s.run_for(SECOND);
-    assert_eq!(answers.hits(), 0);
+    assert_eq!(replies.hits(), 0);
     s.stop(&transfers);
     s.client(0).end(1);
     assert_eq!(s.client(0).value(Get(DAMAGED)), 0);

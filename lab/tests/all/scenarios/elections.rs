@@ -155,7 +155,7 @@ fn the_leader_answers_for_a_dead_replier() {
     }
 }
 
-/// §7.3: the entries whose answers the dead leader owed leave a short log as soon as they are
+/// §7.3: the entries whose replies the dead leader owed leave a short log as soon as they are
 /// applied.
 #[test]
 fn a_leader_with_a_short_log_answers_for_its_predecessor() {

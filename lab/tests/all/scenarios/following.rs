@@ -128,7 +128,7 @@ fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
 }
 
 /// A node that starts from a snapshot has not executed the entries that changed the membership. Its
-/// answers must name the current epoch all the same, after it joined and after a restart.
+/// replies must name the current epoch all the same, after it joined and after a restart.
 #[test]
 fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     let setup = clients(Mode::Hovercraft, true).with(|config| {

@@ -15,14 +15,14 @@ fn cluster() -> Scenario {
     cluster.with(|config| (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)).registers()
 }
 
-/// §5.11 [After slow answers the client retransmits its keep-alive only when the session has expired.]
+/// §5.11 [After slow replies the client retransmits its keep-alive only when the session has expired.]
 /// The swarm found this with seed 18442243200650684355.
 #[test]
 fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     let expiry = Duration::from_millis(120);
     let cluster = Scenario::cluster(5).with(|config| {
         config.client.session_expiry = Some(expiry);
-        // A client has such a timeout after answers that took this long.
+        // A client has such a timeout after replies that took this long.
         config.client.retransmit_min = expiry;
     });
     let mut s = cluster.registers();
@@ -61,17 +61,17 @@ fn idle_sessions_survive_a_gateway_without_credits() {
 }
 
 #[test]
-fn a_late_answer_to_a_direct_read_does_not_extend_a_lease() {
+fn a_late_reply_to_a_direct_read_does_not_extend_a_lease() {
     let mut s = cluster();
     s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.run_for(EXPIRY / 20);
     let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
-    let (before, answers) = (until(&s), s.hold("response"));
+    let (before, replies) = (until(&s), s.hold("response"));
     s.client(0).begin(Get(1));
     s.lose("request");
     s.run_for(EXPIRY / 20);
-    s.release(&answers);
+    s.release(&replies);
     assert!(s.client(0).end(1)[0].attempts > 1);
     assert_eq!(until(&s), before);
 }

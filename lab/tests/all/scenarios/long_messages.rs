@@ -55,7 +55,7 @@ fn only_the_lost_packets_of_a_reply_are_sent_again() {
 
 /// §3.2: the node that has begun a reply is gone, and the client gets the reply from another one.
 #[test]
-fn a_client_retransmits_its_request_when_its_pulls_get_no_answer() {
+fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
     let setup = Setup { kind: Kind::Read, reply_len: 100_000, ..narrow(1) };
     let (mut experiment, first) = (Experiment::new(&setup), Cell::new(None));
     experiment.world_mut().lose_when(move |flight| {
@@ -94,7 +94,7 @@ fn only_the_lost_packets_of_a_request_are_sent_again() {
     assert!(measured.answered() >= 30 && sent < (measured.answered() + 1) * 60, "{measured}, {sent} packets");
 }
 
-/// §7.1 [at 5 % loss, one of ten answers with a body of 60 kB arrives whole]
+/// §7.1 [at 5 % loss, one of ten replies with a body of 60 kB arrives whole]
 ///
 /// No follower hears the client, and every 31st packet between the nodes is lost.
 #[test]

@@ -73,7 +73,7 @@ fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
 
 /// §5.6: a replier that cannot know that an entry is committed gets a commit notice at once.
 #[test]
-fn an_answer_does_not_wait_for_a_heartbeat() {
+fn a_reply_does_not_wait_for_a_heartbeat() {
     let mut s = Scenario::cluster(5).clients(2).patient_clients().registers();
     s.elect();
     (0..2).for_each(|client| _ = s.client(client).value(Add(1, 1)));

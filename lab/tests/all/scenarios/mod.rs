@@ -7,8 +7,8 @@
 //!
 //! - §1, 3.3, a rid is used again, with another body or with the same one:
 //!   `clients::a_reused_rid_names_a_new_request`
-//! - §3.2, a read answered again by another replica fills the gaps of the first answer:
-//!   `clients::fragments_of_two_answers_are_not_mixed`
+//! - §3.2, a read answered again by another replica fills the gaps of the first reply:
+//!   `clients::fragments_of_two_replies_are_not_mixed`
 //! - §3.2, a second ACK aborts the C client:
 //!   `only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request` in `normal_path.rs`
 //! - §3.3, 7 overtakes 6: `clients::a_later_operation_may_overtake_an_earlier_one`
@@ -30,19 +30,19 @@
 //!   `timers_and_messages::the_time_of_day_is_that_of_most_clocks`
 //! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost: `time`
 //! - §3.8, one operation of a bundle times out, is cancelled, panics or has a huge reply; the shared
-//!   answer is lost; the leader dies: `bundles`
+//!   reply is lost; the leader dies: `bundles`
 //! - §5.4, the last Append, notice or acknowledgement of an idle system is lost:
 //!   `messages::the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost`
 //! - §5.3, 7.1, 7.2, 7.4, nodes are far away, links are narrow, or disks are slow: `windows`
 //! - §5.6, a replier waits for the commit index:
-//!   `messages::an_answer_does_not_wait_for_a_heartbeat`
+//!   `messages::a_reply_does_not_wait_for_a_heartbeat`
 //! - §5.5, a report per reply doubles the datagrams of a busy group:
 //!   `messages::followers_report_applied_entries_with_their_acknowledgements`
 //! - §5.7, 7.8, the replier crashes between commit and reply:
 //!   `clients::the_leader_answers_again_after_the_replier_crashed`
 //! - §5.8, a deposed leader names a log position for reads, and another leader's entry comes there:
 //!   `reads::no_read_uses_a_log_position_from_a_deposed_leader`
-//! - §5.8, a restarted node uses the answer to a question that it asked before:
+//! - §5.8, a restarted node uses the reply to a question that it asked before:
 //!   `reads::a_restarted_node_ignores_positions_requested_before_the_restart`
 //! - §5.10, a watcher is behind a lossy or narrow link, far away, or silent: `watchers`
 //! - §6.6, a commit notice or an AggCommit overtakes its Append on a follower with a divergent log:

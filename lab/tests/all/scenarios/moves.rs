@@ -88,7 +88,7 @@ fn a_repeated_datagram_does_not_move_a_member() {
     assert_eq!(s.mailbox(thief).len(), 0, "and nothing else");
 }
 
-/// §7.14 [a NAT gives each answer of a member another port]
+/// §7.14 [a NAT gives each reply of a member another port]
 #[test]
 fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
     let mut s = Scenario::cluster(3).registers();

@@ -37,7 +37,7 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
     }
 }
 
-/// §7.16: the NAT forgets its mappings, and the first answer is lost. The client cannot go around
+/// §7.16: the NAT forgets its mappings, and the first reply is lost. The client cannot go around
 /// the gateway.
 #[test]
 fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
@@ -91,7 +91,7 @@ fn datagrams_shrink_and_grow_with_the_path() {
     }
 }
 
-/// §7.16: no answer to a request through a gateway passes a symmetric NAT. The client is answered
+/// §7.16: no reply to a request through a gateway passes a symmetric NAT. The client is answered
 /// when it goes around the gateway.
 #[test]
 fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {

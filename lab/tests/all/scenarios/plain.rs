@@ -33,14 +33,14 @@ fn packet(rid: u16, request: Request) -> Bytes {
     packets(Policy::Replicated, rid, request, 0).remove(0)
 }
 
-/// Sends a request to the group, and returns the number of its answers.
+/// Sends a request to the group, and returns the number of its replies.
 fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
     s.send_raw_to_group(from, packet(rid, request));
     s.run_for(SOON);
     s.mailbox(from).len()
 }
 
-/// §3.3 [A client that counts from 1 is started again, and gets no answer for 6 s.]
+/// §3.3 [A client that counts from 1 is started again, and gets no reply for 6 s.]
 #[test]
 fn a_restarted_client_gets_answers_to_the_same_reads() {
     let mut s = Scenario::cluster(3).registers();
@@ -97,7 +97,7 @@ fn long_requests_with_the_same_ids_are_acknowledged_again() {
     }
 }
 
-/// §9 [A restarted client receives the answer to a request of its last process.]
+/// §9 [A restarted client receives the reply to a request of its last process.]
 #[test]
 fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     let mut s = routers::one_worker().registers();

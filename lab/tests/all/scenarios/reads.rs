@@ -28,7 +28,7 @@ fn nodes_share_direct_reads_and_the_log_hardly_grows() {
     assert!(entries < 480 / 4, "{entries} entries for 480 reads");
     for id in 1..=3 {
         let counters = s.counters(id);
-        // The shares follow the times of the answers, which vary a little.
+        // The shares follow the times of the replies, which vary a little.
         assert!((130..=190).contains(&counters.direct_reads_received), "n{id}: {}", counters.direct_reads_received);
     }
     s.converge();
@@ -100,12 +100,12 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
     s.converge();
 }
 
-/// A node must not use the answer to a question that it asked before it restarted.
+/// A node must not use the reply to a question that it asked before it restarted.
 ///
-/// 1. Node 2 asks the leader for a log position for its reads. The answer is delayed, and node 2
+/// 1. Node 2 asks the leader for a log position for its reads. The reply is delayed, and node 2
 ///    dies.
 /// 2. Other writes are committed. Node 2 restarts with an old log, gets new reads and asks again.
-/// 3. The delayed answer arrives. The new reads must wait for a position requested after the
+/// 3. The delayed reply arrives. The new reads must wait for a position requested after the
 ///    restart.
 #[test]
 fn a_restarted_node_ignores_positions_requested_before_the_restart() {
@@ -117,7 +117,7 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     let mut s = setup.registers();
     let [_, n2, _] = s.cast();
     assert_eq!(s.client(0).value(Set(1, 10)), 0);
-    // Before the restart node 2 has asked more questions than it will ask until the delayed answer
+    // Before the restart node 2 has asked more questions than it will ask until the delayed reply
     // arrives.
     for _ in 0..5 {
         s.client(1).begin_many(24, Get(1));

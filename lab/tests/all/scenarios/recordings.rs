@@ -1,5 +1,5 @@
-//! Recorded answers (protocol.md §3.5). A seal keeps an attacker from changing a packet, but rids
-//! recur, so a long recording has an answer for each. These tests write the rid instead.
+//! Recorded replies (protocol.md §3.5). A seal keeps an attacker from changing a packet, but rids
+//! recur, so a long recording has a reply for each. These tests write the rid instead.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -36,7 +36,7 @@ impl Recorder {
     /// Lets `act` run, and withholds all requests of the client for `time`. Answers each of them
     /// with everything that was recorded before.
     fn answer(&self, s: &mut Scenario, time: Duration, act: impl FnOnce(&mut Scenario)) {
-        let (answers, rids) = (self.answers.take(), Rc::new(RefCell::new(Vec::new())));
+        let (replies, rids) = (self.answers.take(), Rc::new(RefCell::new(Vec::new())));
         let seen = rids.clone();
         s.lose("request").from(CLIENT).which(move |flight| {
             seen.borrow_mut().push([flight.packet[4], flight.packet[5]]);
@@ -44,10 +44,10 @@ impl Recorder {
         });
         act(s);
         s.run_for(time);
-        assert!(!answers.is_empty() && !rids.borrow().is_empty());
+        assert!(!replies.is_empty() && !rids.borrow().is_empty());
         for rid in rids.take() {
-            for answer in &answers {
-                let packet = [&answer[..4], &rid, &answer[6..]].concat();
+            for reply in &replies {
+                let packet = [&reply[..4], &rid, &reply[6..]].concat();
                 s.send_raw(request_address(1), client_address(0), packet.into());
             }
         }
@@ -55,7 +55,7 @@ impl Recorder {
     }
 }
 
-/// §3.5 [A recorded answer confirms a write while no node runs. A recorded DROP denies one.]
+/// §3.5 [A recorded reply confirms a write while no node runs. A recorded DROP denies one.]
 #[test]
 fn no_recorded_packet_completes_a_request_behind_a_router() {
     let mut s = routers::one_worker().with(|config| config.client.nonce_seed = Some(77)).registers();
@@ -90,9 +90,9 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
     assert!(!s.has_completions_of(0));
 }
 
-/// §3.5 [A recorded answer confirms a keep-alive, and the client relies on an expired lease.]
+/// §3.5 [A recorded reply confirms a keep-alive, and the client relies on an expired lease.]
 #[test]
-fn no_recorded_answer_extends_a_lease() {
+fn no_recorded_reply_extends_a_lease() {
     let expiry = Duration::from_millis(400);
     let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(expiry)).registers();
     s.elect();

@@ -94,7 +94,7 @@ fn a_node_that_is_asked_to_stop_stores_the_hash_of_its_last_reply() {
 
 /// The replay is slow, so that clients, operators and the leader have time to use the wrong state.
 #[test]
-fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version() {
+fn an_unverified_state_causes_no_reply_no_snapshot_and_no_new_version() {
     let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 4);
     c.s.client(0).value(Add(1, 1));
     c.s.client(1).value(Add(1, 1));
@@ -109,8 +109,8 @@ fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version() {
     c.restart_all(2, None);
     c.s.stop(&lost);
     // The nodes also answer the client's questions about the members.
-    let answers = c.s.watch("response").to(Party::Client(1));
-    let answers = answers.which(|flight| {
+    let replies = c.s.watch("response").to(Party::Client(1));
+    let replies = replies.which(|flight| {
         !Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet)).unwrap().extensions.admin
     });
     c.s.run_for(SECOND);
@@ -119,7 +119,7 @@ fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version() {
         assert_eq!(c.s.node(id).unwrap().ready_until(), None);
     }
     c.until_one_stops();
-    assert_eq!(answers.hits(), 0);
+    assert_eq!(replies.hits(), 0);
     for id in c.all() {
         let settings = c.s.host_mut(id).settings_mut();
         (settings.program, settings.service_delay) = (0, Duration::ZERO);

@@ -14,7 +14,7 @@ const MS: Duration = Duration::from_millis(1);
 fn cluster(change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
     let setup = Scenario::cluster(3).clients(2).with(|config| {
         (config.node.timing.tick, config.network.in_order) = (5 * MS, true);
-        // Each request is sent once to all nodes, so the load does not depend on the answers.
+        // Each request is sent once to all nodes, so the load does not depend on the replies.
         (config.plain_clients, config.client.congestion_control) = (1, false);
     });
     let mut s = setup.patient_clients().with(change).registers();

@@ -382,11 +382,11 @@ fn a_restarted_node_votes_when_all_members_have_confirmed_its_data() {
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.kill(leader);
     s.kill(other);
-    let answers = s.lose("peer_hello_ack").to(other);
+    let replies = s.lose("peer_hello_ack").to(other);
     s.start(other);
     s.run_for(Duration::from_millis(10));
     let early = s.counters(other);
-    s.stop(&answers);
+    s.stop(&replies);
     s.until("the others elect a leader", |world| world.leader().is_some());
     assert!(early.votes_unconfirmed > 0, "n{third} has asked for a vote");
     assert_eq!(s.client(0).value(Get(1)), 1);

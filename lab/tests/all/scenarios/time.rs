@@ -53,7 +53,7 @@ fn accept(world: &mut Office) {
 /// Asserts that the agreed time is so many seconds ahead of the true one.
 #[track_caller]
 fn assert_agreed(world: &mut Office, error_s: i64) {
-    let Answer::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the answer is no time") };
+    let Answer::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the reply is no time") };
     let nanos = world.true_time_of_day().as_nanos().saturating_add_signed(error_s * 1_000_000_000);
     let expected = UnixTime::from_nanos(nanos);
     assert!(agreed.since(expected).max(expected.since(agreed)) < SECOND, "{agreed:?} instead of {expected:?}");

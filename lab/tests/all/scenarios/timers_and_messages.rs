@@ -140,7 +140,7 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     assert_eq!(desk(&world).ended.len(), 1);
     assert!(desk(&world).ended.values().all(|(_, has_expired)| *has_expired));
     assert!(world.now().since(now) < 700 * MS);
-    assert!(matches!(world.events(0)[..], [(_, Event::ContactLost { .. })]), "the client knows it without an answer");
+    assert!(matches!(world.events(0)[..], [(_, Event::ContactLost { .. })]), "the client knows it without a reply");
     world.heal();
     world.run_for(1000 * MS);
     assert!(matches!(world.events(0)[..], [(_, Event::SessionEnded)]));
@@ -171,7 +171,7 @@ fn keep_alives_of_many_clients_share_entries() {
 }
 
 fn time_of_day(world: &mut Office) -> (UnixTime, UnixTime) {
-    let Answer::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the answer is no time") };
+    let Answer::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the reply is no time") };
     (agreed, world.true_time_of_day())
 }
 
@@ -348,8 +348,8 @@ fn a_lease_never_has_two_holders_as_the_clients_see_it() {
                 let local = world.local_now(Party::Client(client));
                 for (_, completion) in world.completions(client) {
                     let is_asked = asked[client].take_if(|(ticket, _)| *ticket == completion.ticket);
-                    if let (Some((_, at)), Outcome::Ok(answer)) = (is_asked, &completion.outcome)
-                        && decode(answer) == Ok(Answer::Acquired(true))
+                    if let (Some((_, at)), Outcome::Ok(reply)) = (is_asked, &completion.outcome)
+                        && decode(reply) == Ok(Answer::Acquired(true))
                     {
                         until[client] = at + (LEASE_TIME - LEASE_TIME / 500);
                         acquired += 1;

@@ -68,7 +68,7 @@ fn write(s: &mut Scenario, count: usize, len: usize) {
 }
 
 /// Begins `count` writes of `len` bytes in every millisecond, until `is_done` or for `millis`.
-/// Returns the time that has passed, and the latencies of the answers so far.
+/// Returns the time that has passed, and the latencies of the replies so far.
 fn load(
     s: &mut Scenario,
     (count, len): (usize, usize),
@@ -378,7 +378,7 @@ fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
 }
 
 /// §5.3: requests wait at the leader and not in the queues of slow nodes, so a crash loses few
-/// answers.
+/// replies.
 #[test]
 fn the_queues_of_slow_nodes_stay_short() {
     let (mut s, cast @ [leader, ..]) = cluster(0, |_| {});

@@ -100,7 +100,7 @@ impl Model for Upgraded {
 
     fn step(state: &Self::State, op: &Op, ret: Option<&u64>) -> Option<Self::State> {
         let (mut values, mut is_new) = *state;
-        let answer = match *op {
+        let reply = match *op {
             Op::Get(key) => values[key],
             Op::Add(key, amount) => {
                 values[key] += amount * if is_new { 2 } else { 1 };
@@ -111,7 +111,7 @@ impl Model for Upgraded {
                 0
             }
         };
-        ret.is_none_or(|ret| *ret == answer).then_some((values, is_new))
+        ret.is_none_or(|ret| *ret == reply).then_some((values, is_new))
     }
 
     fn observes_only(op: &Op, _ret: Option<&u64>) -> bool {
@@ -211,7 +211,7 @@ impl Upgrade {
         self.waiting.insert((client, ticket), called);
     }
 
-    /// Collects answers, and checks that the version in force is allowed.
+    /// Collects replies, and checks that the version in force is allowed.
     #[track_caller]
     fn collect_answers(&mut self) {
         for client in 0..self.clients {

@@ -20,15 +20,15 @@ pub const COMMAND_LEN_MAX: usize = 1024;
 /// A command of an operator to a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdminCommand {
-    /// Report the node's status. The answer is a [`StatusReport`](crate::node::StatusReport).
+    /// Report the node's status. The reply is a [`StatusReport`](crate::node::StatusReport).
     Status,
-    /// Report the members of the group that the node knows. The answer is a
+    /// Report the members of the group that the node knows. The reply is a
     /// [`MembersReport`](super::MembersReport).
     Members,
-    /// Report the service that the group executes. The answer is a
+    /// Report the service that the group executes. The reply is a
     /// [`ServiceReport`](super::ServiceReport).
     Service,
-    /// Make a node a member of the group. Repeat the command until the answer contains the node's
+    /// Make a node a member of the group. Repeat the command until the reply contains the node's
     /// new identity.
     Add(Applicant),
     /// Begin a cluster. Only a process without data carries this out, and only if it is named.
@@ -92,9 +92,9 @@ pub enum AdminCommand {
         /// The node whose state is right. The command is refused unless that node leads.
         node: NodeId,
     },
-    /// List the node's snapshots. The answer is a [`SnapshotsReport`](super::SnapshotsReport).
+    /// List the node's snapshots. The reply is a [`SnapshotsReport`](super::SnapshotsReport).
     Snapshots,
-    /// Read a chunk of a snapshot. The answer is a [`ChunkReport`](super::ChunkReport), or a
+    /// Read a chunk of a snapshot. The reply is a [`ChunkReport`](super::ChunkReport), or a
     /// refusal if there is no such chunk.
     Chunk {
         /// Id of the snapshot.

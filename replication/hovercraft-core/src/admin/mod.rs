@@ -1,4 +1,4 @@
-//! Commands of operators and the answers of nodes: members, status, membership changes, leader
+//! Commands of operators and the replies of nodes: members, status, membership changes, leader
 //! transfer and snapshots. This module contains the data and its encoding. [`crate::node`] and the
 //! driver carry the commands out.
 //!
@@ -21,7 +21,7 @@
 //! Datagrams can be lost or duplicated, and so can commands. Therefore a command describes the
 //! desired state and not an action. If that state is reached already, the command is accepted, so
 //! repeating it does no harm. *Accepted* means that a change has begun, in a membership with the
-//! epoch of the answer or a later one. [`MembersReport`] shows when it is complete.
+//! epoch of the reply or a later one. [`MembersReport`] shows when it is complete.
 
 mod command;
 mod members;

@@ -1,4 +1,4 @@
-//! Answers of a node to commands.
+//! Replies of a node to commands.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -7,7 +7,7 @@ use r2p2::Address;
 use super::command::{VERSION, host};
 use crate::id::{MemberId, NodeId};
 
-/// Answer of a node to a command that changes something.
+/// Reply of a node to a command that changes something.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdminReply {
     /// The desired state is reached, or the change towards it has begun.

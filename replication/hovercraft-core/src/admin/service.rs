@@ -1,4 +1,4 @@
-//! The answer about the service that a group executes.
+//! The reply about the service that a group executes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Answers about a node's snapshots, for backups. They have fixed layouts in network byte order.
+//! Replies about a node's snapshots, for backups. They have fixed layouts in network byte order.
 
 use bytes::{Buf, BufMut, Bytes};
 

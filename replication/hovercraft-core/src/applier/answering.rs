@@ -18,7 +18,7 @@ use crate::session::{CachedReply, Remembered};
 
 const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
 
-/// Writes the answers and messages to clients, and the feedback to gateways and routers.
+/// Writes the replies and messages to clients, and the feedback to gateways and routers.
 ///
 /// Nothing here is replicated or part of a snapshot: it only decides which packets this node sends.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(super) struct Answering {
 struct Responder {
     alone: Responses,
     shared: SharedResponse,
-    /// Whether the last answer in `shared` is a reply of the present work.
+    /// Whether the last response in `shared` is a reply of the present work.
     is_continued: bool,
     /// An address that the present entry states, and the one at which this node reaches it.
     detour: Option<(Address, Address)>,
@@ -54,7 +54,7 @@ impl Responder {
     }
 }
 
-/// The facts that an answer states beside its reply: the cluster, the epoch of its membership, and
+/// The facts that a response states beside its reply: the cluster, the epoch of its membership, and
 /// the timing of the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Origin {
@@ -70,8 +70,8 @@ impl Origin {
     }
 }
 
-/// The contents of an answer to a request.
-pub(super) struct Answer<'a> {
+/// The contents of a reply to a request.
+pub(super) struct Response<'a> {
     /// Index of the entry that executed or refused the request; `None` if unknown.
     index: Option<LogIndex>,
     /// `None` for success.
@@ -79,24 +79,24 @@ pub(super) struct Answer<'a> {
     body: &'a [u8],
 }
 
-impl<'a> Answer<'a> {
-    /// An answer without a body. The status `None` means success.
+impl<'a> Response<'a> {
+    /// A reply without a body. The status `None` means success.
     pub(super) const fn empty(index: Option<LogIndex>, status: Option<ReplyStatus>) -> Self {
         Self { index, status, body: &[] }
     }
 
-    /// The answer to the request that has opened the session `index`. `rejection` is empty, or says
+    /// The reply to the request that has opened the session `index`. `rejection` is empty, or says
     /// why the operations of that session will be refused.
     pub(super) const fn of_opening(index: LogIndex, rejection: &'a [u8]) -> Self {
         Self { index: Some(index), status: None, body: rejection }
     }
 
-    /// The answer with a reply that has passed [`finish_reply`].
+    /// The response with a reply that has passed [`finish_reply`].
     pub(super) fn of_reply(index: LogIndex, reply: &'a Reply) -> Self {
         Self { index: Some(index), status: status_of(reply), body: reply.as_bytes() }
     }
 
-    /// The answer to a copy of a write that was executed before.
+    /// The reply to a copy of a write that was executed before.
     pub(super) fn of_duplicate(remembered: &'a Remembered, counters: &mut ApplierCounters) -> Self {
         match remembered {
             Remembered::Reply(CachedReply { index, status, body }) => {
@@ -148,7 +148,7 @@ impl Answering {
         self.origin
     }
 
-    /// Begins work whose answers state this timing.
+    /// Begins work whose replies state this timing.
     #[inline]
     pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
         (self.origin.timing, self.responses.is_continued) = (timing, false);
@@ -159,7 +159,7 @@ impl Answering {
         self.origin.epoch
     }
 
-    /// Makes answers name this epoch of the membership, unless they already name a later one.
+    /// Makes replies name this epoch of the membership, unless they already name a later one.
     pub(super) fn raise_epoch(&mut self, epoch: u64) {
         self.origin.epoch = self.origin.epoch.max(epoch);
     }
@@ -209,43 +209,43 @@ impl Answering {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let (answer, responses) = (Answer::of_reply(index, &self.reply), &mut self.responses);
+        let (reply, responses) = (Response::of_reply(index, &self.reply), &mut self.responses);
         if responses.is_continued
             && let Some(session) = request.session
-            && responses.shared.push_alike((request.rid, session.seq), answer.status, answer.body)
+            && responses.shared.push_alike((request.rid, session.seq), reply.status, reply.body)
         {
             counters.replies_sent += 1;
         } else {
-            responses.is_continued = respond(responses, self.origin, request, &answer, counters, send);
+            responses.is_continued = respond(responses, self.origin, request, &reply, counters, send);
         }
     }
 
-    /// Sends an answer to the client of `request`.
+    /// Sends a reply to the client of `request`.
     pub(super) fn send(
         &mut self,
         request: &RequestHead,
-        answer: &Answer<'_>,
+        reply: &Response<'_>,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        self.send_as(self.origin, request, answer, counters, send);
+        self.send_as(self.origin, request, reply, counters, send);
     }
 
-    /// Sends an answer that names `origin`. A job on a worker answers with the origin of its start,
+    /// Sends a reply that names `origin`. A job on a worker answers with the origin of its start,
     /// as a node without workers would have.
     pub(super) fn send_as(
         &mut self,
         origin: Origin,
         request: &RequestHead,
-        answer: &Answer<'_>,
+        reply: &Response<'_>,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        respond(&mut self.responses, origin, request, answer, counters, send);
+        respond(&mut self.responses, origin, request, reply, counters, send);
         self.responses.is_continued = false;
     }
 
-    /// Sends the packets that a client has pulled, of the answer from the entry at `index`.
+    /// Sends the packets that a client has pulled, of the reply from the entry at `index`.
     pub(super) fn send_pulled(
         &mut self,
         (request, index, pull): (&RequestHead, LogIndex, Pull),
@@ -275,7 +275,7 @@ impl Answering {
         write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet)).expect(FITS);
     }
 
-    /// Records that the group has finished a request: it was answered, or has no answer. The
+    /// Records that the group has finished a request: it was answered, or has no reply. The
     /// gateway can then give its credit to another request (protocol.md §9).
     #[inline]
     pub(super) fn finished(&mut self, request: &RequestHead) {
@@ -284,14 +284,14 @@ impl Answering {
         }
     }
 
-    /// Whether an answer waits for others of its bundle.
+    /// Whether a reply waits for others of its bundle.
     pub(super) fn has_waiting(&self) -> bool {
         !self.responses.shared.is_empty()
     }
 
-    /// Sends the answers that wait for others of their bundle.
+    /// Sends the replies that wait for others of their bundle.
     #[inline]
-    pub(super) fn flush_answers(&mut self, send: &mut Transmit<'_>) {
+    pub(super) fn flush_replies(&mut self, send: &mut Transmit<'_>) {
         self.responses.shared.flush(send);
     }
 
@@ -311,7 +311,7 @@ impl Answering {
     }
 }
 
-/// Sends an answer to the client of `request`. Returns whether it waits for others of its bundle.
+/// Sends a reply to the client of `request`. Returns whether it waits for others of its bundle.
 ///
 /// A sessionless client gets the format of the C implementation, which cannot express a status.
 /// So it receives successful replies only. A DROP would tell it that its only copy was
@@ -320,11 +320,11 @@ fn respond(
     responses: &mut Responder,
     Origin { cluster, epoch, timing }: Origin,
     request: &RequestHead,
-    answer: &Answer<'_>,
+    reply: &Response<'_>,
     counters: &mut ApplierCounters,
     send: &mut Transmit<'_>,
 ) -> bool {
-    let extensions = match (request.session, answer.status) {
+    let extensions = match (request.session, reply.status) {
         (None, Some(_)) => {
             counters.replies_withheld += 1;
             return false;
@@ -333,7 +333,7 @@ fn respond(
         (Some(_), status) => Extensions {
             session: request.session,
             timing,
-            entry_index: answer.index,
+            entry_index: reply.index,
             status,
             epoch: Some(epoch),
             cluster: cluster.is_complete().then_some(cluster.0),
@@ -343,10 +343,10 @@ fn respond(
     };
     counters.replies_sent += 1;
     let (to, rid) = (responses.route(request.client), request.rid);
-    if request.bundling == Bundling::Member && responses.shared.push((to, rid), &extensions, answer.body, send) {
+    if request.bundling == Bundling::Member && responses.shared.push((to, rid), &extensions, reply.body, send) {
         return true;
     }
-    responses.alone.send(rid, extensions, answer.body, &mut |packet| send(to, packet)).expect(FITS);
+    responses.alone.send(rid, extensions, reply.body, &mut |packet| send(to, packet)).expect(FITS);
     counters.replies_evicted = responses.alone.evicted();
     false
 }

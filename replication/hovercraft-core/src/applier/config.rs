@@ -31,7 +31,7 @@ pub struct ApplierConfig {
     /// [`Applier::flush`]: super::Applier::flush
     pub forwarders: Vec<Address>,
     /// Epoch under which the applier numbers its feedback ([`r2p2::feedback`]). Each process needs
-    /// a new one, different from that of the node core, which answers from the same address.
+    /// a new one, different from that of the node core, which replies from the same address.
     pub feedback_epoch: u64,
     /// Number after which each repair of a client's messages numbers its rounds (protocol.md
     /// §5.10). `None` derives it from the time. Simulations begin just before the labels wrap.

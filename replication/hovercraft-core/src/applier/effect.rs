@@ -41,7 +41,7 @@ pub enum Effect {
     Halted,
     /// A retransmission was answered.
     AnsweredAgain,
-    /// A retransmission has no answer: the write has not been executed, or the client no longer
+    /// A retransmission has no reply: the write has not been executed, or the client no longer
     /// waits for it.
     NothingToAnswer,
     /// Clients were probed, or messages were retransmitted.
@@ -108,7 +108,7 @@ r2p2::counters! {
     work_ignored_service_halted,
     /// Retransmissions, and direct reads of ended sessions, answered from the session table.
     retransmissions_answered,
-    /// Retransmissions, and direct reads of clients of another service, without an answer.
+    /// Retransmissions, and direct reads of clients of another service, without a reply.
     retransmissions_unanswered,
     /// Queries that panicked.
     reads_panicked,
@@ -116,17 +116,17 @@ r2p2::counters! {
     replies_too_long,
     /// Answers with the status REPLY GONE.
     replies_gone,
-    /// Answers sent, each of one or more packets.
+    /// Replies sent, each of one or more packets.
     replies_sent,
-    /// Long answers dropped because all together exceeded 64 MiB. Most have arrived long before.
+    /// Long replies dropped because all together exceeded 64 MiB. Most have arrived long before.
     replies_evicted,
-    /// Pulls answered, in which clients ask for packets of a long answer.
+    /// Pulls answered, in which clients ask for packets of a long reply.
     pulls_answered,
-    /// Pulls for an answer that this node no longer has. The client retransmits its request.
+    /// Pulls for a reply that this node no longer has. The client retransmits its request.
     pulls_unanswered,
-    /// DROPs sent in place of an answer.
+    /// DROPs sent in place of a reply.
     drops_sent,
-    /// Answers withheld from sessionless clients, whose format cannot express them.
+    /// Replies withheld from sessionless clients, whose format cannot express them.
     replies_withheld,
 }
 

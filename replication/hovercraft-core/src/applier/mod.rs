@@ -54,7 +54,7 @@ use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store};
-use answering::{Answer, Answering};
+use answering::{Answering, Response};
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};
 pub use failure::{ApplyPanic, Halt};
@@ -290,10 +290,10 @@ impl Applier {
         Ok(next.is_none())
     }
 
-    /// Sends the answers that wait for others of their bundle, and the feedback to gateways and
+    /// Sends the replies that wait for others of their bundle, and the feedback to gateways and
     /// routers. The driver calls it after each batch of work, and before it reports the applied index.
     pub fn flush(&mut self, send: &mut Transmit<'_>) {
-        self.answering.flush_answers(send);
+        self.answering.flush_replies(send);
         self.answering.flush_feedback(send);
     }
 
@@ -315,10 +315,10 @@ impl Applier {
         self.is_cold
     }
 
-    /// Time after which a driver that has executed `work` sends the waiting answers; see [`Work::slice`].
+    /// Time after which a driver that has executed `work` sends the waiting replies; see [`Work::slice`].
     #[inline]
     pub fn slice(&self, work: &Work) -> Duration {
-        /// The slice while each operation waits for the disk. Single answers would make clients send
+        /// The slice while each operation waits for the disk. Single replies would make clients send
         /// single requests, each with a sync and datagrams of its own.
         const WHILE_COLD: Duration = Duration::from_millis(2);
         if self.is_cold { WHILE_COLD } else { work.slice() }
@@ -493,15 +493,15 @@ impl Applier {
             Admission::Refuse => self.refuse(shared, of, &refusal::of_incompatibility(&self.settings().service), send),
             Admission::Duplicate(remembered) => {
                 if is_replier {
-                    let answer = Answer::of_duplicate(&remembered, &mut self.counters);
-                    self.answering.send(request, &answer, &mut self.counters, send);
+                    let reply = Response::of_duplicate(&remembered, &mut self.counters);
+                    self.answering.send(request, &reply, &mut self.counters, send);
                 }
                 Effect::Duplicate
             }
             Admission::Expired => {
                 if is_replier {
-                    let answer = Answer::empty(Some(index), Some(ReplyStatus::Expired));
-                    self.answering.send(request, &answer, &mut self.counters, send);
+                    let reply = Response::empty(Some(index), Some(ReplyStatus::Expired));
+                    self.answering.send(request, &reply, &mut self.counters, send);
                 }
                 Effect::Expired
             }
@@ -544,7 +544,7 @@ impl Applier {
         }
         context.index = self.replicated.number() + 1;
         // A job has answered its client when it was complete.
-        let answers = *is_replier && started.is_none();
+        let replies = *is_replier && started.is_none();
         let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
         let reply = self.answering.new_reply();
         if started.is_some() {
@@ -568,7 +568,7 @@ impl Applier {
         if !entry.read_only || mutated!(ReadChangesState) {
             self.replicated.record_reply(*session, operation, reply);
         }
-        if answers {
+        if replies {
             self.answering.send_reply(&entry.request, index, &mut self.counters, send);
         }
         Ok(effect)
@@ -593,7 +593,12 @@ impl Applier {
             let rejection =
                 difference.map(|difference| refusal::of_client_hello(client_hello.len(), &difference, service));
             let rejection = rejection.filter(|rejection| rejection.len() <= reply_max).unwrap_or_default();
-            self.answering.send(&request, &Answer::of_opening(client, rejection.as_bytes()), &mut self.counters, send);
+            self.answering.send(
+                &request,
+                &Response::of_opening(client, rejection.as_bytes()),
+                &mut self.counters,
+                send,
+            );
         }
         self.replicated.close_sessions(turn, &mut self.counters)?;
         self.replicated.announce_session(turn, client)?;
@@ -623,8 +628,8 @@ impl Applier {
                     session,
                     ..RequestHead::NONE
                 };
-                let answer = Answer::empty(Some(turn.index), (!was_open).then_some(ReplyStatus::Expired));
-                self.answering.send(&request, &answer, &mut self.counters, send);
+                let reply = Response::empty(Some(turn.index), (!was_open).then_some(ReplyStatus::Expired));
+                self.answering.send(&request, &reply, &mut self.counters, send);
                 self.answering.finished(&request);
             }
         }
@@ -635,7 +640,7 @@ impl Applier {
     /// Executes and answers a read that has no log entry of its own, on the present state.
     ///
     /// Only an entry can refuse a request, because no session keeps a refusal from here. A read
-    /// that would be refused therefore gets no answer, and its client sends it to all nodes. So does
+    /// that would be refused therefore gets no reply, and its client sends it to all nodes. So does
     /// one whose bytes are a write since the version has changed.
     fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
         let (index, sessions) = (self.applied(), self.sessions());
@@ -657,18 +662,18 @@ impl Applier {
     fn answer_again(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
         let Some(session) = request.session else { return self.count(Effect::NothingToAnswer) };
         let lookup = self.sessions().lookup(session.client, request.key, session.seq);
-        let answer = match &lookup {
-            Lookup::Executed(remembered) => Answer::of_duplicate(remembered, &mut self.counters),
+        let reply = match &lookup {
+            Lookup::Executed(remembered) => Response::of_duplicate(remembered, &mut self.counters),
             // Sessions that are yet to be opened are unknown too. Their ids are greater than the
             // applied index.
             Lookup::NoSession if (1..=self.applied()).contains(&session.client) => {
-                Answer::empty(None, Some(ReplyStatus::Expired))
+                Response::empty(None, Some(ReplyStatus::Expired))
             }
             Lookup::NotExecuted | Lookup::BelowWindow | Lookup::NoSession => {
                 return self.count(Effect::NothingToAnswer);
             }
         };
-        self.answering.send(request, &answer, &mut self.counters, send);
+        self.answering.send(request, &reply, &mut self.counters, send);
         self.answering.finished(request);
         self.count(Effect::AnsweredAgain)
     }
@@ -917,8 +922,8 @@ impl Applier {
         self.scheduler.is_settled() && !self.replicated.is_in_bundle()
     }
 
-    /// Whether an answer waits for [`flush`](Self::flush).
-    pub fn has_waiting_answers(&self) -> bool {
+    /// Whether a reply waits for [`flush`](Self::flush).
+    pub fn has_waiting_replies(&self) -> bool {
         self.answering.has_waiting()
     }
 

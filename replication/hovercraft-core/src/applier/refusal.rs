@@ -14,11 +14,11 @@ pub const ONLY_READS: &str = "the key of this client permits only reads";
 pub(super) const OF_PANIC: &str =
     "the service has panicked when it decoded or classified this request; the log of the leader has the message";
 
-/// Maximum length of the answer to a ClientHello in bytes.
+/// Maximum length of the reply to a ClientHello in bytes.
 const REJECTION_LEN_MAX: usize = 1024;
 
-/// Number of bytes by which the answer to a ClientHello may be longer than the ClientHello. The
-/// client need not have proved its address, so the answer must not amplify its request much.
+/// Number of bytes by which the reply to a ClientHello may be longer than the ClientHello. The
+/// client need not have proved its address, so the reply must not amplify its request much.
 const REJECTION_EXCESS_MAX: usize = 256;
 
 /// Reason for a request that is no read, from a client whose key permits only reads.
@@ -38,7 +38,7 @@ pub(super) fn of_incompatibility(in_force: &Descriptor) -> String {
     format!("{}; use a client that was built for that", cluster_runs(in_force))
 }
 
-/// The same reason with the `difference`, for the answer to a ClientHello of `len` bytes. The
+/// The same reason with the `difference`, for the reply to a ClientHello of `len` bytes. The
 /// client reports it in place of [`of_incompatibility`].
 pub(super) fn of_client_hello(len: usize, difference: &str, in_force: &Descriptor) -> String {
     let mut reason = format!("{}. The difference: {difference}", of_incompatibility(in_force));

@@ -12,9 +12,9 @@ use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
-/// Time after which a driver that has more work sends the waiting answers, and serves its network.
+/// Time after which a driver that has more work sends the waiting replies, and serves its network.
 pub const SLICE: Duration = Duration::from_micros(50);
-/// The same time for writes in bundles. Answers that leave together let the next bundles be larger.
+/// The same time for writes in bundles. Replies that leave together let the next bundles be larger.
 const SLICE_OF_BUNDLES: Duration = Duration::from_micros(500);
 
 /// A committed entry with its body, or the operations of a bundle that are not executed yet.
@@ -99,14 +99,14 @@ impl Committed {
         std::iter::from_fn(move || operations.advance().cloned())
     }
 
-    /// Time after which a driver that has executed this sends the waiting answers, and serves its
+    /// Time after which a driver that has executed this sends the waiting replies, and serves its
     /// network (protocol.md §3.8).
     #[inline]
     pub fn slice(&self) -> Duration {
         if self.entry.read_only || self.entry.request.bundling == Bundling::Alone { SLICE } else { SLICE_OF_BUNDLES }
     }
 
-    /// The timing that the answer to the entry's request states.
+    /// The timing that the reply to the entry's request states.
     pub(super) fn timing(&self) -> Option<Timing> {
         self.entry.is_request().then(|| Timing::of_response(self.received, self.entry.mark))
     }
@@ -175,11 +175,11 @@ pub enum Work {
         /// Head of the retransmitted request.
         request: RequestHead,
     },
-    /// Send packets of a long answer that this node has begun (protocol.md §3.2).
+    /// Send packets of a long reply that this node has begun (protocol.md §3.2).
     Pull {
         /// Head of the pull.
         request: RequestHead,
-        /// The entry index that the answer states.
+        /// The entry index that the reply states.
         index: LogIndex,
         /// The packets.
         pull: Pull,
@@ -195,7 +195,7 @@ pub enum Work {
     /// [`Applier::resume`](super::Applier::resume). Later
     /// work refers to the new state.
     Install(SnapshotInfo),
-    /// Name this epoch of the membership in answers, unless they already name a later one. It
+    /// Name this epoch of the membership in replies, unless they already name a later one. It
     /// follows the installation of a snapshot, whose membership the applier does not read.
     Epoch(u64),
     /// Answer the entry with this index at this address, and not at the one that the entry states
@@ -254,7 +254,7 @@ impl Work {
         if let Self::Apply(committed) = self { committed.slice() } else { SLICE }
     }
 
-    /// The timing that the answer to this work states. An answer from the session's cache has none,
+    /// The timing that the reply to this work states. A reply from the session's cache has none,
     /// because it may belong to any copy of its request.
     pub(super) fn timing(&self) -> Option<Timing> {
         match self {

@@ -154,7 +154,7 @@ impl Directory {
 
 /// Returns where a member gets this client's requests for all nodes (protocol.md §7.16).
 ///
-/// A node answers from `requests`, so a symmetric NAT would drop each answer to a request for
+/// A node replies from `requests`, so a symmetric NAT would drop each reply to a request for
 /// `group_requests`. Only loopback is certainly free of NAT.
 fn group_address(of: Addresses) -> Address {
     of.group_requests.filter(|at| at.ip().is_loopback()).unwrap_or(of.requests)

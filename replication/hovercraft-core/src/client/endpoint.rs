@@ -1,10 +1,10 @@
 //! A client endpoint that follows the members of its group, without I/O.
 //!
 //! [`r2p2::client::Client`] can talk to servers, but does not know which ones there are. This
-//! module adds a [`Directory`] of the nodes and a [`Search`] for newer members. Answers contain the
+//! module adds a [`Directory`] of the nodes and a [`Search`] for newer members. Replies contain the
 //! epoch of the membership (protocol.md §3.3). When a client receives a newer epoch than that of
 //! its directory, it asks for the members, first of all the node that answered. A client that
-//! receives no answer for a while asks all nodes that it has ever known.
+//! receives no reply for a while asks all nodes that it has ever known.
 //!
 //! So every node can be replaced, one after the other or while no client is active, as long as one
 //! node that the client knows is still there.
@@ -38,7 +38,7 @@ pub struct Endpoint {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Contacts {
     /// Epoch of the membership to which the other fields belong. 0 if they may be incomplete: the
-    /// client then asks for the members as soon as it receives an answer.
+    /// client then asks for the members as soon as it receives a reply.
     pub epoch: u64,
     /// Nodes with their addresses for requests to a single node. One running node is sufficient.
     pub nodes: Vec<(NodeId, Address)>,

@@ -1,6 +1,6 @@
 //! The search for the members of a group: when a client asks, and which node.
 //!
-//! The answers also name the cluster (protocol.md §3.4). A client adopts the first one that has a
+//! The replies also name the cluster (protocol.md §3.4). A client adopts the first one that has a
 //! leader, before it sends any operation to all nodes. It changes to another one only if no node of
 //! its own cluster answers any longer.
 
@@ -16,7 +16,7 @@ use crate::admin::{AdminCommand, AdminReply, MembersReport};
 
 /// Time that a node has to answer before another one is asked.
 const TIMEOUT: Duration = Duration::from_millis(100);
-/// Time without any answer after which the client asks all nodes that it has ever known. It is
+/// Time without any reply after which the client asks all nodes that it has ever known. It is
 /// longer than most changes of leader. For a client with a long retransmission timeout it is
 /// [`SILENCE_TIMEOUTS`] times that timeout.
 const SILENCE: Duration = Duration::from_millis(250);
@@ -37,13 +37,13 @@ r2p2::counters! {
     /// Counters of the search for members.
     pub struct SearchCounters;
 
-    /// Nodes asked because an answer contained a newer epoch.
+    /// Nodes asked because a reply contained a newer epoch.
     asked_for_newer,
     /// Nodes asked because no node answered any request.
     asked_in_silence,
     /// Nodes asked because the cluster was not known.
     asked_for_cluster,
-    /// Answers of another cluster, ignored.
+    /// Replies of another cluster, ignored.
     other_cluster,
     /// Times that another cluster has taken the place of the former one.
     clusters_replaced,
@@ -53,7 +53,7 @@ r2p2::counters! {
     nothing_new,
     /// Questions that were not answered in time.
     unanswered,
-    /// Answers that could not be decoded.
+    /// Replies that could not be decoded.
     unreadable,
 }
 
@@ -149,7 +149,7 @@ impl Search {
         self.asked.values().copied().min().or(Some(self.not_before))
     }
 
-    /// Handles the end of an operation. If it was a question of this search, uses the answer.
+    /// Handles the end of an operation. If it was a question of this search, uses the reply.
     /// Otherwise returns the completion.
     pub(super) fn take(
         &mut self,
@@ -278,14 +278,14 @@ impl Search {
     /// Asks a node for the members. Returns false if the client core has no room for the question.
     fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
         let Ok(ticket) = core.submit_admin(now, node, AdminCommand::Members.encode()) else { return false };
-        // Without the cluster nothing else is in flight, so a late answer is the only way on.
+        // Without the cluster nothing else is in flight, so a late reply is the only way on.
         let timeout = if core.waits_for_cluster() { TIMEOUT.max(self.pause) } else { TIMEOUT };
         self.asked.insert(ticket, now + timeout);
         true
     }
 }
 
-/// Time without any answer after which the client asks all nodes.
+/// Time without any reply after which the client asks all nodes.
 fn silence(core: &Client) -> Duration {
     SILENCE.max(core.config().retransmit_min * SILENCE_TIMEOUTS)
 }

@@ -1,4 +1,4 @@
-//! Tests of the search for members, with hand-made answers.
+//! Tests of the search for members, with hand-made replies.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -224,7 +224,7 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
 }
 
 #[test]
-fn a_new_client_asks_ever_more_rarely_and_takes_a_late_answer() {
+fn a_new_client_asks_ever_more_rarely_and_takes_a_late_reply() {
     let config = ClientConfig { needs_cluster: true, ..ClientConfig::default() };
     let mut world = World::with(config, &[1], 1);
     world.submit();
@@ -237,7 +237,7 @@ fn a_new_client_asks_ever_more_rarely_and_takes_a_late_answer() {
     }
     world.run_for(500 * MS, |_| ());
     assert_eq!(asked(&world), before + 1);
-    // The first answer names no leader, so the client soon asks again.
+    // The first reply names no leader, so the client soon asks again.
     world.report(1, 1, &[1]);
     world.run_for(50 * MS, |_| ());
     assert_eq!(asked(&world), before + 2);
@@ -272,7 +272,7 @@ struct World {
     timeout: Instant,
     /// The last question of the client.
     question: Option<Sent>,
-    /// Cluster and leader in the answers to questions.
+    /// Cluster and leader in the replies to questions.
     cluster: (ClusterId, Option<NodeId>),
 }
 
@@ -345,7 +345,7 @@ impl World {
     fn respond(&mut self, node: u16, sent: &Sent, extensions: Extensions, body: &[u8]) {
         let mut packets = Vec::new();
         write_response(sent.header.rid, extensions, body, 1472, &mut |packet| packets.push(packet))
-            .expect("the answer fits a packet");
+            .expect("the reply fits a packet");
         for packet in packets {
             self.endpoint.handle_datagram(self.now, at(node), &packet);
         }

@@ -382,7 +382,7 @@ impl Consensus {
         self.step(message);
     }
 
-    /// Handles a probed peer's answer to a heartbeat: the crate may retransmit the probe.
+    /// Handles a probed peer's reply to a heartbeat: the crate may retransmit the probe.
     pub fn step_heartbeat_ack(&mut self, from: MemberId, term: Term) {
         self.step(Message {
             msg_type: MessageType::MsgHeartbeatResponse,
@@ -570,7 +570,7 @@ impl Consensus {
         });
     }
 
-    /// Handles the answer to a vote request.
+    /// Handles the reply to a vote request.
     pub fn step_vote_reply(&mut self, from: MemberId, term: Term, reply: &VoteReply) {
         // The crate would count a late pre-vote of an earlier round in this round.
         if reply.pre && !reply.reject && term != self.term() + 1 {

@@ -56,24 +56,24 @@ pub struct Entry {
     pub time: Instant,
 }
 
-/// Everything about a request except its body: its names, and where the answer goes.
+/// Everything about a request except its body: its names, and where the reply goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestHead {
-    /// Address of the client, to which the answer is sent.
+    /// Address of the client, to which the reply is sent.
     pub client: Address,
-    /// The client's request id, repeated in the answer.
+    /// The client's request id, repeated in the reply.
     pub rid: u16,
     /// The client's session and the operation's seq, if the client has a session. `client == 0`
     /// asks to open one.
     pub session: Option<Session>,
-    /// Nonce of a request without a session, which every answer repeats; 0 if it has none.
+    /// Nonce of a request without a session, which every reply repeats; 0 if it has none.
     pub nonce: u64,
     /// Identity of the request: a keyed hash over the body and the fields listed at [`identity`].
     pub identity: Digest,
     /// Length of the body in bytes.
     pub body_len: u32,
     /// Number of the key with which the client has proved itself, or 0 without one. The client's
-    /// sessions belong to this key, and the answer is sealed for it.
+    /// sessions belong to this key, and the reply is sealed for it.
     pub key: u32,
     /// Whether that key lacks the right to write. The entry states it, because only the version in
     /// force at the entry decides whether the request is a write.
@@ -103,7 +103,7 @@ pub enum Bundling {
         /// is no read.
         refused: u32,
     },
-    /// The request is one operation from a bundle, so its answer may share a packet. No message or
+    /// The request is one operation from a bundle, so its reply may share a packet. No message or
     /// record has such a head.
     Member,
 }
@@ -165,7 +165,7 @@ impl RequestHead {
         }
     }
 
-    /// Returns the extensions that name this request in an answer (protocol.md §3.5).
+    /// Returns the extensions that name this request in a reply (protocol.md §3.5).
     pub fn name(&self) -> Extensions {
         let entry_index = (self.nonce != 0).then_some(self.nonce);
         Extensions { session: self.session, entry_index, key: ClientKey::of_answer(self.key), ..Extensions::default() }

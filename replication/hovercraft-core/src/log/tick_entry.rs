@@ -34,11 +34,11 @@ pub struct SessionUpdate {
     /// The reason that the service learns if the session ends: `Closed`, or `Expired` if the client
     /// abandons it.
     pub end: Option<SessionEnd>,
-    /// Address of the client, to which the answer and later messages are sent.
+    /// Address of the client, to which the reply and later messages are sent.
     pub address: Address,
-    /// The client's request id, repeated in the answer.
+    /// The client's request id, repeated in the reply.
     pub rid: u16,
-    /// The client's number for this update, repeated in the answer. It has 31 bits.
+    /// The client's number for this update, repeated in the reply. It has 31 bits.
     pub number: u32,
 }
 

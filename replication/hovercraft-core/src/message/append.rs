@@ -41,7 +41,7 @@ pub struct ReadIndex {
     pub node: NodeId,
     /// Random number of its process. A restarted process numbers its questions anew.
     pub process: u32,
-    /// Number of the question, ascending from 1. The answer also applies to all earlier questions.
+    /// Number of the question, ascending from 1. The reply also applies to all earlier questions.
     pub number: u64,
 }
 
@@ -102,10 +102,10 @@ impl Append {
                 }
             }
         }
-        for answer in &self.read_indexes {
-            to.u16(answer.node.0);
-            to.u32(answer.process);
-            to.u64(answer.number);
+        for reply in &self.read_indexes {
+            to.u16(reply.node.0);
+            to.u32(reply.process);
+            to.u64(reply.number);
         }
     }
 
@@ -127,11 +127,11 @@ impl Append {
             }
             entries.push(AppendEntry { entry, body });
         }
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         for _ in 0..read_indexes {
-            answers.push(ReadIndex { node: NodeId(from.u16()?), process: from.u32()?, number: from.number()? });
+            replies.push(ReadIndex { node: NodeId(from.u16()?), process: from.u32()?, number: from.number()? });
         }
         let entries = AppendEntries(entries);
-        Ok(Self { prev, prev_term, commit, persisted, arm, entries_term, entries, read_indexes: answers })
+        Ok(Self { prev, prev_term, commit, persisted, arm, entries_term, entries, read_indexes: replies })
     }
 }

@@ -37,7 +37,7 @@ pub struct FetchItem {
     pub piece: u32,
 }
 
-/// Answer to a [`Fetch`].
+/// Reply to a [`Fetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bodies {
     /// The pieces of the bodies that the sender has.

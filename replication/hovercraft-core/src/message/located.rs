@@ -1,4 +1,4 @@
-//! The answer of a member that was found at a new address (protocol.md §7.14).
+//! The reply of a member that was found at a new address (protocol.md §7.14).
 
 use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Address;

@@ -46,7 +46,7 @@ const USUAL_LEN: usize = 80;
 pub enum Message {
     /// Entries for the log.
     Append(Append),
-    /// Answer to an Append or a Heartbeat.
+    /// Reply to an Append or a Heartbeat.
     AppendAck(AppendAck),
     /// Sign of life from the leader.
     Heartbeat(Heartbeat),
@@ -54,13 +54,13 @@ pub enum Message {
     CommitNotice(CommitNotice),
     /// Request for a vote or a pre-vote.
     Vote(Vote),
-    /// Answer to a Vote.
+    /// Reply to a Vote.
     VoteReply(VoteReply),
     /// The leader asks the receiver to start an election at once.
     TimeoutNow,
     /// Request for missing bodies.
     Fetch(Fetch),
-    /// Answer to a Fetch.
+    /// Reply to a Fetch.
     Bodies(Bodies),
     /// Requests that have been unordered at a follower for too long.
     ForwardIds(ForwardIds),
@@ -76,11 +76,11 @@ pub enum Message {
     /// A member talks from an unknown address. It proves itself there by returning the number
     /// (§7.14).
     Locate(u64),
-    /// Answer to a Locate.
+    /// Reply to a Locate.
     Located(Located),
     /// Tests whether a datagram with so many bytes of padding arrives (§7.17).
     Probe(u16),
-    /// Answer to a Probe.
+    /// Reply to a Probe.
     Probed(u16),
     /// A leader hands over because it is deaf to clients. The value is the number of recent
     /// transfers for that reason, this one included.
@@ -101,7 +101,7 @@ pub enum Message {
     Installed(Installed),
     /// Request for entries that the sender's disk has lost.
     RepairFetch(RepairFetch),
-    /// Answer to a RepairFetch.
+    /// Reply to a RepairFetch.
     RepairReply(RepairReply),
     /// The leader asks the aggregator to combine acknowledgements.
     Arm(Arm),
@@ -153,7 +153,7 @@ pub struct Vote {
     pub commit_term: Term,
 }
 
-/// Answer to a request for a vote or a pre-vote.
+/// Reply to a request for a vote or a pre-vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VoteReply {
     /// Whether it answers a pre-vote.
@@ -177,7 +177,7 @@ pub struct MembersQuery {
     pub starts: Starts,
 }
 
-/// Answer to the PeerHello of a process that the sender accepts.
+/// Reply to the PeerHello of a process that the sender accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerHelloAck {
     /// Boot id of the accepted process.

@@ -21,7 +21,7 @@ pub struct RepairFetch {
     pub ends_snapshot: bool,
 }
 
-/// Answer to a [`RepairFetch`].
+/// Reply to a [`RepairFetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RepairReply {
     /// The request.

@@ -214,7 +214,7 @@ impl Changes<'_> {
         decided.map_err(|error| self.reply(Err(error)))
     }
 
-    /// The answer to a command that was carried out or refused.
+    /// The reply to a command that was carried out or refused.
     pub(super) fn reply(&self, done: Result<Option<MemberId>, CommandError>) -> AdminReply {
         match done {
             Ok(member) => AdminReply::Accepted { epoch: self.raft().membership().epoch, member },

@@ -170,7 +170,7 @@ impl Parts {
         self.work()
     }
 
-    /// As the leader, counts a follower's answer to a heartbeat, which acknowledges the whole log.
+    /// As the leader, counts a follower's reply to a heartbeat, which acknowledges the whole log.
     pub(super) fn acknowledge(&mut self, now: Instant, leader: &mut Leader, from: u16) {
         let (from, matched) = (member(from), self.replica.raft().log().last());
         let ack = AppendAck { matched, heartbeat: true, version: 1, ..AppendAck::default() };

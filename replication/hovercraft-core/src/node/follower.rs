@@ -598,7 +598,7 @@ impl Follower {
     pub(super) fn acknowledge(&mut self, ack: AppendAck, gaps: Vec<Reject>, peers: &Peers, cx: &mut Context<'_>) {
         let Some(leader) = cx.raft.other_leader() else { return };
         (self.term.heartbeat_ack_due, self.term.heard_group) = (false, false);
-        // The answer to a heartbeat always goes to the leader too, because nothing else tells it
+        // The reply to a heartbeat always goes to the leader too, because nothing else tells it
         // that this node lives.
         let is_direct = ack.heartbeat || ack.arrived > 0 || ack.read_question != 0;
         if !self.acknowledge_folded(&ack, is_direct, peers, cx) || is_direct {
@@ -774,7 +774,7 @@ impl Follower {
     /// A leader that marks its entries as overloaded gets no ForwardIds messages. Afterwards, it gets them for
     /// requests from that time only if their clients have retransmitted them.
     ///
-    /// A request stays here if the leader fetches it and then answers from its cache, or refuses
+    /// A request stays here if the leader fetches it and then replies from its cache, or refuses
     /// it. Its ForwardIds messages must end all the same, because each of them moves the whole body.
     pub(super) fn send_forward_ids(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
         let now = cx.now;

@@ -1,6 +1,6 @@
 //! Decides whether the group is overloaded, and which resource limits it (protocol.md §9).
 //!
-//! The part also measures the load that each answer states, by which clients spread their reads (§5.8).
+//! The part also measures the load that each reply states, by which clients spread their reads (§5.8).
 //!
 //! The verdict only informs operators. Clients react to the marks of single requests, and an
 //! overloaded node is as ready as any other.
@@ -176,7 +176,7 @@ struct Evidence {
     here: Duration,
     /// Wait in the socket of the follower that completes a quorum.
     quorum_socket: Duration,
-    /// Longest wait in the socket of any follower. Every follower sends answers to clients.
+    /// Longest wait in the socket of any follower. Every follower sends replies to clients.
     any_socket: Duration,
     /// Wait for the disk of this node or of the follower that completes a quorum, if that is longer.
     disk: Duration,
@@ -289,14 +289,14 @@ impl Load {
         self.service_wait
     }
 
-    /// Adds the waits of this node to its answer to a heartbeat.
+    /// Adds the waits of this node to its reply to a heartbeat.
     pub(super) fn state_waits(&self, ack: &mut AppendAck) {
         let micros = |wait: Duration| u32::try_from(wait.as_micros()).unwrap_or(u32::MAX);
         (ack.socket_wait_us, ack.disk_wait_us) = (micros(self.own.socket), micros(self.own.disk));
         ack.service_wait_us = micros(self.service_wait);
     }
 
-    /// Notes the waits in a follower's answer to a heartbeat.
+    /// Notes the waits in a follower's reply to a heartbeat.
     pub(super) fn note_waits(&mut self, follower: MemberId, ack: &AppendAck) {
         let [socket, disk] = [ack.socket_wait_us, ack.disk_wait_us].map(|micros| Duration::from_micros(micros.into()));
         self.followers.retain(|(member, _)| *member != follower);

@@ -24,7 +24,7 @@
 //!   first. Otherwise the node would take a body for lost although it has arrived (protocol.md
 //!   §5.5).
 //! - The driver states when each datagram of a client has arrived in its socket, and
-//!   [stamps](r2p2::wire::stamp) the applier's answers when they leave.
+//!   [stamps](r2p2::wire::stamp) the applier's replies when they leave.
 //! - Outputs of the same kind are carried out in the order in which they were returned.
 //! - As an exception, urgent datagrams ([`Output::is_urgent`]) leave before all other datagrams of
 //!   their batch.
@@ -40,7 +40,7 @@
 //!   [`NodeConfig::durable`] return it.
 //! - [`Output::Apply`] is work for an [`Applier`](crate::applier::Applier), which may run on
 //!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_apply_report`]
-//!   after their answers have been sent, at once if the node [awaits](Node::awaits_applied) them.
+//!   after their replies have been sent, at once if the node [awaits](Node::awaits_applied) them.
 //!   Hashes of the state are reported to [`Node::handle_digest`], and snapshots to
 //!   [`Node::handle_snapshot_store`].
 //! - [`Output::SnapshotStore`] is work for a [`SnapshotStore`](crate::snapshot::SnapshotStore) or for the
@@ -72,7 +72,7 @@
 //! | `time` | log time, the time of day, timers, session updates |
 //! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
 //! | `election` | suspicion of the leader, and turns to campaign |
-//! | `repair` | the search for what the disk has lost, and the answers to other members that search |
+//! | `repair` | the search for what the disk has lost, and the replies to other members that search |
 //! | `peers` | which processes may speak, their addresses, the id of the cluster |
 //! | `log_reader` | reads of old entries from the journal |
 //! | `scrubber` | the search for damage on the disk |
@@ -484,7 +484,7 @@ impl Node {
     }
 
     /// Handles the report that the applier has executed all entries up to `index`, and has sent the
-    /// answers.
+    /// replies.
     pub fn handle_applied(&mut self, now: Instant, index: LogIndex) {
         self.handle_applied_at(now, now, index);
     }
@@ -588,7 +588,7 @@ impl Node {
         None
     }
 
-    /// Sends the answer to an [`Output::Admin`] request that [`Node::serve_admin`] has left to the
+    /// Sends the reply to an [`Output::Admin`] request that [`Node::serve_admin`] has left to the
     /// driver.
     pub fn answer_admin(&mut self, request: &AdminRequest, report: &[u8]) {
         self.parts.out.respond_to_admin(request, self.committed_membership().epoch, report);
@@ -884,7 +884,7 @@ impl Node {
         self.parts.steady.is_some()
     }
 
-    /// The load of this node, which the driver [stamps](r2p2::wire::stamp) on its answers.
+    /// The load of this node, which the driver [stamps](r2p2::wire::stamp) on its replies.
     pub fn load(&self) -> Mark {
         self.parts.load.stated()
     }

@@ -151,7 +151,7 @@ impl Parts {
             }
         } else {
             self.snapshots.suspend();
-            self.out.withhold_answers(true);
+            self.out.withhold_replies(true);
         }
         self.peers.follow_request_max(self.replica.raft().settings());
         self.intake.follow_settings(self.peers.cluster(), self.replica.raft().settings());

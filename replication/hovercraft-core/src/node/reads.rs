@@ -1,6 +1,6 @@
 //! Direct reads: reads without a log entry of their own (protocol.md §5.8).
 //!
-//! A client may send a read to one node alone, which answers it. The answer must reflect every
+//! A client may send a read to one node alone, which answers it. The reply must reflect every
 //! write that was acknowledged before the read. So the node asks the leader for a *place*: index
 //! and term of an entry that the leader proposes *after* the question arrived. That may be any
 //! entry, or one without contents that is proposed for this purpose only. The node executes the
@@ -8,7 +8,7 @@
 //! acknowledged before the read lies before it. If another leader had acknowledged writes that this
 //! leader did not know, the entry could not have been committed any more.
 //!
-//! The question rides on an acknowledgement, and its answer on the first Append with that entry.
+//! The question rides on an acknowledgement, and its reply on the first Append with that entry.
 //!
 //! Each node has one question in flight, and the leader one entry without contents. Reads that come
 //! in the meantime share the next one. So the cost per read falls with their number. Nothing here
@@ -90,7 +90,7 @@ struct Read {
     mark: Mark,
 }
 
-/// Reads that wait for the answer to a question.
+/// Reads that wait for the reply to a question.
 #[derive(Debug)]
 struct Asked {
     question: u64,
@@ -180,7 +180,7 @@ impl Reads {
     /// As the leader: notes the question of a follower's process. It is answered when the next entry
     /// has been proposed.
     pub(super) fn handle_question(&mut self, node: NodeId, process: u32, number: u64) {
-        // The answer to the last question of a process answers all earlier ones too.
+        // The reply to the last question of a process answers all earlier ones too.
         match self.questions.iter_mut().find(|last| last.node == node) {
             Some(last) if last.process == process => last.number = last.number.max(number),
             Some(last) => *last = ReadIndex { node, process, number },
@@ -223,23 +223,23 @@ impl Reads {
         }
     }
 
-    /// As the leader: removes the answers that belong to the last entry of the log. No later Append
+    /// As the leader: removes the replies that belong to the last entry of the log. No later Append
     /// has them, so a retransmission answers no question.
     pub(super) fn take_answers(&mut self) -> Vec<ReadIndex> {
         std::mem::take(&mut self.answers)
     }
 
-    /// As a follower: removes the answers from an Append, and takes the one to this node.
+    /// As a follower: removes the replies from an Append, and takes the one to this node.
     #[inline]
     pub(super) fn handle_read_indexes(&mut self, append: &mut Append, out: &mut Outbox) {
-        let (me, answers) = (self.config.me.node(), std::mem::take(&mut append.read_indexes));
-        let Some(answer) = answers.iter().find(|answer| answer.node == me) else { return };
-        // The answer to a question of an earlier process of this node would be too old for the
+        let (me, replies) = (self.config.me.node(), std::mem::take(&mut append.read_indexes));
+        let Some(reply) = replies.iter().find(|reply| reply.node == me) else { return };
+        // The reply to a question of an earlier process of this node would be too old for the
         // reads of this process.
-        if answer.process != self.config.process() {
+        if reply.process != self.config.process() {
             return out.counters_mut().read_indexes_outdated += 1;
         }
-        while self.asked.front().is_some_and(|asked| asked.question <= answer.number) {
+        while self.asked.front().is_some_and(|asked| asked.question <= reply.number) {
             let reads = self.asked.pop_front().map_or_else(Vec::new, |asked| asked.reads);
             self.place((append.last(), append.entries_term), reads);
         }
@@ -313,7 +313,7 @@ impl Reads {
         let found = lengths.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
         let counted = (self.counts.total(), self.bytes.total());
         invariant!(found == counted, "there are {found:?} direct reads and bytes, but {counted:?} are counted");
-        invariant!(self.answers.is_empty(), "the answers to questions have missed the Append of their entry");
+        invariant!(self.answers.is_empty(), "the replies to questions have missed the Append of their entry");
         invariant!(raft.is_leader() || self.questions.is_empty(), "a follower has questions for places");
         Ok(())
     }
@@ -451,8 +451,8 @@ mod tests {
         for (behind, term, other_process, executed) in [(2, 1, 0, 1), (1, 1, 0, 0), (2, 2, 0, 0), (2, 1, 1, 0)] {
             let (mut parts, mut reads) = asking();
             parts.extend(blanks(2));
-            let answer = ReadIndex { node: NodeId(1), process: parts.config.process() ^ other_process, number: 1 };
-            let mut append = Append { entries_term: term, read_indexes: vec![answer], ..append(0, blanks(2)) };
+            let reply = ReadIndex { node: NodeId(1), process: parts.config.process() ^ other_process, number: 1 };
+            let mut append = Append { entries_term: term, read_indexes: vec![reply], ..append(0, blanks(2)) };
             reads.handle_read_indexes(&mut append, &mut parts.out);
             reads.dispatch(behind, context!(parts, START));
             assert_eq!(parts.work().len(), executed, "{behind} {term} {other_process}");

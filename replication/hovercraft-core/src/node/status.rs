@@ -312,7 +312,7 @@ impl Bottleneck {
 /// The extent and the cause of a difference between replicas. Its text adds what to do.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Difference {
-    /// The first entry whose answer may be wrong.
+    /// The first entry whose reply may be wrong.
     #[prost(uint64, tag = "1")]
     pub affected_from: u64,
     /// A sentence that names the programs and their fault, if the replicas that differ run
@@ -360,8 +360,8 @@ impl Difference {
     /// The cause, if it is known, and the entries that are affected.
     pub fn summary(&self) -> String {
         match (&self.upgrade, self.affected_from) {
-            (Some(upgrade), from) => format!("{upgrade}. Answers from entry {from} on may be affected"),
-            (None, from) => format!("Answers from entry {from} on may be affected"),
+            (Some(upgrade), from) => format!("{upgrade}. Replies from entry {from} on may be affected"),
+            (None, from) => format!("Replies from entry {from} on may be affected"),
         }
     }
 }

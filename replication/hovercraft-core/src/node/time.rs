@@ -108,7 +108,7 @@ pub(super) struct Timekeeper {
 
 /// The contents of a request with seq 0.
 enum SessionRequest {
-    /// An update, which gets an entry and an answer.
+    /// An update, which gets an entry and a reply.
     Update(SessionUpdate),
     /// A SACK, which gets neither. It is the work for the leader's applier.
     Sack(Work),

@@ -19,16 +19,16 @@ pub enum OperatorError {
          this program has the key of the cluster",
         asked.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
-    NoAnswer {
+    NoReply {
         /// The addresses asked.
         asked: Vec<Address>,
     },
     /// Only nodes without an identity answered. The text is the reason that one of them has given.
     #[error("{0}")]
     Waiting(String),
-    /// The answer cannot be decoded.
+    /// The reply cannot be decoded.
     #[error(
-        "the answer from {address} is not from a node of this version; check that it is the `requests` address of a \
+        "the reply from {address} is not from a node of this version; check that it is the `requests` address of a \
          node, and that the node runs the same version of this program"
     )]
     Unreadable {
@@ -91,7 +91,7 @@ pub enum OperatorError {
 impl OperatorError {
     /// Whether no member has answered, so that a later attempt may succeed.
     pub(super) fn is_silence(&self) -> bool {
-        matches!(self, Self::NoAnswer { .. } | Self::Waiting(_))
+        matches!(self, Self::NoReply { .. } | Self::Waiting(_))
     }
 }
 

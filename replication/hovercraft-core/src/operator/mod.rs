@@ -14,7 +14,7 @@
 //! | out | the result | the future of the command |
 //!
 //! The runtime blocks in `completions`, so its futures are ready at the first poll. The simulator
-//! polls again when an answer has arrived or the time has passed.
+//! polls again when a reply has arrived or the time has passed.
 //!
 //! Datagrams may be lost, copied and late, and any node may fail during a command. The results mean:
 //!
@@ -112,7 +112,7 @@ struct Attempts {
     /// The node that has refused the command in all recent attempts, and the time of the first of
     /// these refusals.
     refused_since: Option<(Address, Instant)>,
-    /// Whether a leader has accepted the command, or may have done so without an answer.
+    /// Whether a leader has accepted the command, or may have done so without a reply.
     may_have_begun: bool,
 }
 
@@ -150,8 +150,8 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// Why the node sent no status, and what to do about it.
     pub async fn status(&mut self, address: Address, timeout: Duration) -> Result<StatusReport, OperatorError> {
-        let answer = self.ask_one(address, &AdminCommand::Status, timeout).await?;
-        StatusReport::decode(answer).map_err(|_| OperatorError::Unreadable { address })
+        let reply = self.ask_one(address, &AdminCommand::Status, timeout).await?;
+        StatusReport::decode(reply).map_err(|_| OperatorError::Unreadable { address })
     }
 
     /// Returns the newest membership that any node reports within `timeout`.
@@ -160,7 +160,7 @@ impl<T: Transport> Operator<T> {
     /// agrees or all members have had time to answer.
     ///
     /// # Errors
-    /// [`OperatorError::NoAnswer`] if no node has answered, [`OperatorError::Waiting`] if only nodes
+    /// [`OperatorError::NoReply`] if no node has answered, [`OperatorError::Waiting`] if only nodes
     /// without an identity have.
     pub async fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.now() + timeout;
@@ -171,20 +171,20 @@ impl<T: Transport> Operator<T> {
             let mut known = self.transport.with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
             let further: Vec<Address> = self.learnt.iter().copied().filter(|at| !known.contains(at)).collect();
             known.extend(further);
-            let answers = self.ask_until(&known, &AdminCommand::Members, left.min(TIMEOUT), is_agreed).await?;
-            newest = reports(&answers).map(|(_, report)| report).chain(newest).max_by_key(order);
+            let replies = self.ask_until(&known, &AdminCommand::Members, left.min(TIMEOUT), is_agreed).await?;
+            newest = reports(&replies).map(|(_, report)| report).chain(newest).max_by_key(order);
             if let Some(report) = &newest {
                 self.learnt = report.membership.members.values().map(|member| member.addresses.requests).collect();
                 let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
-                if report.leader.is_some() && (has_asked_all || is_agreed(&answers)) {
+                if report.leader.is_some() && (has_asked_all || is_agreed(&replies)) {
                     return Ok(report.clone());
                 }
             }
             let waiting: Vec<_> =
-                answers.iter().filter_map(|(_, answer)| AdminReply::waiting(answer.as_ref()?)).collect();
+                replies.iter().filter_map(|(_, reply)| AdminReply::waiting(reply.as_ref()?)).collect();
             if self.now() >= end || newest.is_none() && !waiting.is_empty() && waiting.len() == known.len() {
                 let waiting = waiting.into_iter().next().map(|refusal| OperatorError::Waiting(refusal.text));
-                return newest.ok_or(waiting.unwrap_or(OperatorError::NoAnswer { asked: known }));
+                return newest.ok_or(waiting.unwrap_or(OperatorError::NoReply { asked: known }));
             }
             self.pause().await?;
         }
@@ -195,22 +195,22 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// Why the node sent no report, and what to do about it.
     pub async fn members_of(&mut self, address: Address, timeout: Duration) -> Result<MembersReport, OperatorError> {
-        let answer = self.ask_one(address, &AdminCommand::Members, timeout).await?;
-        MembersReport::decode(&answer).ok_or(OperatorError::Unreadable { address })
+        let reply = self.ask_one(address, &AdminCommand::Members, timeout).await?;
+        MembersReport::decode(&reply).ok_or(OperatorError::Unreadable { address })
     }
 
     /// Returns the membership that the leader reports. Only the leader knows the latest decision.
     ///
     /// # Errors
-    /// [`OperatorError::NoLeader`] if the group has no leader, [`OperatorError::NoAnswer`] if no
+    /// [`OperatorError::NoLeader`] if the group has no leader, [`OperatorError::NoReply`] if no
     /// node has answered.
     pub async fn members_by_leader(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.now() + timeout;
         loop {
             let report = self.members(end.since(self.now())).await?;
             if let Some((id, leader)) = report.leader() {
-                let answers = self.ask(&[leader.addresses.requests], &AdminCommand::Members, TIMEOUT).await?;
-                let theirs = answers.into_iter().find_map(|(_, answer)| MembersReport::decode(&answer?));
+                let replies = self.ask(&[leader.addresses.requests], &AdminCommand::Members, TIMEOUT).await?;
+                let theirs = replies.into_iter().find_map(|(_, reply)| MembersReport::decode(&reply?));
                 if let Some(theirs) = theirs.filter(|theirs| theirs.leader == Some(id.node())) {
                     return Ok(theirs);
                 }
@@ -226,7 +226,7 @@ impl<T: Transport> Operator<T> {
     ///
     /// # Errors
     /// [`OperatorError::NoLeader`] if no leader has named it within `timeout`,
-    /// [`OperatorError::NoAnswer`] if no node has answered.
+    /// [`OperatorError::NoReply`] if no node has answered.
     pub async fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
         let end = self.now() + timeout;
         loop {
@@ -252,16 +252,16 @@ impl<T: Transport> Operator<T> {
         nodes: &[Address],
         timeout: Duration,
     ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
-        let is_answered = |answers: &Answers| answers.iter().any(|(_, answer)| answer.is_some());
-        let answers = self.ask_until(nodes, &AdminCommand::Service, timeout, is_answered).await?;
-        let services = answers.into_iter().filter_map(|(_, answer)| ServiceReport::decode(&answer?)?.in_force);
+        let is_answered = |replies: &Replies| replies.iter().any(|(_, reply)| reply.is_some());
+        let replies = self.ask_until(nodes, &AdminCommand::Service, timeout, is_answered).await?;
+        let services = replies.into_iter().filter_map(|(_, reply)| ServiceReport::decode(&reply?)?.in_force);
         Ok(services.max_by_key(|service| service.version()))
     }
 
     /// Sends a command to the current leader. Repeats it until the leader accepts it, refuses it
     /// permanently, or `timeout` has passed.
     ///
-    /// Repeating is harmless even if the command took effect and only its answer was lost, because
+    /// Repeating is harmless even if the command took effect and only its reply was lost, because
     /// a command describes the desired state and not a change.
     ///
     /// # Errors
@@ -351,7 +351,7 @@ impl<T: Transport> Operator<T> {
         Ok(None)
     }
 
-    /// Sends a command to the node at `address` and waits for its answer for at most `timeout`.
+    /// Sends a command to the node at `address` and waits for its reply for at most `timeout`.
     ///
     /// # Errors
     /// Why the command was refused, and what to do about it.
@@ -361,8 +361,8 @@ impl<T: Transport> Operator<T> {
         command: &AdminCommand,
         timeout: Duration,
     ) -> Result<Accepted, OperatorError> {
-        let answer = self.ask_one(address, command, timeout).await?;
-        match AdminReply::decode(&answer) {
+        let reply = self.ask_one(address, command, timeout).await?;
+        match AdminReply::decode(&reply) {
             None => Err(OperatorError::Unreadable { address }),
             Some(AdminReply::Accepted { epoch, member }) => Ok(Accepted { by: address, epoch, member }),
             Some(AdminReply::Refused(refusal)) => Err(OperatorError::Refused { command: command.name(), refusal }),
@@ -584,7 +584,7 @@ impl<T: Transport> Operator<T> {
         loop {
             if let Some(report) = self.members_for(&mut attempts, end).await? {
                 // Only the leader can tell whether the present state contradicts a command. But a
-                // transfer whose answer was lost must not be repeated: the new leader would obey.
+                // transfer whose reply was lost must not be repeated: the new leader would obey.
                 let is_transfer = matches!(command, AdminCommand::Transfer { .. });
                 if (accepted.is_some() || is_transfer && attempts.failure.is_some())
                     && report.membership.epoch >= epoch_min
@@ -620,7 +620,7 @@ impl<T: Transport> Operator<T> {
             (Goal::Leader(_), None) => Ok(false),
             (Goal::Leader(done), Some((_, leader))) => match self.status(leader.addresses.requests, TIMEOUT).await {
                 Ok(status) => Ok(status.role == "leader" && !status.is_changing && done(&status)),
-                Err(OperatorError::NoAnswer { .. }) => Ok(false),
+                Err(OperatorError::NoReply { .. }) => Ok(false),
                 Err(error) => Err(error),
             },
         }
@@ -643,20 +643,20 @@ impl<T: Transport> Operator<T> {
         self.transport.now()
     }
 
-    /// Sends a command to one node and returns its answer.
+    /// Sends a command to one node and returns its reply.
     async fn ask_one(
         &mut self,
         address: Address,
         command: &AdminCommand,
         timeout: Duration,
     ) -> Result<Bytes, OperatorError> {
-        let answer = self.ask(&[address], command, timeout).await?.pop().and_then(|(_, answer)| answer);
-        let answer = answer.ok_or(OperatorError::NoAnswer { asked: vec![address] })?;
-        AdminReply::waiting(&answer).map_or(Ok(answer), |refusal| Err(OperatorError::Waiting(refusal.text)))
+        let reply = self.ask(&[address], command, timeout).await?.pop().and_then(|(_, reply)| reply);
+        let reply = reply.ok_or(OperatorError::NoReply { asked: vec![address] })?;
+        AdminReply::waiting(&reply).map_or(Ok(reply), |refusal| Err(OperatorError::Waiting(refusal.text)))
     }
 
     /// Sends a command to several nodes at once. Each has `timeout` to answer; the result of a
-    /// node that does not answer is `None`.
+    /// node that does not reply is `None`.
     async fn ask(
         &mut self,
         nodes: &[Address],
@@ -667,16 +667,16 @@ impl<T: Transport> Operator<T> {
     }
 
     /// Sends a command to several nodes at once, each of which has `timeout` to answer. As soon as
-    /// `suffice` accepts the answers so far, the other nodes have only [`GRACE`] left.
+    /// `suffice` accepts the replies so far, the other nodes have only [`GRACE`] left.
     async fn ask_until(
         &mut self,
         nodes: &[Address],
         command: &AdminCommand,
         timeout: Duration,
-        suffice: fn(&Answers) -> bool,
+        suffice: fn(&Replies) -> bool,
     ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
         let mut end = self.now() + timeout;
-        let mut answers: Vec<(Address, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
+        let mut replies: Vec<(Address, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
         // The client limits the number of requests in flight.
         let mut waiting = Vec::new();
         let mut next = 0;
@@ -700,33 +700,33 @@ impl<T: Transport> Operator<T> {
             for completion in self.wait(left).await? {
                 let Some(at) = waiting.iter().position(|(ticket, _)| *ticket == completion.ticket) else { continue };
                 let (_, node) = waiting.swap_remove(at);
-                if let Outcome::Ok(answer) = completion.outcome {
-                    answers[node].1 = Some(answer);
+                if let Outcome::Ok(reply) = completion.outcome {
+                    replies[node].1 = Some(reply);
                 }
             }
-            if suffice(&answers) {
+            if suffice(&replies) {
                 end = end.min(self.now() + GRACE);
             }
         }
-        let longest = answers.iter().filter_map(|(_, answer)| answer.as_ref().map(Bytes::len)).max();
+        let longest = replies.iter().filter_map(|(_, reply)| reply.as_ref().map(Bytes::len)).max();
         self.pace.note(self.now(), longest.unwrap_or(0));
-        // A node sends this refusal in place of any answer. It counts only if no node accepts the key,
+        // A node sends this refusal in place of any reply. It counts only if no node accepts the key,
         // because a node that lags behind may not know that a revocation was undone.
         let mut forbidden = None;
-        for (_, answer) in &mut answers {
-            if let Some(refusal) = answer.as_deref().and_then(AdminReply::forbidden) {
-                (forbidden, *answer) = (Some(refusal), None);
+        for (_, reply) in &mut replies {
+            if let Some(refusal) = reply.as_deref().and_then(AdminReply::forbidden) {
+                (forbidden, *reply) = (Some(refusal), None);
             }
         }
         match (forbidden, self.transport.with_endpoint(|endpoint, now| endpoint.last_error(now))) {
-            _ if answers.iter().any(|(_, answer)| answer.is_some()) => Ok(answers),
+            _ if replies.iter().any(|(_, reply)| reply.is_some()) => Ok(replies),
             (Some(refusal), _) => Err(OperatorError::Forbidden(refusal.text)),
             (None, LastError::Key(refusal)) => Err(OperatorError::Forbidden(refusal.to_string())),
-            (None, _) => Ok(answers),
+            (None, _) => Ok(replies),
         }
     }
 
-    /// Waits for a moment before a question is repeated. Long answers make the pause longer.
+    /// Waits for a moment before a question is repeated. Long replies make the pause longer.
     ///
     /// # Errors
     /// If the socket can no longer be used.
@@ -748,11 +748,11 @@ impl<T: Transport> Operator<T> {
 /// leader counts as a view.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// The asked addresses, with the answers that have arrived.
-type Answers = [(Address, Option<Bytes>)];
+/// The asked addresses, with the replies that have arrived.
+type Replies = [(Address, Option<Bytes>)];
 
-fn reports(answers: &Answers) -> impl Iterator<Item = (Address, MembersReport)> {
-    answers.iter().filter_map(|(at, answer)| Some((*at, MembersReport::decode(answer.as_ref()?)?)))
+fn reports(replies: &Replies) -> impl Iterator<Item = (Address, MembersReport)> {
+    replies.iter().filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)))
 }
 
 /// Returns a value by which reports sort from the oldest to the newest.
@@ -761,8 +761,8 @@ fn order(report: &MembersReport) -> (u64, Term, bool) {
 }
 
 /// Whether a quorum of voters has reported the newest membership and its leader.
-fn is_agreed(answers: &Answers) -> bool {
-    let all: Vec<_> = reports(answers).collect();
+fn is_agreed(replies: &Replies) -> bool {
+    let all: Vec<_> = reports(replies).collect();
     let Some(newest) = all.iter().map(|(_, report)| report).max_by_key(|report| order(report)) else { return false };
     let agrees = |id| {
         let address = newest.membership.get(id).map(|member| member.addresses.requests);
@@ -830,7 +830,7 @@ impl<T: Transport> Operator<T> {
         let command = AdminCommand::Init { boot_ids: boot_ids.clone() };
         match self.command_to(named[0], &command, end.since(self.now())).await {
             Ok(_) => self.complete_init(&named, &boot_ids, end).await.map_err(InitError::Incomplete),
-            Err(error @ OperatorError::NoAnswer { .. }) => Err(InitError::Incomplete(error)),
+            Err(error @ OperatorError::NoReply { .. }) => Err(InitError::Incomplete(error)),
             Err(error) => Err(error.into()),
         }
     }
@@ -842,13 +842,13 @@ impl<T: Transport> Operator<T> {
         without: &[NodeId],
     ) -> Result<BTreeMap<NodeId, u64>, InitError> {
         let addresses: Vec<Address> = nodes.iter().map(|node| node.address).collect();
-        let answers = self.ask(&addresses, &AdminCommand::Status, TIMEOUT).await?;
+        let replies = self.ask(&addresses, &AdminCommand::Status, TIMEOUT).await?;
         let (mut boot_ids, mut silent, mut hearing, mut service) = (BTreeMap::new(), Vec::new(), None, None);
         let mut has_run = false;
-        for (&ConfiguredNode { node, address, joins }, (_, answer)) in nodes.iter().zip(answers) {
+        for (&ConfiguredNode { node, address, joins }, (_, reply)) in nodes.iter().zip(replies) {
             let mut boot_id = UNCLAIMED;
-            if let Some(answer) = answer {
-                let status = StatusReport::decode(answer).map_err(|_| OperatorError::Unreadable { address })?;
+            if let Some(reply) = reply {
+                let status = StatusReport::decode(reply).map_err(|_| OperatorError::Unreadable { address })?;
                 if status.node != u32::from(node.0) {
                     return Err(InitError::Mismatch(format!("n{} answers at the address of {node}", status.node)));
                 }
@@ -906,7 +906,7 @@ impl<T: Transport> Operator<T> {
     /// Asks for the members, and then each of them for its status. Does not wait for a leader.
     ///
     /// # Errors
-    /// [`OperatorError::NoAnswer`] if no node answers within `timeout`.
+    /// [`OperatorError::NoReply`] if no node answers within `timeout`.
     pub async fn overview(&mut self, timeout: Duration) -> Result<Overview, OperatorError> {
         let end = self.now() + timeout;
         let members = loop {
@@ -916,8 +916,8 @@ impl<T: Transport> Operator<T> {
             }
         };
         let addresses: Vec<_> = members.membership.members.values().map(|member| member.addresses.requests).collect();
-        let answers = self.ask(&addresses, &AdminCommand::Status, TIMEOUT.min(timeout)).await?;
-        let statuses = answers.into_iter().filter_map(|(_, answer)| StatusReport::decode(answer?).ok());
+        let replies = self.ask(&addresses, &AdminCommand::Status, TIMEOUT.min(timeout)).await?;
+        let statuses = replies.into_iter().filter_map(|(_, reply)| StatusReport::decode(reply?).ok());
         Ok(Overview::new(members, statuses.collect()))
     }
 
@@ -953,7 +953,7 @@ impl<T: Transport> Operator<T> {
     /// end of `timeout`, because an election passes, and so does the lag of a node under load.
     ///
     /// # Errors
-    /// [`OperatorError::NoAnswer`] if no node answers within `timeout`.
+    /// [`OperatorError::NoReply`] if no node answers within `timeout`.
     pub async fn can_stop(&mut self, node: NodeId, timeout: Duration) -> Result<StopVerdict, OperatorError> {
         let end = self.now() + timeout;
         let mut overview = self.overview(timeout).await?;
@@ -996,7 +996,7 @@ impl<T: Transport> Operator<T> {
     /// node, except for a node that is removed meanwhile.
     ///
     /// # Errors
-    /// [`OperatorError::NoAnswer`] if no node answers within `timeout`.
+    /// [`OperatorError::NoReply`] if no node answers within `timeout`.
     pub async fn begin_snapshots(
         &mut self,
         node: Option<NodeId>,
@@ -1102,8 +1102,8 @@ impl<T: Transport> Operator<T> {
     }
 
     async fn snapshots(&mut self, address: Address) -> Result<Vec<SnapshotInfo>, OperatorError> {
-        let answer = self.ask_one(address, &AdminCommand::Snapshots, SILENCE_MAX).await?;
-        Ok(SnapshotsReport::decode(&answer).ok_or(OperatorError::Unreadable { address })?.snapshots)
+        let reply = self.ask_one(address, &AdminCommand::Snapshots, SILENCE_MAX).await?;
+        Ok(SnapshotsReport::decode(&reply).ok_or(OperatorError::Unreadable { address })?.snapshots)
     }
 
     /// Returns a snapshot that contains the entry `wanted`, from the node that has reported
@@ -1175,18 +1175,18 @@ impl<T: Transport> Operator<T> {
             for completion in self.wait(TIMEOUT).await? {
                 let Some(at) = waiting.iter().position(|(ticket, _)| *ticket == completion.ticket) else { continue };
                 window.arrived(self.now(), waiting.swap_remove(at).1);
-                let Outcome::Ok(answer) = completion.outcome else {
-                    return Err(OperatorError::NoAnswer { asked: vec![address] }.into());
+                let Outcome::Ok(reply) = completion.outcome else {
+                    return Err(OperatorError::NoReply { asked: vec![address] }.into());
                 };
-                if let Some(AdminReply::Refused(refusal)) = AdminReply::decode(&answer) {
+                if let Some(AdminReply::Refused(refusal)) = AdminReply::decode(&reply) {
                     return Err(OperatorError::Refused { command: "backup", refusal }.into());
                 }
-                let report = ChunkReport::decode(answer).ok_or(OperatorError::Unreadable { address })?;
+                let report = ChunkReport::decode(reply).ok_or(OperatorError::Unreadable { address })?;
                 snapshot_store.receive(&report.chunk)?;
                 heard_at = self.now();
             }
             if self.now().since(heard_at) >= SILENCE_MAX {
-                return Err(OperatorError::NoAnswer { asked: vec![address] }.into());
+                return Err(OperatorError::NoReply { asked: vec![address] }.into());
             }
         }
         progress(info.chunks(), info.chunks());
@@ -1202,5 +1202,5 @@ fn source(overview: &Overview, from: Option<NodeId>) -> Result<(NodeId, Address,
     };
     let (_, member) = overview.members().membership.of_node(node).ok_or(BackupError::NoSuchNode)?;
     let address = member.addresses.requests;
-    Ok((node, address, overview.status(node).cloned().ok_or(OperatorError::NoAnswer { asked: vec![address] })?))
+    Ok((node, address, overview.status(node).cloned().ok_or(OperatorError::NoReply { asked: vec![address] })?))
 }

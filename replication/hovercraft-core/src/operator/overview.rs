@@ -1,4 +1,4 @@
-//! Answers about a whole group: whether its members are ready, and whether one of them can stop.
+//! Replies about a whole group: whether its members are ready, and whether one of them can stop.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub struct Overview {
     statuses: Vec<StatusReport>,
 }
 
-/// The answer to the question whether the other nodes keep a majority without one node.
+/// The reply to the question whether the other nodes keep a majority without one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StopVerdict {
     /// The other voters that are ready.

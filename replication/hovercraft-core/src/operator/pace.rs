@@ -8,22 +8,22 @@ use r2p2::Instant;
 const PAUSE: Duration = Duration::from_millis(10);
 /// Longest pause before a question is repeated.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Time that each byte of an answer adds to the pauses, which keeps polling near 400 kbit/s. A
+/// Time that each byte of a reply adds to the pauses, which keeps polling near 400 kbit/s. A
 /// status has about 10 kB, and operators wait for a node just while it needs its link to catch up.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(20);
-/// Unused time for answers that an operator saves up, so that a short wait ends promptly.
+/// Unused time for replies that an operator saves up, so that a short wait ends promptly.
 const SAVED_MAX: Duration = Duration::from_secs(2);
 
-/// Spaces repeated questions by the length of their answers.
+/// Spaces repeated questions by the length of their replies.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// The time by which the answers so far exceed the permitted rate, at the time `at`.
+    /// The time by which the replies so far exceed the permitted rate, at the time `at`.
     used: Duration,
     at: Instant,
 }
 
 impl Pace {
-    /// Notes an answer of `len` bytes.
+    /// Notes a reply of `len` bytes.
     pub(super) fn note(&mut self, now: Instant, len: usize) {
         let cost = PAUSE_PER_BYTE.saturating_mul(u32::try_from(len).unwrap_or(u32::MAX));
         (self.used, self.at) = ((self.used.saturating_sub(now.since(self.at)) + cost).min(SAVED_MAX + PAUSE_MAX), now);

@@ -128,7 +128,7 @@ pub struct Fetcher {
     /// The pieces in flight.
     questions: BTreeMap<PieceId, Question>,
     /// The same pieces, by the time of their next request. These never wait for room, otherwise a
-    /// lost answer could occupy a place in flight for ever.
+    /// lost reply could occupy a place in flight for ever.
     again: BTreeMap<(Instant, u64), PieceId>,
     flow: Flow,
     /// The members that were asked.
@@ -296,7 +296,7 @@ impl Fetcher {
             }
         }
         // The path works again, so the other pieces of the body do not wait out the backoff of an
-        // outage. They count as asked for twice, which still tells that an answer is ambiguous.
+        // outage. They count as asked for twice, which still tells that a reply is ambiguous.
         let slowness = self.wanted.get(&piece.0).map_or(1, Wanted::slowness);
         let timeout = self.limits.retry(1).saturating_mul(slowness).max(source.round_trip.timeout());
         for (id, other) in self.questions.range_mut((piece.0, 0)..=(piece.0, u32::MAX)) {
@@ -311,7 +311,7 @@ impl Fetcher {
         true
     }
 
-    /// Handles the answer that the node `from` does not have a body: the next node is asked without
+    /// Handles the reply that the node `from` does not have a body: the next node is asked without
     /// waiting for the timeout.
     ///
     /// If the ForwardIds came from that node, the body is given up. A follower that still has the request
@@ -331,7 +331,7 @@ impl Fetcher {
                 continue;
             }
             // Only in the first three rounds. If no node seems to have the body, the retry timeout
-            // applies again. No long answer is under way, so it is the timeout of a short body.
+            // applies again. No long reply is under way, so it is the timeout of a short body.
             let due = match question.asked.len() {
                 1..4 => now,
                 rounds if is_long => question.due.0.min(now + self.limits.retry(rounds - 1)),
@@ -380,7 +380,7 @@ impl Fetcher {
         if self.wanted.is_empty() {
             return Vec::new();
         }
-        // All first requests of a round go to the same peer, which makes one Fetch and one answer
+        // All first requests of a round go to the same peer, which makes one Fetch and one reply
         // instead of many.
         let offset = self.draw_near(now, peers);
         while let Some(first) = self.first.first_entry().filter(|first| first.key().0 <= now) {
@@ -398,7 +398,7 @@ impl Fetcher {
                 && let Some(source) = self.sources.get_mut(&peer)
             {
                 source.round_trip.timed_out(timeout);
-                // A timeout from before the first answer may be shorter than the round trip. Taken
+                // A timeout from before the first reply may be shorter than the round trip. Taken
                 // for a loss, it would end the doubling of the window.
                 if source.delay.base().is_some_and(|base| now.since(sent) > base) {
                     self.flow.lost(now, sent, question.len);
@@ -629,11 +629,11 @@ mod tests {
     fn a_long_body_that_one_of_many_peers_has_arrives_although_each_piece_is_lost_once() {
         for holder in 2..10 {
             let mut is_lost: Vec<bool> = (0..64).map(|number| number > 0).collect();
-            let answer = |node, number: u32| match node == holder {
+            let reply = |node, number: u32| match node == holder {
                 true if std::mem::take(&mut is_lost[number as usize]) => None,
                 has_it => Some(has_it),
             };
-            assert!(fetch_long_body(answer), "from n{holder}");
+            assert!(fetch_long_body(reply), "from n{holder}");
         }
     }
 

@@ -5,7 +5,7 @@
 //! | [`unordered`] | bodies that no log entry names yet |
 //! | [`fetcher`] | bodies that an entry names and that are missing |
 //! | [`sessionless_dedup`] | requests without a session that were ordered lately |
-//! | [`repliers`] | ordered requests whose answers a node still owes |
+//! | [`repliers`] | ordered requests whose replies a node still owes |
 
 pub mod fetcher;
 pub mod repliers;

@@ -42,7 +42,7 @@ pub enum ReplierChoice {
 #[derive(Debug)]
 pub struct Repliers {
     choice: ReplierChoice,
-    /// The node whose answer would reach the client of an idle group first.
+    /// The node whose reply would reach the client of an idle group first.
     first: NodeId,
     /// B: maximum number of entries per replier that it has not reported as applied.
     queue_max: usize,
@@ -233,7 +233,7 @@ impl Repliers {
     /// to the least recently chosen node.
     ///
     /// Unless all queues are empty, successive writes of the same `writer` go to the same node.
-    /// Their answers then pass through the kernels of both hosts as one buffer. This puts no extra
+    /// Their replies then pass through the kernels of both hosts as one buffer. This puts no extra
     /// load on that node, since all nodes execute writes. A read has no writer: only its replier
     /// executes it, so reads are spread one by one.
     pub fn choose(
@@ -277,11 +277,11 @@ impl Repliers {
     /// Chooses the least recently chosen node, among those that `eligible` accepts and whose queue has
     /// room. This is for a client that sees a queue in the network.
     ///
-    /// An answer that waits for a full link has left its queue here. And the leader's queue is the
+    /// A reply that waits for a full link has left its queue here. And the leader's queue is the
     /// shortest, because it needs no report. [The leader sends a third of the replies of five nodes.]
     ///
     /// A node that reports late gets one entry at a time, while others have room. [A follower's link has
-    /// a standing queue of 130 ms, and a third of all answers waits there.]
+    /// a standing queue of 130 ms, and a third of all replies waits there.]
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let able = self.queues.iter_mut().filter(|queue| queue.has_room(work_max) && eligible(queue.node));
@@ -325,7 +325,7 @@ impl Repliers {
     /// executes in a time.
     ///
     /// An ordered entry is always executed. With 32 entries of 10 ms for each of three nodes, every
-    /// answer would take a second, and so would each keep-alive.
+    /// reply would take a second, and so would each keep-alive.
     #[inline]
     pub fn limit_work(&mut self, capacity: impl FnOnce(Duration) -> usize) {
         let commit = self.queues.iter().find_map(|queue| queue.commit_delay.base());
@@ -500,7 +500,7 @@ mod tests {
         assert_eq!(
             repliers.choose(Instant::ZERO, writer, |_| true),
             Some(NodeId(2)),
-            "an idle group answers from its first node"
+            "an idle group replies from its first node"
         );
     }
 

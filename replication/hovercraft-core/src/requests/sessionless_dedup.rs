@@ -5,7 +5,7 @@
 //! execution of entries. A client that needs exactly-once semantics uses a session.
 //!
 //! A copy cannot be told from a new request with the same RPC id and body, and a new request that
-//! is taken for a copy gets no answer. So a read, which may be executed twice, is never remembered.
+//! is taken for a copy gets no reply. So a read, which may be executed twice, is never remembered.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;

@@ -181,7 +181,7 @@ impl UnorderedSet {
     /// since the first copy.
     pub fn note_copy(&mut self, copy: &RequestHead) {
         let Some(Waiting { head, sent, is_retransmitted, .. }) = self.get_mut(&copy.identity) else { return };
-        // The client still has no answer, so the leader must learn of this copy too.
+        // The client still has no reply, so the leader must learn of this copy too.
         (*sent, *is_retransmitted) = (0, true);
         // The client may have moved.
         head.client = copy.client;

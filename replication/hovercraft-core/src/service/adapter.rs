@@ -363,7 +363,7 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
 
 /// Executes a request that was ordered as a read, unless this program takes it for a write.
 ///
-/// The answer is then no refusal, which promises that no copy is ever executed: another leader may
+/// The reply is then no refusal, which promises that no copy is ever executed: another leader may
 /// order a later copy as a write.
 #[inline]
 pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &QueryContext, reply: &mut Reply) {

@@ -290,7 +290,7 @@ impl SessionTable {
     /// write that is to be executed counts as executed.
     ///
     /// A read is executed each time it is ordered, until its seq is acknowledged. It has no effect
-    /// that could occur twice, and an old answer would not match the state at its new index.
+    /// that could occur twice, and an old reply would not match the state at its new index.
     pub fn admit(
         &mut self,
         request: Session,

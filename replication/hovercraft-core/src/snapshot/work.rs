@@ -30,7 +30,7 @@ pub enum Reader {
         rid: u16,
         /// The operator's key, if it has one.
         key: Option<ClientKey>,
-        /// The number that the answer repeats.
+        /// The number that the reply repeats.
         nonce: Option<u64>,
     },
 }

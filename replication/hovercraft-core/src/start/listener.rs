@@ -4,7 +4,7 @@
 //! with the reason why it waits. It ignores the requests of clients.
 //!
 //! Its configuration may list none of the present members. So it also asks a node whose messages
-//! reach it for the members, and believes an answer that lists this node at its own address.
+//! reach it for the members, and believes a reply that lists this node at its own address.
 
 use std::collections::BTreeMap;
 use std::io;

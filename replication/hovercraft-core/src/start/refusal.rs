@@ -41,7 +41,7 @@ pub(super) enum Wait {
 impl From<OperatorError> for Wait {
     fn from(error: OperatorError) -> Self {
         match error {
-            OperatorError::NoAnswer { .. } | OperatorError::Waiting(_) => Self::NoNode,
+            OperatorError::NoReply { .. } | OperatorError::Waiting(_) => Self::NoNode,
             OperatorError::NoLeader { .. } => Self::NoLeader,
             OperatorError::Undecided(cause) => (*cause).into(),
             error => Self::NotAdded(error),

@@ -105,7 +105,7 @@ impl Store {
         Label::parse(&self.directory.files.label()?, self.owner)
     }
 
-    /// Checks that no read has failed. A driver calls it before it sends the applier's answers or
+    /// Checks that no read has failed. A driver calls it before it sends the applier's replies or
     /// reports a panic, because a failed read ends a call of the service as a panic does.
     ///
     /// # Errors

@@ -87,13 +87,13 @@ fn a_lower_term_append_is_answered_with_an_empty_acknowledgement_of_the_higher_t
         node.step(message(MessageType::MsgHeartbeat, 2, 7)).unwrap();
         emitted(&mut node);
         node.step(append(1, 1, (0, 0), &[1], 0)).unwrap();
-        let answers = emitted(&mut node);
-        assert_eq!(answers.len(), usize::from(check_quorum || pre_vote));
-        for answer in answers {
-            assert_eq!(answer.get_msg_type(), MessageType::MsgAppendResponse);
-            assert_eq!((answer.term, answer.index, answer.reject), (7, 0, false));
+        let replies = emitted(&mut node);
+        assert_eq!(replies.len(), usize::from(check_quorum || pre_vote));
+        for reply in replies {
+            assert_eq!(reply.get_msg_type(), MessageType::MsgAppendResponse);
+            assert_eq!((reply.term, reply.index, reply.reject), (7, 0, false));
             let mut old = leader_of(&[1, 2, 3]);
-            old.step(answer).unwrap();
+            old.step(reply).unwrap();
             assert_eq!((old.raft.state, old.raft.term), (StateRole::Follower, 7));
         }
     }

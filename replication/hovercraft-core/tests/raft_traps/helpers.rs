@@ -91,13 +91,13 @@ pub(crate) fn win_election(node: &mut Node) {
     node.campaign().unwrap();
     while node.raft.state != StateRole::Leader {
         for request in settle(node) {
-            let answer = match request.get_msg_type() {
+            let reply = match request.get_msg_type() {
                 MessageType::MsgRequestPreVote => MessageType::MsgRequestPreVoteResponse,
                 MessageType::MsgRequestVote => MessageType::MsgRequestVoteResponse,
                 other => panic!("unexpected {other:?}"),
             };
             assert_ne!(request.to, own);
-            node.step(granted(answer, request.to, request.term)).unwrap();
+            node.step(granted(reply, request.to, request.term)).unwrap();
         }
     }
 }

@@ -92,8 +92,8 @@ fn conflict_at_or_below_committed_panics() {
     emitted(&mut follower);
 
     follower.step(append(3, 2, (0, 0), &[2, 2, 2], 0)).unwrap();
-    let answer = emitted(&mut follower).pop().unwrap();
-    assert_eq!((answer.reject, answer.index), (false, 2));
+    let reply = emitted(&mut follower).pop().unwrap();
+    assert_eq!((reply.reject, reply.index), (false, 2));
     assert_eq!(follower.raft.raft_log.term(3), Ok(1));
 
     let mut contradicting = append(3, 2, (2, 1), &[2], 0);
@@ -139,8 +139,8 @@ fn append_with_log_term_zero_beyond_the_log_matches() {
 
     let mut follower = follower_in(2, 1);
     follower.step(append(1, 1, (5, 0), &[], 0)).unwrap();
-    let answer = emitted(&mut follower).pop().unwrap();
-    assert_eq!((answer.reject, answer.index, follower.raft.raft_log.last_index()), (false, 5, 0));
+    let reply = emitted(&mut follower).pop().unwrap();
+    assert_eq!((reply.reject, reply.index, follower.raft.raft_log.last_index()), (false, 5, 0));
 }
 
 /// A proposal without entries panics on the leader. So an empty batch must never be proposed.

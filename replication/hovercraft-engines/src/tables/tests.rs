@@ -1,4 +1,4 @@
-//! The trials of the engine on real files: it gives the answers of its model, or an error. The core tests
+//! The trials of the engine on real files: it gives the replies of its model, or an error. The core tests
 //! the tables above it.
 
 use std::collections::BTreeMap;
@@ -273,7 +273,7 @@ fn count_errors(place: &Place, damages: impl Fn(&Path, &[u8]) -> Vec<(usize, Vec
 }
 
 #[test]
-fn a_flipped_bit_gives_an_error_or_changes_no_answer_and_the_scrub_finds_it() {
+fn a_flipped_bit_gives_an_error_or_changes_no_reply_and_the_scrub_finds_it() {
     let errors = count_errors(&filled(1), |_, bytes| {
         // Index, filter and metadata are at the end.
         let places = (0..bytes.len()).filter(|at| at % if at + 1500 > bytes.len() { 13 } else { 1009 } == 0);

@@ -150,7 +150,7 @@ impl Connection {
         loop {
             if let Some(event) = self.core.poll_event() {
                 // The acknowledgement. A slow application may need longer for its backlog than the
-                // session lasts, so the client also reads the answers to its updates.
+                // session lasts, so the client also reads the replies to its updates.
                 if self.clock.now() >= self.timeout {
                     while self.turn()? {}
                 } else {

@@ -102,7 +102,7 @@ pub struct ClientOptions {
     pub bundles: bool,
     /// The client traces one in so many operations; with 0, none. Use the value of the nodes.
     pub trace_one_in: u64,
-    /// Time after which an operation without an answer ends as [`Outcome::Unknown`].
+    /// Time after which an operation without a reply ends as [`Outcome::Unknown`].
     pub give_up: Duration,
     /// Maximum number of operations in flight. As many more wait in the client before
     /// [`SubmitError::Full`].
@@ -145,7 +145,7 @@ pub enum Frontend {
     /// nothing from it for a long time sends to the nodes directly.
     Gateway,
     /// The router. Each request may go to a different server, so there are no sessions. The client
-    /// does not retransmit, and a request without an answer ends as unknown.
+    /// does not retransmit, and a request without a reply ends as unknown.
     Router,
 }
 

@@ -15,7 +15,7 @@ use r2p2_seal::PacketProtector;
 use super::connection::Connection;
 use super::{ClientOptions, ConnectError};
 
-/// Returns the status of `node`. Waits for its answer for at most [`ClientOptions::give_up`].
+/// Returns the status of `node`. Waits for its reply for at most [`ClientOptions::give_up`].
 ///
 /// # Errors
 /// Why no status was received, and what to do about it.
@@ -28,12 +28,12 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
             Some(refusal) => Err(StatusError::Forbidden(refusal.text)),
             None => StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address }),
         },
-        Outcome::Unknown => Err(StatusError::NoAnswer { node, address }),
+        Outcome::Unknown => Err(StatusError::NoReply { node, address }),
         _ => Err(StatusError::Unreadable { node, address }),
     }
 }
 
-/// Returns the status of the gateway, router or aggregator at `address`. Waits for its answer for
+/// Returns the status of the gateway, router or aggregator at `address`. Waits for its reply for
 /// at most [`ClientOptions::give_up`].
 ///
 /// # Errors
@@ -84,15 +84,15 @@ pub enum StatusError {
         "node {node} does not answer at {address}; check that it is running, that this is its `requests` address, and \
          that this program has the key of the cluster"
     )]
-    NoAnswer {
+    NoReply {
         /// The node.
         node: NodeId,
         /// The address asked.
         address: Address,
     },
-    /// The answer cannot be decoded.
+    /// The reply cannot be decoded.
     #[error(
-        "the answer from {address} is not a status report of this version; check that {address} is the `requests` \
+        "the reply from {address} is not a status report of this version; check that {address} is the `requests` \
          address of node {node}, and that the node runs the same version of this program"
     )]
     Unreadable {
@@ -110,9 +110,9 @@ pub enum StatusError {
         /// The address asked.
         address: Address,
     },
-    /// The answer cannot be decoded.
+    /// The reply cannot be decoded.
     #[error(
-        "the answer from {address} is not a status report of this version; check `address`, and that the process \
+        "the reply from {address} is not a status report of this version; check `address`, and that the process \
          there runs the same version of this program"
     )]
     UnreadableRole {

@@ -948,7 +948,7 @@ fn check_host(field: &str, address: Address) -> Result<(), ConfigError> {
 
 /// Returns the error for a host name without an address.
 fn unknown(name: &str) -> ConfigError {
-    // The resolver remembers its answer while a file is read.
+    // The resolver remembers its reply while a file is read.
     let why = host::look_up(name).err().unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));
     ConfigError::LookUp(format!("{why}; check it with `getent hosts`"))
 }

@@ -223,10 +223,10 @@ section! {
         pub listen: Option<Address> = None, read "host::listen";
         /// Address at which the gateway serves its metrics over HTTP, under `/metrics`.
         pub metrics: Option<Address> = None, read "host::optional";
-        /// Maximum number of admitted requests without an answer.
+        /// Maximum number of admitted requests without a reply.
         pub in_flight_max: usize = GatewayConfig::default().in_flight_max, range 1..=1 << 20;
         /// If set, the gateway admits only as many requests as the nodes can answer within this
-        /// time, in microseconds. It estimates that number from their recent rate of answers.
+        /// time, in microseconds. It estimates that number from their recent rate of replies.
         pub delay_target_us: Option<u64> = None, range 1..=1000 * HOUR_MS;
     }
 }
@@ -262,7 +262,7 @@ section! {
     /// Behaviour of clients.
     #[derive(Copy, Eq)]
     pub struct ClientSection as client {
-        /// Time after which an operation without an answer ends as `Unknown`, in milliseconds.
+        /// Time after which an operation without a reply ends as `Unknown`, in milliseconds.
         pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
         /// Under load, sends reads to single nodes. With `false` all pass through the log, as in the paper.
         pub direct_reads: bool = true, see "operating/overload.md#direct-reads";
@@ -284,7 +284,7 @@ section! {
 section! {
     /// Faults injected into every node, for tests and demonstrations.
     ///
-    /// They apply to all datagrams that a node receives and to its answers to clients, so each
+    /// They apply to all datagrams that a node receives and to its replies to clients, so each
     /// datagram is exposed once.
     #[derive(Copy)]
     pub struct FaultsSection as faults {

@@ -238,7 +238,7 @@ impl KeyFile {
         let warning = match self.owner {
             Owner::Cluster => "A process that can read this file controls the cluster and can read all of its data.",
             Owner::Client => "A process that can read this file can act as this client.",
-            Owner::Gateway => "For gateways and routers. This key opens no requests and no answers.",
+            Owner::Gateway => "For gateways and routers. This key opens no requests and no replies.",
             Owner::Aggregator => "For aggregators. This key opens no requests, and commits nothing.",
         };
         let body = toml::to_string(self).expect("a key file consists of text and small numbers");

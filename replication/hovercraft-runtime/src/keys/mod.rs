@@ -6,7 +6,7 @@
 //! | secret | protects | held by |
 //! |---|---|---|
 //! | `members` | messages between nodes, their connections, traffic with network roles, and backups | nodes |
-//! | `clients` | requests and answers | nodes |
+//! | `clients` | requests and replies | nodes |
 //! | `archive` | the identity of requests in the log, and address tokens. It never changes | nodes |
 //!
 //! Clients, gateways and aggregators get files of their own, from which the secrets cannot be
@@ -210,7 +210,7 @@ impl Keys {
         (at != 0).then(|| Expiry { at: at.into(), now: wall_time() / 60_000_000 })
     }
 
-    /// Checks that the key has not expired. Nodes ignore such a key without an answer, so only its
+    /// Checks that the key has not expired. Nodes ignore such a key without a reply, so only its
     /// owner can name the cause.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use mio::{Events, Interest, Poll, Token};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::http::{Answer, REQUEST_MAX, Request};
+use super::http::{REQUEST_MAX, Request, Response};
 use crate::keys::{KeyWatch, Keys};
 
 /// Maximum number of open connections. A further connection makes the server close the oldest.
@@ -50,7 +50,7 @@ struct Connection {
     /// Whether the client is a process of this user or of root.
     is_exempt: bool,
     received: Vec<u8>,
-    /// The rest of the answer, once the request is complete.
+    /// The rest of the reply, once the request is complete.
     answer: Option<Vec<u8>>,
     closes_at: Instant,
 }
@@ -74,9 +74,9 @@ impl Connections {
         })
     }
 
-    /// Answers requests until the waker for [`STOP`] is used. `answer` also receives the number of
+    /// Answers requests until the waker for [`STOP`] is used. `reply` also receives the number of
     /// connections that were closed because there were too many.
-    pub(super) fn serve(mut self, mut answer: impl FnMut(Request, u64) -> Answer) {
+    pub(super) fn serve(mut self, mut reply: impl FnMut(Request, u64) -> Response) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
             let due = self.open.values().map(|connection| connection.closes_at).chain(self.accept_at).min();
@@ -93,18 +93,18 @@ impl Connections {
                 match event.token() {
                     STOP => return,
                     LISTENER => accepts = true,
-                    token => self.advance(token, &mut answer),
+                    token => self.advance(token, &mut reply),
                 }
             }
             if accepts {
-                self.accept(&mut answer);
+                self.accept(&mut reply);
             }
             let now = self.clock.now();
             self.open.retain(|_, connection| now < connection.closes_at);
         }
     }
 
-    fn accept(&mut self, answer: &mut impl FnMut(Request, u64) -> Answer) {
+    fn accept(&mut self, reply: &mut impl FnMut(Request, u64) -> Response) {
         self.accept_at = None;
         // A file without a token must not open the metrics to all.
         if let Some((_, Some(token))) =
@@ -114,7 +114,7 @@ impl Connections {
         }
         loop {
             match self.listener.accept() {
-                Ok((stream, _)) => self.add(stream, answer),
+                Ok((stream, _)) => self.add(stream, reply),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 // The client has closed the connection before it was accepted.
                 Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
@@ -128,7 +128,7 @@ impl Connections {
         }
     }
 
-    fn add(&mut self, mut stream: TcpStream, answer: &mut impl FnMut(Request, u64) -> Answer) {
+    fn add(&mut self, mut stream: TcpStream, answer: &mut impl FnMut(Request, u64) -> Response) {
         if self.open.len() >= CONNECTIONS_MAX {
             self.close_oldest();
         }
@@ -153,8 +153,8 @@ impl Connections {
         }
     }
 
-    /// Reads the request of a connection and writes the answer, as far as possible without waiting.
-    fn advance(&mut self, token: Token, answer: &mut impl FnMut(Request, u64) -> Answer) {
+    /// Reads the request of a connection and writes the reply, as far as possible without waiting.
+    fn advance(&mut self, token: Token, answer: &mut impl FnMut(Request, u64) -> Response) {
         let Some(connection) = self.open.get_mut(&token) else { return };
         let closed_full = self.closed_full;
         // An error means that the client has closed the connection.
@@ -165,9 +165,9 @@ impl Connections {
 }
 
 impl Connection {
-    /// Reads and writes as far as possible without waiting. Returns whether the whole answer was
+    /// Reads and writes as far as possible without waiting. Returns whether the whole reply was
     /// sent.
-    fn advance(&mut self, bearer: Option<&str>, answer: impl FnOnce(Request) -> Answer) -> io::Result<bool> {
+    fn advance(&mut self, bearer: Option<&str>, answer: impl FnOnce(Request) -> Response) -> io::Result<bool> {
         let mut rest = match self.answer.take() {
             Some(rest) => rest,
             None => match self.receive(bearer)? {

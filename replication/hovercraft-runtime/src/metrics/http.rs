@@ -57,7 +57,7 @@ impl Request {
     }
 }
 
-/// Whether a header field suggests that a web page has sent the request. A page can read the answer
+/// Whether a header field suggests that a web page has sent the request. A page can read the reply
 /// if the name of its own host resolves to this machine (DNS rebinding).
 fn is_of_web_page(field: &httparse::Header<'_>) -> bool {
     let value = str::from_utf8(field.value).unwrap_or_default();
@@ -66,14 +66,14 @@ fn is_of_web_page(field: &httparse::Header<'_>) -> bool {
     field.name.eq_ignore_ascii_case("origin") || field.name.eq_ignore_ascii_case("host") && !is_local
 }
 
-/// An answer to a request.
+/// A reply to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Answer {
+pub(super) struct Response {
     pub(super) status: &'static str,
     pub(super) body: String,
 }
 
-impl Answer {
+impl Response {
     pub(super) fn new(status: &'static str, body: impl Into<String>) -> Self {
         Self { status, body: body.into() }
     }

@@ -7,7 +7,7 @@
 //! | `/readyz` | status 200 if the process also takes its full part in the group, else 503 with the reason |
 //!
 //! A [`MetricsServer`] is a thread that serves all connections. For a request, it asks for the
-//! status of the node or role with a datagram, like an operator, and converts the answer. So
+//! status of the node or role with a datagram, like an operator, and converts the reply. So
 //! metrics cost the other threads nothing while no client reads them, and they contain only what
 //! any operator can see.
 //!
@@ -39,7 +39,7 @@ use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use self::connections::{Connections, STOP};
-use self::http::{Answer, Request};
+use self::http::{Request, Response};
 use crate::client::{self, ClientOptions};
 use crate::keys::{KeyError, KeyWatch};
 
@@ -176,27 +176,29 @@ struct Reporter {
 }
 
 impl Reporter {
-    /// Returns the answer to an HTTP request. `closed_full` is the number of connections closed
+    /// Returns the reply to an HTTP request. `closed_full` is the number of connections closed
     /// because there were too many.
-    fn answer(&mut self, request: Request, closed_full: u64) -> Answer {
+    fn answer(&mut self, request: Request, closed_full: u64) -> Response {
         match request {
             Request::Metrics | Request::Live | Request::Ready => {}
-            Request::OtherPath => return Answer::new("404 Not Found", "not found; try /metrics, /livez or /readyz\n"),
+            Request::OtherPath => {
+                return Response::new("404 Not Found", "not found; try /metrics, /livez or /readyz\n");
+            }
             Request::Unauthorized => {
                 let why = "unauthorized; `hovercraft key metrics` prints the bearer token of this cluster\n";
-                return Answer::new("401 Unauthorized", why);
+                return Response::new("401 Unauthorized", why);
             }
-            Request::OtherMethod => return Answer::new("405 Method Not Allowed", "method not allowed; use GET\n"),
-            Request::TooLong => return Answer::new("431 Request Header Fields Too Large", ""),
-            Request::Invalid => return Answer::new("400 Bad Request", ""),
+            Request::OtherMethod => return Response::new("405 Method Not Allowed", "method not allowed; use GET\n"),
+            Request::TooLong => return Response::new("431 Request Header Fields Too Large", ""),
+            Request::Invalid => return Response::new("400 Bad Request", ""),
         }
         let mut report = match self.report() {
             Ok(report) => report,
-            Err(error) => return Answer::new("503 Service Unavailable", error + "\n"),
+            Err(error) => return Response::new("503 Service Unavailable", error + "\n"),
         };
         if request == Request::Metrics {
             let (name, value) = ("metrics.connections_closed_full".to_owned(), closed_full);
-            return Answer::new(
+            return Response::new(
                 "200 OK",
                 match &mut report {
                     Report::Node(report) => {
@@ -215,8 +217,8 @@ impl Reporter {
             Report::Node(_) | Report::Role(_) => None,
         };
         unready.map_or_else(
-            || Answer::new("200 OK", "ok\n"),
-            |reason| Answer::new("503 Service Unavailable", format!("not ready: {reason}\n")),
+            || Response::new("200 OK", "ok\n"),
+            |reason| Response::new("503 Service Unavailable", format!("not ready: {reason}\n")),
         )
     }
 
@@ -254,9 +256,9 @@ mod tests {
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         // The server may reject the request before it has read all of it.
         _ = stream.write_all(request);
-        let mut answer = Vec::new();
-        _ = stream.read_to_end(&mut answer);
-        String::from_utf8_lossy(&answer).into_owned()
+        let mut reply = Vec::new();
+        _ = stream.read_to_end(&mut reply);
+        String::from_utf8_lossy(&reply).into_owned()
     }
 
     #[test]
@@ -267,15 +269,15 @@ mod tests {
         let gateway = shell::start(gateway, Clock::new(), socket, Vec::new(), options).unwrap();
         let options = ClusterConfig { insecure: true, ..ClusterConfig::default() }.client_options();
         let server = MetricsServer::start(ANY, Subject::Role(gateway.address()), options).unwrap();
-        let answer = ask(&server, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+        let reply = ask(&server, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
+        assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
         for line in [
             "# TYPE hovercraft_gateway_requests_admitted_total counter",
             "hovercraft_gateway_requests_admitted_total{group=\"7\",role=\"gateway\"} 0",
             "# TYPE hovercraft_gateway_in_flight_requests gauge",
             "hovercraft_gateway_in_flight_requests{group=\"7\",role=\"gateway\"} 0",
         ] {
-            assert!(answer.lines().any(|found| found == line), "{line} in\n{answer}");
+            assert!(reply.lines().any(|found| found == line), "{line} in\n{reply}");
         }
         for path in ["livez", "readyz"] {
             let healthy = ask(&server, format!("GET /{path} HTTP/1.1\r\n\r\n").as_bytes());
@@ -295,12 +297,12 @@ mod tests {
             (b"POST /metrics HTTP/1.1\r\n\r\n", "405"),
             (b"GET /metrics HTTP/1.1\r\n\r\n", "503"),
         ] {
-            let answer = ask(&server, request);
-            assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{answer}");
+            let reply = ask(&server, request);
+            assert!(reply.starts_with(&format!("HTTP/1.1 {status} ")), "{reply}");
         }
         let long = [b"GET /metrics HTTP/1.1\r\nx: ".to_vec(), vec![b'x'; http::REQUEST_MAX]].concat();
-        let answer = ask(&server, &long);
-        assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431 "), "{answer}");
+        let reply = ask(&server, &long);
+        assert!(reply.is_empty() || reply.starts_with("HTTP/1.1 431 "), "{reply}");
         assert!(ask(&server, b"GET /metrics HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 503 "));
     }
 

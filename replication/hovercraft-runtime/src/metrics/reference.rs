@@ -211,7 +211,7 @@ const HISTOGRAMS: [(&str, &str, Option<&str>, &str); 3] = [
         "operation",
         "stage_duration",
         Some("stage"),
-        "Time of an operation in the stage order, commit, execute or answer.",
+        "Time of an operation in the stage order, commit, execute or reply.",
     ),
     ("disk", "sync_duration", None, "Time that the disk thread takes to write its batches and make them safe."),
 ];

@@ -69,7 +69,7 @@ struct LookUps {
     clock: Clock,
     timeout: Duration,
     ask: fn(&str) -> Answer,
-    /// The answer for each name; `None` while its thread is still looking it up.
+    /// The reply for each name; `None` while its thread is still looking it up.
     answers: BTreeMap<String, Option<Answer>>,
     sender: Sender<(String, Answer)>,
     receiver: Receiver<(String, Answer)>,
@@ -93,18 +93,18 @@ impl LookUps {
     fn finish(&mut self, name: &str) -> Answer {
         self.begin(name);
         loop {
-            if let Some(Some(answer)) = self.answers.get(name) {
-                return answer.clone();
+            if let Some(Some(reply)) = self.answers.get(name) {
+                return reply.clone();
             }
             // One node is enough for a client, which then needs the rest of the time for its request.
             let has_host =
-                self.answers.iter().any(|(name, answer)| !srv::is_service(name) && matches!(answer, Some(Ok(_))));
+                self.answers.iter().any(|(name, reply)| !srv::is_service(name) && matches!(reply, Some(Ok(_))));
             let timeout = if has_host { self.timeout / 2 } else { self.timeout };
-            let Ok((name, answer)) = self.receiver.recv_timeout((Instant::ZERO + timeout).since(self.clock.now()))
+            let Ok((name, reply)) = self.receiver.recv_timeout((Instant::ZERO + timeout).since(self.clock.now()))
             else {
                 return Err(format!("no name server has answered within {timeout:.1?}"));
             };
-            self.answers.insert(name, Some(answer));
+            self.answers.insert(name, Some(reply));
         }
     }
 }

@@ -13,7 +13,7 @@ const STEPS_MAX: usize = 128;
 
 #[cfg_attr(target_env = "gnu", link(name = "resolv"))]
 unsafe extern "C" {
-    fn res_search(name: *const c_char, class: c_int, kind: c_int, answer: *mut u8, len: c_int) -> c_int;
+    fn res_search(name: *const c_char, class: c_int, kind: c_int, reply: *mut u8, len: c_int) -> c_int;
 }
 
 /// Whether a name is that of SRV records, such as `_hovercraft._udp.example.com`.
@@ -33,13 +33,13 @@ pub(crate) fn look_up(name: &str) -> Result<Vec<String>, String> {
 pub(super) fn ask(name: &str) -> Result<Vec<String>, String> {
     let failed = || "the system has found none".to_owned();
     let text = CString::new(name).map_err(|_| failed())?;
-    let mut answer = vec![0; u16::MAX.into()];
+    let mut reply = vec![0; u16::MAX.into()];
     // SAFETY: the name ends with a zero byte, and the call writes at most the stated length to
-    // `answer`.
+    // `reply`.
     let len =
-        unsafe { res_search(text.as_ptr(), CLASS_INTERNET, TYPE_SRV.into(), answer.as_mut_ptr(), u16::MAX.into()) };
-    answer.truncate(usize::try_from(len).unwrap_or(0));
-    targets(&answer).filter(|targets| !targets.is_empty()).ok_or_else(failed)
+        unsafe { res_search(text.as_ptr(), CLASS_INTERNET, TYPE_SRV.into(), reply.as_mut_ptr(), u16::MAX.into()) };
+    reply.truncate(usize::try_from(len).unwrap_or(0));
+    targets(&reply).filter(|targets| !targets.is_empty()).ok_or_else(failed)
 }
 
 fn targets(message: &[u8]) -> Option<Vec<String>> {

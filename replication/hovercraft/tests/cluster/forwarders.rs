@@ -81,14 +81,14 @@ fn nodes_answer_sessionless_clients_behind_the_gateway_directly() {
     let mut request = Vec::new();
     write_packets(&head, b"add 5", 1472, &mut |packet| request.push(packet)).unwrap();
     let mut buffer = [0; 2048];
-    let mut answer = None;
+    let mut reply = None;
     // Repeat the request, because the group may not have a leader yet.
     cluster.until(|| {
         socket.send_to(&request[0], gateway.address()).unwrap();
-        answer = socket.recv_from(&mut buffer).ok();
-        answer.is_some()
+        reply = socket.recv_from(&mut buffer).ok();
+        reply.is_some()
     });
-    let (len, from) = answer.unwrap();
+    let (len, from) = reply.unwrap();
     let packet = Packet::new_checked(&buffer[..len]).unwrap();
     assert_eq!((packet.kind(), packet.rid(), packet.payload()), (MessageType::Response, 7, &b"5"[..]));
     assert!(cluster.config.nodes.iter().any(|node| from == node.requests.into()), "{from}");

@@ -89,7 +89,7 @@ fn long_requests_and_replies_use_several_datagrams() {
     let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
     let mut client = cluster.client();
     let long = "x".repeat(50_000);
-    let Outcome::Ok(reply) = client.write(format!("echo {long}").as_bytes()) else { panic!("no answer") };
+    let Outcome::Ok(reply) = client.write(format!("echo {long}").as_bytes()) else { panic!("no reply") };
     assert!(reply == long.as_bytes());
     // The client rejects a request that exceeds the limit by one byte before it sends anything.
     let limit = cluster.config.limits.request_max;

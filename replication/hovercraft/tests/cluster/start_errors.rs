@@ -71,7 +71,7 @@ fn unknown_and_stopped_nodes_are_reported() {
     let mut cluster = cluster;
     cluster.stop(0);
     let error = client::status(&options, NodeId(1)).unwrap_err();
-    assert!(matches!(error, StatusError::NoAnswer { .. }), "{error}");
+    assert!(matches!(error, StatusError::NoReply { .. }), "{error}");
     let error = hovercraft::start(&cluster.config, NodeId(2), "ledger", Ledger::default()).unwrap_err();
     assert!(error.to_string().contains("no node n2"), "{error}");
 }

@@ -7,7 +7,7 @@ use super::Model;
 use crate::Operation;
 
 /// Checks an order. It must contain every executed operation once and every operation with an
-/// unknown outcome at most once, respect the recorded times, and give every recorded answer.
+/// unknown outcome at most once, respect the recorded times, and give every recorded reply.
 pub(super) fn replay<M: Model>(operations: &[&Operation<M::Op, M::Ret>], order: &[usize]) -> Result<(), String> {
     let mut placed = vec![false; operations.len()];
     let mut state = M::init();

@@ -37,8 +37,8 @@ pub struct Totals {
     pub unknown: i128,
     /// Difference between the last and the initial value of the counter.
     pub counted: i128,
-    /// Part of the acknowledged sum that is missing from the counter. Either two answers claim the
-    /// same step, or the counter ended below the acknowledged sum, or below a value that an answer
+    /// Part of the acknowledged sum that is missing from the counter. Either two replies claim the
+    /// same step, or the counter ended below the acknowledged sum, or below a value that a reply
     /// reported.
     pub lost_acknowledged: i128,
     /// Amount by which the counter moved beyond all requested increments.
@@ -67,7 +67,7 @@ impl Totals {
     /// Adds up all increments of one counter whose value was `initial` before them and `last` after
     /// them. Nothing else may have changed the counter.
     ///
-    /// Every answer claims the steps from `value - delta` to `value`. So a lost increment is found
+    /// Every reply claims the steps from `value - delta` to `value`. So a lost increment is found
     /// even if a duplicated one makes up for it in the sum.
     pub fn new(initial: i128, last: i128, increments: impl IntoIterator<Item = Increment>) -> Self {
         let (mut acknowledged, mut unknown, mut answered, mut claims) = (0, 0, 0, Vec::new());
@@ -93,14 +93,14 @@ impl Totals {
         let claimed_twice = answered - claimed;
         // A lost increment does not move the counter, so it cannot hide a duplicated one.
         let duplicated = (counted - (acknowledged - claimed_twice) - unknown).max(0);
-        // The counter must not end below a value that an answer reported, even if little of that
+        // The counter must not end below a value that a reply reported, even if little of that
         // value was acknowledged.
         let behind = if end == i128::MIN { 0 } else { end - last };
         let lost_acknowledged = claimed_twice.max(acknowledged - counted).max(behind);
         Self { acknowledged, unknown, counted, lost_acknowledged, duplicated }
     }
 
-    /// Checks that acknowledged <= counted <= acknowledged + unknown, and that no two answers claim
+    /// Checks that acknowledged <= counted <= acknowledged + unknown, and that no two replies claim
     /// the same step.
     ///
     /// # Errors

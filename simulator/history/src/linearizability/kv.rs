@@ -76,30 +76,30 @@ pub enum KeyOp {
     Incr(i64),
 }
 
-/// An answer of the store.
+/// A reply of the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ret {
-    /// Answer to a get: the value, if there is one.
+    /// Reply to a get: the value, if there is one.
     Value(Option<Bytes>),
-    /// Answer to [`KeyOp::Exists`].
+    /// Reply to [`KeyOp::Exists`].
     Exists(bool),
-    /// Answer to a set.
+    /// Reply to a set.
     Stored,
-    /// Answer to a delete: whether there was a value.
+    /// Reply to a delete: whether there was a value.
     Deleted(bool),
-    /// Answer to a compare-and-set that replaced the value.
+    /// Reply to a compare-and-set that replaced the value.
     Swapped,
-    /// Answer to a compare-and-set that changed nothing, with the current value.
+    /// Reply to a compare-and-set that changed nothing, with the current value.
     Mismatch(Option<Bytes>),
-    /// Answer to an increment: the sum.
+    /// Reply to an increment: the sum.
     Number(i64),
-    /// Answer to an increment that changed nothing because the value is not a number.
+    /// Reply to an increment that changed nothing because the value is not a number.
     NotANumber,
-    /// Answer to an increment that changed nothing because the sum does not fit into an `i64`.
+    /// Reply to an increment that changed nothing because the sum does not fit into an `i64`.
     Overflow,
-    /// Answer to a scan.
+    /// Reply to a scan.
     Page(Page),
-    /// Answer to any request that was not executed for a reason outside the model, such as a limit.
+    /// Reply to any request that was not executed for a reason outside the model, such as a limit.
     Refused,
 }
 
@@ -237,8 +237,8 @@ impl Model for KeyModel {
         if ret == Some(&Ret::Refused) {
             return Some(state.clone());
         }
-        let (after, answer) = execute(state, op);
-        ret.is_none_or(|ret| *ret == answer).then_some(after)
+        let (after, reply) = execute(state, op);
+        ret.is_none_or(|ret| *ret == reply).then_some(after)
     }
 
     fn observes_only(op: &KeyOp, ret: Option<&Ret>) -> bool {
@@ -363,7 +363,7 @@ fn range<'a, V>(
     map.range::<Bytes, _>((Bound::Included(start), end))
 }
 
-/// Whether some map could give this answer to a scan.
+/// Whether some map could give this reply to a scan.
 fn has_possible_page(operation: &Operation<Op, Ret>) -> bool {
     match (&operation.input, &operation.output) {
         (Op::Scan { .. }, Some(Ret::Page(page))) => has_possible_shape(&operation.input, page),

@@ -1,8 +1,8 @@
 //! Decides whether a [`History`] is linearizable.
 //!
 //! A history is linearizable if every operation can be given one point in time between its
-//! invocation and its answer. Executing the operations one by one in that order must give exactly
-//! the recorded answers (protocol.md §6.8, §6.9).
+//! invocation and its reply. Executing the operations one by one in that order must give exactly
+//! the recorded replies (protocol.md §6.8, §6.9).
 //!
 //! A [`Model`] defines what executing an operation means. It is written independently of the system
 //! under test. [`check`] decides the history of any model as a whole. [`kv::check`] first splits
@@ -41,7 +41,7 @@ pub const BUDGET_DEFAULT: u64 = 2_000_000;
 pub trait Model {
     /// A request.
     type Op: Eq + Hash + fmt::Debug;
-    /// An answer.
+    /// A reply.
     type Ret: fmt::Debug;
     /// The state of the system.
     type State: Clone + Eq + Hash + fmt::Debug;
@@ -50,7 +50,7 @@ pub trait Model {
     fn init() -> Self::State;
 
     /// Executes `op` and returns the state afterwards, or `None` if a correct system in this state
-    /// cannot answer `ret`. Without `ret` any answer is accepted, and the result is always a state.
+    /// cannot answer `ret`. Without `ret` any reply is accepted, and the result is always a state.
     fn step(state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> Option<Self::State>;
 
     /// Same as [`Model::step`], but changes the state in place. Returns false, and leaves an
@@ -63,7 +63,7 @@ pub trait Model {
         is_legal
     }
 
-    /// Whether an operation with this answer changes nothing in *any* state in which that answer is
+    /// Whether an operation with this reply changes nothing in *any* state in which that reply is
     /// possible: a read, or a failed comparison.
     ///
     /// False is always correct. True makes the search much shorter.
@@ -72,7 +72,7 @@ pub trait Model {
         false
     }
 
-    /// Whether an operation with this answer is possible in *every* state, and leaves a state that
+    /// Whether an operation with this reply is possible in *every* state, and leaves a state that
     /// does not depend on the one before: a blind write of the whole state.
     ///
     /// False is always correct. True makes the search much shorter.
@@ -89,8 +89,8 @@ pub trait Model {
         None
     }
 
-    /// Returns the states to which an operation with this answer can lead from other states. The
-    /// default is always correct; for the benefit of a better answer see [`Model::needs`].
+    /// Returns the states to which an operation with this reply can lead from other states. The
+    /// default is always correct; for the benefit of a better reply see [`Model::needs`].
     fn leaves(op: &Self::Op, ret: Option<&Self::Ret>) -> Leaves<Self::State> {
         if Self::observes_only(op, ret) { Leaves::Unchanged } else { Leaves::Among(|_| true) }
     }
@@ -147,7 +147,7 @@ impl Report {
 pub enum Verdict {
     /// The history is linearizable, and an order that proves it has been replayed.
     Linearizable,
-    /// The history is not linearizable: no order explains the answers.
+    /// The history is not linearizable: no order explains the replies.
     NotLinearizable(Violation),
     /// The search ran out of budget. This says nothing about the history, and is not a pass.
     Undecided(Undecided),

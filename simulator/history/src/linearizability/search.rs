@@ -13,7 +13,7 @@
 //! number small:
 //!
 //! 1. *Reads first.* An operation that only observes gets its place at the first moment at which it
-//!    is in flight and its answer is correct. That never excludes a solution.
+//!    is in flight and its reply is correct. That never excludes a solution.
 //!    [`Model::observes_only`]
 //! 2. *Unknown outcomes last.* Operations with an unknown outcome get a place only where another
 //!    operation needs them, and may stay without one. A configuration that used fewer of them is at

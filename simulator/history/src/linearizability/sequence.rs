@@ -93,7 +93,7 @@ impl<'a, M: Model> Sequence<'a, M> {
             items.push(Item { op, ret, call: 0, end: NONE, bit: 0, unknown, observes, overwrites, needs, leaves });
             match operation.ret {
                 Some(end) => points.extend([(operation.call, false, index), (end, true, index)]),
-                // A read without an answer changes nothing, and its result is not known. It can be
+                // A read without a reply changes nothing, and its result is not known. It can be
                 // ignored.
                 None if observes => {}
                 None => points.push((operation.call, false, index)),

@@ -134,7 +134,7 @@ fn an_unknown_write_takes_effect_later_or_never() {
 }
 
 #[test]
-fn a_write_with_a_lost_answer_must_take_effect() {
+fn a_write_with_a_lost_reply_must_take_effect() {
     let executed = |value, call, ret| Operation { ret: Some(at(ret)), ..unknown_write(value, call) };
     passes([executed(1, 0, 10), read(0, 5, 6), read(1, 11, 12)]);
     fails([executed(1, 0, 10), read(0, 11, 12)]);
@@ -230,8 +230,8 @@ impl Model for Busy {
     }
 
     fn step(&state: &i8, op: &BusyOp, ret: Option<&i8>) -> Option<i8> {
-        let (after, answer) = op.execute(state);
-        ret.is_none_or(|&ret| ret == answer).then_some(after)
+        let (after, reply) = op.execute(state);
+        ret.is_none_or(|&ret| ret == reply).then_some(after)
     }
 
     fn observes_only(op: &BusyOp, ret: Option<&i8>) -> bool {
@@ -290,10 +290,10 @@ fn busy_op() -> impl Strategy<Value = BusyOp> {
 }
 
 /// Generates operations that are executed one by one at times between their invocations and
-/// returns, so they are linearizable. Then it changes some answers, so they may not be.
+/// returns, so they are linearizable. Then it changes some replies, so they may not be.
 fn busy_operations() -> impl Strategy<Value = Vec<Operation<BusyOp, i8>>> {
     // Time of execution, time from invocation to execution, time from execution to return,
-    // operation, choice of the outcome, change of the answer.
+    // operation, choice of the outcome, change of the reply.
     let operation = (0..12_u64, 0..8_u64, 0..8_u64, busy_op(), 0..10_u8, prop_oneof![9 => Just(0_i8), 1 => -2..3_i8]);
     proptest::collection::vec(operation, 0..9).prop_map(|mut operations| {
         operations.sort_by_key(|operation| operation.0);

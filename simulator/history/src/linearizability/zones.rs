@@ -1,4 +1,4 @@
-//! Finds contradictions that need no search: an answer from a state that no operation can have
+//! Finds contradictions that need no search: a reply from a state that no operation can have
 //! caused yet, or from a state that was already gone.
 //!
 //! After Gibbons & Korach ("Testing shared memories", 1997): if only one operation leads to a

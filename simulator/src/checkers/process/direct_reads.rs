@@ -2,7 +2,7 @@
 //! (protocol.md §5.8). The entry there must be the one that the leader has named.
 //!
 //! The leader must have proposed that entry after the question had arrived. An earlier one gives a
-//! stale answer only if the leader is deposed just then, so the history hardly ever shows it.
+//! stale reply only if the leader is deposed just then, so the history hardly ever shows it.
 
 use std::collections::VecDeque;
 
@@ -82,8 +82,8 @@ impl DirectReads {
         let Some(last_asked) = self.last_asked else { return };
         // An Append of several packets is not read. It may answer any question with any entry.
         let Some((_, Message::Append(append))) = message(packet) else { return self.proposed(last_asked, 0, 0) };
-        let answer = append.read_indexes.iter().find(|of| (of.node, of.process) == self.me);
-        if let Some(&asked) = answer.and_then(|answer| self.questions.get(&answer.number)) {
+        let reply = append.read_indexes.iter().find(|of| (of.node, of.process) == self.me);
+        if let Some(&asked) = reply.and_then(|reply| self.questions.get(&reply.number)) {
             self.proposed(asked, append.last(), append.entries_term);
         }
     }

@@ -73,7 +73,7 @@ fn a_token_gives_only_what_its_key_has() {
 
 #[test]
 fn tls_uses_the_present_certificate() {
-    /// Connects to the name in the certificate, which it alone trusts, and prints the answer.
+    /// Connects to the name in the certificate, which it alone trusts, and prints the reply.
     const CLIENT: &str = r#"
 import socket, ssl, sys
 raw = socket.create_connection(("127.0.0.1", int(sys.argv[1].split(":")[1])), timeout=60)

@@ -92,7 +92,7 @@ fn a_repeated_key_is_executed_once_whichever_server_and_leader_gets_it() {
     let up = Up::start(&["--app", "counter"]);
     let (first, second) = (Server::start(&up, "counter"), Server::start(&up, "counter"));
     let add = json!({ "Add": 5 });
-    // The client repeats its request at another server before it has the answer of the first one.
+    // The client repeats its request at another server before it has the reply of the first one.
     thread::scope(|scope| {
         let calls = [&first, &second, &first, &second].map(|server| scope.spawn(|| server.call_with_key(&add, "one")));
         for call in calls {

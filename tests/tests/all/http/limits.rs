@@ -53,13 +53,13 @@ fn calls_that_the_window_holds_back_get_503_and_are_not_executed() {
     calls.iter_mut().for_each(|call| call.write_all(request.as_bytes()).expect("the server reads"));
     let mut unknown = 0;
     for mut call in calls {
-        let mut answer = String::new();
-        call.read_to_string(&mut answer).expect("the server answers");
-        if answer.starts_with("HTTP/1.1 504 ") {
+        let mut reply = String::new();
+        call.read_to_string(&mut reply).expect("the server answers");
+        if reply.starts_with("HTTP/1.1 504 ") {
             unknown += 1;
         } else {
             let parts = ["HTTP/1.1 503 ", "\r\nretry-after: 1\r\n", r#""executed":"no""#];
-            assert!(parts.iter().all(|part| answer.contains(part)), "{answer}");
+            assert!(parts.iter().all(|part| reply.contains(part)), "{reply}");
         }
     }
     assert!(unknown < CALLS / 2, "{unknown} calls were sent");

@@ -50,7 +50,7 @@ impl Server {
         stream
     }
 
-    /// Sends a request, and reads the header of the answer. Returns its status.
+    /// Sends a request, and reads the header of the reply. Returns its status.
     pub(super) fn begin(&self, head: &str, body: &str) -> (u16, Stream) {
         let (mut stream, length) = (self.connect(), body.len());
         let request =
@@ -59,10 +59,10 @@ impl Server {
         let mut stream = Stream(BufReader::new(stream));
         let status = stream.line().split(' ').nth(1).and_then(|status| status.parse().ok());
         while !stream.line().is_empty() {}
-        (status.expect("the answer has a status"), stream)
+        (status.expect("the reply has a status"), stream)
     }
 
-    /// Sends a request, and returns the status and the body of the answer.
+    /// Sends a request, and returns the status and the body of the reply.
     pub(super) fn send(&self, head: &str, body: &str) -> (u16, String) {
         let ((status, mut stream), mut body) = (self.begin(head, body), String::new());
         stream.0.read_to_string(&mut body).expect("the server answers");
@@ -81,7 +81,7 @@ impl Server {
     pub(super) fn open_session(&self, expiry: u32) -> String {
         let (status, body) = self.send("POST /sessions HTTP/1.1", &json!({ "expiry": expiry }).to_string());
         assert_eq!(status, 201, "{body}");
-        format!("/sessions/{}", parse(&body)["session"].as_str().expect("the answer has the secret"))
+        format!("/sessions/{}", parse(&body)["session"].as_str().expect("the reply has the secret"))
     }
 
     /// Sends a request to `path/call`, and returns the reply.

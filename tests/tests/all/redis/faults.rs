@@ -37,7 +37,7 @@ fn histories_under_chaos_are_linearizable_and_have_no_errors() {
     let go_on = || {
         for _ in 0..10 {
             let goal = answered.load(Ordering::Relaxed) + 20;
-            until("the clients get answers", || answered.load(Ordering::Relaxed) >= goal);
+            until("the clients get replies", || answered.load(Ordering::Relaxed) >= goal);
         }
     };
     go_on();

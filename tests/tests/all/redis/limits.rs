@@ -5,7 +5,7 @@ use system_tests::until;
 use super::harness::{CLOSED, Cluster, ask_server, connect, kill_server};
 
 #[test]
-fn bad_input_gets_the_answers_of_redis() {
+fn bad_input_gets_the_replies_of_redis() {
     let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else { return };
     for (input, error) in [
         ("*2\r\n$3\r\nGET\r\n$16777216", "invalid bulk length"),

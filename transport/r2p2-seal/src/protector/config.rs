@@ -82,7 +82,7 @@ pub struct ProtectorConfig {
     pub announcements: Option<Key>,
     /// Key for requests.
     pub requests: Option<Key>,
-    /// Key for answers whose requests were not sealed with the key of a client.
+    /// Key for replies whose requests were not sealed with the key of a client.
     pub answers: Option<Key>,
     /// Secrets for packets to clients, by epoch, and the purpose of these packets.
     pub clients: Option<(Purpose, Vec<(u8, Source)>)>,

@@ -371,7 +371,7 @@ impl PacketProtector {
         if !is_permitted {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
         }
-        // The answer may be a recorded one, so only a challenge replaces a token.
+        // The reply may be a recorded one, so only a challenge replaces a token.
         if name.purpose == Purpose::Answer && *self.token(socket, from) == 0 {
             *self.token(socket, from) = seal.token();
         }
@@ -403,7 +403,7 @@ impl PacketProtector {
         Some(())
     }
 
-    /// Whether the packet has the token of the address that will get its answer, or needs none.
+    /// Whether the packet has the token of the address that will get its reply, or needs none.
     fn is_at_proved_address(&mut self, Arrival { now, from, .. }: Arrival, sealed: &Sealed) -> bool {
         // A network role answers requests for its status. Those of clients are the business of the
         // nodes.
@@ -516,7 +516,7 @@ impl PacketProtector {
 }
 
 /// Whether a client without a token asks for a session, or asks one node for the members. The
-/// answer is not much longer than such a request.
+/// reply is not much longer than such a request.
 fn has_short_answer(sealed: &Sealed, packet: &[u8]) -> bool {
     let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else { return false };
     let is_short = match header.extensions.session {
@@ -657,7 +657,7 @@ impl PacketProtector {
     /// Reacts to the body of a message of another protector. That of a proof is empty.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
-        // The answer is longer than the challenge, so it must not go to a victim.
+        // The reply is longer than the challenge, so it must not go to a victim.
         if purpose == Purpose::Announcement && self.forwarder().is_some_and(|at| at != from) {
             return None;
         }

@@ -206,7 +206,7 @@ fn a_network_role_sends_its_status_only_to_a_proved_address() {
 }
 
 #[test]
-fn recorded_answers_cost_a_client_neither_its_token_nor_later_answers() {
+fn recorded_replies_cost_a_client_neither_its_token_nor_later_replies() {
     let (mut node, mut earlier, answer) = (node(1, 1, START), node(1, 2, START), answer(1 << 28 | 5, b""));
     let mut client = settled_client(5, &mut node);
     for minutes in 1..200 {

@@ -21,7 +21,7 @@ fn the_core_receives_the_packet_with_the_proved_key() {
 }
 
 #[test]
-fn an_answer_has_the_length_that_the_core_has_reserved() {
+fn a_reply_has_the_length_that_the_core_has_reserved() {
     let mut node = node(1, 1, START);
     let head = MessageHead {
         kind: MessageType::Response,
@@ -145,7 +145,7 @@ fn random_salts_are_refused_by_the_gate_tag() {
     }
     assert_eq!((node.salts(), node.counters().packets_refused_forged), (0, 10_000));
     assert_eq!(node.counters().keys_derived, 0);
-    assert!(node.poll_control(at(NOW)).is_none(), "a stranger gets no answer");
+    assert!(node.poll_control(at(NOW)).is_none(), "a stranger gets no reply");
 }
 
 /// A client with a valid key cannot use up the memory for senders.
@@ -224,7 +224,7 @@ fn a_gateway_passes_requests_on_that_it_cannot_read() {
     let mut forged = sealed.to_vec();
     forged[60] ^= 1;
     assert_eq!(open(&mut gateway, NOW, 0, CLIENT, &forged), None);
-    // Its refusals are no answers of nodes.
+    // Its refusals are no replies of nodes.
     let refused = Extensions { key: ClientKey::of_answer(1 << 28 | 5), ..Default::default() };
     let refusal = r2p2::wire::write_drop_for(7, &refused);
     let refusal = gateway.seal(at(NOW), 0, CLIENT, &refusal, false).unwrap();

@@ -411,8 +411,8 @@ mod tests {
             }
         }
 
-        fn with_runs<const N: usize>(answers: [Result<usize, i32>; N]) -> Self {
-            Self { segment_max: 100, ..Self::new(answers) }
+        fn with_runs<const N: usize>(replies: [Result<usize, i32>; N]) -> Self {
+            Self { segment_max: 100, ..Self::new(replies) }
         }
     }
 

@@ -20,10 +20,10 @@ const LIMIT_MIN: usize = 2;
 /// Number of operations that go alone after even the smallest bundle was answered in parts.
 const ALONE_FOR: u8 = 32;
 
-/// Number of single answers within [`TARGET_DELAY`] from which they count as one shared answer.
+/// Number of single replies within [`TARGET_DELAY`] from which they count as one shared reply.
 const BURST_MIN: usize = 4;
 
-/// Number of requests for which bundles stay smaller than one that got no answer, at first and at most.
+/// Number of requests for which bundles stay smaller than one that got no reply, at first and at most.
 /// An overload leaves bundles unanswered too, and that is when the nodes need them most.
 const CAPPED_MIN: u16 = 16;
 const CAPPED_MAX: u16 = 1024;
@@ -34,7 +34,7 @@ const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 
 /// The requests that wait for the end of the caller's turn, and the size of bundles.
 ///
-/// A bundle pays only if its answers can share a packet too. Slow operations, long replies and
+/// A bundle pays only if its replies can share a packet too. Slow operations, long replies and
 /// requests on workers are answered one by one. Most of those go alone, and so spread over the
 /// nodes. Every node executes writes anyway, so bundles of short ones always pay.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(super) struct Bundles {
     limits: [usize; 2],
     /// Number of operations that go alone before the next bundle, by [`Kind`].
     alone: [u8; 2],
-    /// Arrival of the first of the latest single answers to writes, and their number.
+    /// Arrival of the first of the latest single replies to writes, and their number.
     burst: (Instant, usize),
     /// A further limit on the operations of a bundle, and the number of requests for which it holds.
     cap: (usize, u16),
@@ -108,7 +108,7 @@ impl Bundles {
     /// Returns whether an operation of `len` bytes may leave with those that the windows have just
     /// admitted. Together they then exceed the windows by at most one packet.
     ///
-    /// Otherwise each answer would make room for just as many operations as it has ended. Bundles
+    /// Otherwise each reply would make room for just as many operations as it has ended. Bundles
     /// would shrink under overload, when the nodes need them most.
     #[inline]
     pub(super) fn has_seat(&self, kind: Kind, len: usize, config: &ClientConfig) -> bool {
@@ -168,7 +168,7 @@ impl Bundles {
         (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), self.capped_for), rid, 0);
     }
 
-    /// Records a shared answer with `rid`. If its bundle has caused the cap, the nodes were only late.
+    /// Records a shared reply with `rid`. If its bundle has caused the cap, the nodes were only late.
     /// [After a few stalls a client with a small window sends its operations one by one for minutes.]
     pub(super) const fn shared(&mut self, rid: u16) {
         if rid == self.capped_by {
@@ -190,10 +190,10 @@ impl Bundles {
         }
     }
 
-    /// Records that the first answer to a bundle of `sent` operations has covered `answered` of them.
+    /// Records that the first reply to a bundle of `sent` operations has covered `answered` of them.
     pub(super) fn answered(&mut self, kind: Kind, sent: usize, answered: usize) {
         let limit = &mut self.limits[kind as usize];
-        // A node also parts answers by chance, when it looks at its network. So one of them takes only
+        // A node also parts replies by chance, when it looks at its network. So one of them takes only
         // a quarter.
         let kept = if answered >= sent { *limit } else { *limit * 3 / 4 };
         *limit = kept.max(2 * answered).max(LIMIT_MIN);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_settles_at_twice_the_operations_that_share_an_answer() {
+    fn the_limit_settles_at_twice_the_operations_that_share_a_reply() {
         let mut bundles = Bundles::new();
         for shared in [16, 1, 5, 1] {
             for _ in 0..12 {

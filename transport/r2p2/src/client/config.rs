@@ -18,7 +18,7 @@ pub enum Route {
     /// group's packets to a single server or router.
     #[default]
     Group,
-    /// The node that sent the latest answer. The group if there is none yet, and for
+    /// The node that sent the latest reply. The group if there is none yet, and for
     /// retransmissions after a timeout or a NOT LEADER reply. For modes `raft` and `unreplicated`.
     Sticky,
 }
@@ -108,7 +108,7 @@ pub struct ClientConfig {
     /// (protocol.md §9). Set `false` only to test how servers bear a flood.
     pub congestion_control: bool,
     /// Number of rids that the client uses in turn (a power of two, 16 to 65 536). Simulations
-    /// lower it, so that late answers meet a rid that is used again.
+    /// lower it, so that late replies meet a rid that is used again.
     pub rid_count: usize,
     /// Number after which the session updates and SACKs are numbered. Simulations begin just
     /// before these numbers wrap.
@@ -218,7 +218,7 @@ impl ClientConfig {
         self.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::Multicast)
     }
 
-    /// Returns whether the group may be a forwarder, whose failure only late answers show.
+    /// Returns whether the group may be a forwarder, whose failure only late replies show.
     pub(super) fn may_have_forwarder(&self) -> bool {
         self.probing.as_ref().is_none_or(|probing| probing.delivery == Delivery::Forwarder)
     }

@@ -4,7 +4,7 @@
 //!
 //! | window | counts | shrinks for |
 //! |---|---|---|
-//! | `nodes` | operations | marked answers, DROPs, operations that were given up, silence |
+//! | `nodes` | operations | marked replies, DROPs, operations that were given up, silence |
 //! | `network` | bytes of requests and of their expected replies | a round trip that is longer than its base, without the time in the servers; loss |
 //!
 //! Short and long requests each have the whole `network` window, so a short one never waits for a
@@ -103,20 +103,20 @@ impl Claim {
     }
 }
 
-/// An answer, as congestion control sees it.
+/// A reply, as congestion control sees it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) from: Address,
     /// Time at which the first packet of the request's first copy has left.
     pub(super) sent: Instant,
-    /// Time at which the first packet of the answer has arrived.
+    /// Time at which the first packet of the reply has arrived.
     pub(super) arrived: Instant,
     pub(super) timing: Option<Timing>,
-    /// Number of operations that the answer ends, and the mean length of their replies in bytes.
+    /// Number of operations that the response ends, and the mean length of their replies in bytes.
     pub(super) operations: usize,
     pub(super) len: usize,
     /// Whether the request was sent more than once. If its first copy was lost, the round trip is
-    /// too long, which is a reason to slow down but does not explain a missing answer.
+    /// too long, which is a reason to slow down but does not explain a missing reply.
     pub(super) was_retransmitted: bool,
     /// Number of further copies of each packet, for nodes that multicast does not reach.
     pub(super) copies: usize,
@@ -165,7 +165,7 @@ pub(super) struct Congestion {
     /// Latest round trip of a request that was sent once, from its last packet on.
     measured: Duration,
     /// The round trip for pauses: `measured`, or the time of an operation that was given up since
-    /// the last answer.
+    /// the last reply.
     round_trip: Duration,
     /// Time of the latest timeout.
     lost: Option<Instant>,
@@ -268,7 +268,7 @@ impl Congestion {
         }
     }
 
-    /// Takes the signals in an answer. A request for a session has no claim.
+    /// Takes the signals in a reply. A request for a session has no claim.
     #[inline]
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
         let Sample { from, sent, arrived, timing, operations, len, was_retransmitted, copies } = sample;
@@ -354,9 +354,9 @@ impl Congestion {
     }
 
     /// Records that an inquiry from `sent` has found no part of its request at `node`. Returns the time
-    /// that the answer may still take: the entry, its acknowledgements and the answer each meet the
+    /// that the reply may still take: the entry, its acknowledgements and the reply each meet the
     /// queue of the inquiry, and a full one drops them again and again.
-    pub(super) fn await_answer(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
+    pub(super) fn await_reply(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
         let (path, round_trip) = (self.paths.iter().find(|path| path.node == node), now.since(sent));
         let queue = round_trip.saturating_sub(path.and_then(|path| path.delay.base()).unwrap_or(round_trip));
         if queue > LONG_QUEUE {
@@ -375,7 +375,7 @@ impl Congestion {
     /// Records that an operation from `sent` has reached its deadline. Servers that are far behind
     /// give no other signal.
     pub(super) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
-        // The pause is a multiple of the round trip. [No answer arrives any more, and the pause stays
+        // The pause is a multiple of the round trip. [No reply arrives any more, and the pause stays
         // as short as the round trip before the overload.]
         (self.gave_up, self.round_trip) = (Some(now), now.since(sent));
         // The first such operation causes no pause, because the next one has to fence it.
@@ -431,7 +431,7 @@ impl Congestion {
         Pressure { in_network: self.link_queue.is_some_and(|at| now.since(at) < MEMORY), in_client: self.has_held_long }
     }
 
-    /// Returns whether the servers or the network have lately shown a queue. A missing answer is
+    /// Returns whether the servers or the network have lately shown a queue. A missing reply is
     /// then no evidence of a broken path.
     pub(super) fn sees_overload(&self, now: Instant) -> bool {
         self.saw_overload(now - MEMORY)

@@ -30,7 +30,7 @@ impl Contact {
     }
 
     /// Time of the next report about a session that was last confirmed at `used`. `None` while the
-    /// servers owe no answer.
+    /// servers owe no reply.
     pub(super) fn report_at(&self, used: Instant, expiry: Duration) -> Option<Instant> {
         // A client that was paused has sent its keep-alive late. The servers get the usual time.
         let overdue = self.asked? + (expiry - expiry / 4);

@@ -35,8 +35,8 @@ crate::counters! {
     /// Operations that were not sent, because a congestion window had held them for half of their
     /// timeout. They also count as not executed.
     shed,
-    /// Answers that have met a standing queue in the servers.
-    answers_marked,
+    /// Replies that have met a standing queue in the servers.
+    replies_marked,
     /// Copies of requests whose packets were spread over time, because the network had a queue.
     copies_paced,
     /// Requests that have carried the first copies of several operations.
@@ -94,14 +94,14 @@ crate::counters! {
     acks,
     /// ACKs for requests that do not wait for one.
     acks_ignored,
-    /// Packets of answers to operations that have ended: late answers, or answers of another
+    /// Packets of replies to operations that have ended: late replies, or replies of another
     /// replica or to another copy.
     responses_late,
-    /// Packets of answers to a rid that was never used.
+    /// Packets of replies to a rid that was never used.
     responses_unknown,
     /// Probes of the paths to the nodes.
     probes_sent,
-    /// Packets of answers that do not match the operation in flight under their rid, or that have
+    /// Packets of replies that do not match the operation in flight under their rid, or that have
     /// an invalid status.
     responses_mismatched,
     /// Packets of a type that clients do not receive.

@@ -66,7 +66,7 @@ pub(super) enum Progress {
     /// Of the packets of a pass, `lost` are missing. A new pass has begun, and the timer is due after
     /// `wait`.
     Stalled { pass: Flight, lost: usize, wait: Duration },
-    /// There is no download any more. Only a copy of the request can bring an answer.
+    /// There is no download any more. Only a copy of the request can bring a reply.
     Ended,
 }
 

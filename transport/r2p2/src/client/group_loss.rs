@@ -30,8 +30,8 @@ impl GroupLoss {
         takes
     }
 
-    /// Records the answer to an operation whose first copy went to the group alone. `after_unicast`:
-    /// the answer came only after retransmissions to single nodes.
+    /// Records the reply to an operation whose first copy went to the group alone. `after_unicast`:
+    /// the reply came only after retransmissions to single nodes.
     pub(super) fn answered(&mut self, after_unicast: bool) {
         if !after_unicast {
             self.next = COPIES_MIN;

@@ -1,4 +1,4 @@
-//! The client endpoint: sessions, retransmission, and matching of answers to operations. It reads
+//! The client endpoint: sessions, retransmission, and matching of replies to operations. It reads
 //! no clock, opens no socket, and draws random numbers only from its seed.
 //!
 //! [`Client`] holds the control flow. Its parts hold the state, and each has a module:
@@ -83,9 +83,9 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 /// Longest pause between two rounds of a long request. The servers forget its packets after 1 s.
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// An answer that ends so many `operations`, with replies of about `len` bytes.
+/// A response that ends so many `operations`, with replies of about `len` bytes.
 #[derive(Clone, Copy)]
-struct Answer<'a> {
+struct Response<'a> {
     extensions: &'a Extensions,
     operations: usize,
     len: usize,
@@ -99,7 +99,7 @@ struct Answer<'a> {
 /// `handle_datagram` or `handle_timeout`, call [`poll_output`](Self::poll_output) until it returns
 /// `Timeout`, and carry out each output. Call `handle_timeout` at the time of the `Timeout`. Time
 /// must not run backwards. After a pause, pass in the waiting datagrams before calling
-/// `handle_timeout`. Otherwise the client gives up operations whose answers have arrived.
+/// `handle_timeout`. Otherwise the client gives up operations whose replies have arrived.
 ///
 /// Every ticket gets exactly one [`Completion`], at most `give_up` after its submission.
 ///
@@ -193,27 +193,27 @@ pub struct Client {
     newest: Option<NewestEpoch>,
     /// Why the servers refuse the client's key, until they answer an operation again.
     refusal: Option<KeyRefusal>,
-    /// Body of the answer that has opened the last session: why the servers will refuse its
+    /// Body of the reply that has opened the last session: why the servers will refuse its
     /// operations, in detail. Usually it is empty.
     rejection: Bytes,
     /// Whether new operations are held, because the key is about to be replaced.
     is_changing_key: bool,
-    /// Start of the current silence. This is the time of the latest answer, or the time when the
+    /// Start of the current silence. This is the time of the latest reply, or the time when the
     /// client sent an operation while none was in flight, whichever is later.
     heard: Instant,
-    /// Time of the latest answer to an operation.
+    /// Time of the latest reply to an operation.
     answered: Option<Instant>,
     counters: ClientCounters,
 }
 
-/// The highest membership epoch that any answer has named.
+/// The highest membership epoch that any reply has named.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewestEpoch {
     /// The epoch.
     pub epoch: u64,
     /// The node that has named the epoch last.
     pub node: Address,
-    /// Time of the latest answer that named the epoch.
+    /// Time of the latest reply that named the epoch.
     pub at: Instant,
 }
 
@@ -614,13 +614,13 @@ impl Client {
         self.config.sessions && self.config.needs_cluster && self.cluster == 0 && is_waiting
     }
 
-    /// Returns the highest membership epoch in any answer. See
+    /// Returns the highest membership epoch in any reply. See
     /// [`Extensions::epoch`].
     pub const fn newest_epoch(&self) -> Option<NewestEpoch> {
         self.newest
     }
 
-    /// Returns since when the client has been waiting for any answer, or `None` if it waits for
+    /// Returns since when the client has been waiting for any reply, or `None` if it waits for
     /// none. Admin requests do not count.
     pub fn silent_since(&self) -> Option<Instant> {
         self.awaits_answers().then_some(self.heard)
@@ -993,7 +993,7 @@ impl Client {
         // whether any is lost.
         let is_probed = self.requests.is_probed_by_oldest(id);
         let Some(request) = self.requests.find_mut(id) else { return };
-        // As in TCP's RACK, only the answer to a later operation shows a loss. [Each operation in a
+        // As in TCP's RACK, only the reply to a later operation shows a loss. [Each operation in a
         // long queue is repeated seven times, and keep-alives expire behind the copies.]
         let is_overtaken = self.newest_answered > Some((request.last_sent(), id));
         let session = self.sessions.extension(request.role(), &self.config);
@@ -1019,7 +1019,7 @@ impl Client {
         if !matches!(part, Part::Round(_)) {
             self.counters.timeouts += 1;
             // An inquiry finds out whether a packet was lost, so only its own timeout counts. [Every
-            // answer of a distant replier takes half of a small window.]
+            // reply of a distant replier takes half of a small window.]
             let exempt = matches!(part, Part::Inquiry).into();
             if let Some(claim) = request.claim().filter(|_| request.timeouts() == exempt) {
                 self.congestion.timed_out(now, claim, request.left(), self.heard <= request.left());
@@ -1132,7 +1132,7 @@ impl Client {
                 self.reassembler.assemble(now, from, header, payload)
             };
             match progress {
-                Ok(reassembly::Progress::Complete(answer, _)) => self.handle_answer(now, began, from, id, answer),
+                Ok(reassembly::Progress::Complete(reply, _)) => self.handle_answer(now, began, from, id, reply),
                 Ok(reassembly::Progress::Copy) if self.downloads.began(id).is_some() => {}
                 Ok(_) => self.handle_part(now, arrived, from, id, header),
                 Err(reject) => self.counters.rejected.count(&reject),
@@ -1149,7 +1149,7 @@ impl Client {
         }
     }
 
-    /// Processes the answers to several operations of a bundle. Their packet gives its signals once.
+    /// Processes the replies to several operations of a bundle. Their packet gives its signals once.
     fn handle_shared_answer(
         &mut self,
         (now, arrived): (Instant, Instant),
@@ -1179,7 +1179,7 @@ impl Client {
                     arrived,
                     from,
                     id,
-                    Answer { extensions, operations: count, len: item.body.len() },
+                    Response { extensions, operations: count, len: item.body.len() },
                 );
             }
             self.conclude(now, from, id, extensions.entry_index, |request| {
@@ -1190,7 +1190,7 @@ impl Client {
         }
     }
 
-    /// Records that a packet has `answered` so many operations of a request. The first answer to a
+    /// Records that a packet has `answered` so many operations of a request. The first reply to a
     /// bundle determines the size of later ones.
     #[inline]
     fn note_answered(&mut self, id: RequestId, answered: usize) {
@@ -1222,7 +1222,7 @@ impl Client {
         self.cluster == 0 || message.cluster.map_or(self.config.nonce_seed.is_none(), |cluster| cluster == self.cluster)
     }
 
-    /// Processes a complete answer to the request `id`. Its first packet has `arrived` then.
+    /// Processes a complete reply to the request `id`. Its first packet has `arrived` then.
     fn handle_answer(&mut self, now: Instant, arrived: Instant, from: Address, id: RequestId, answer: Message) {
         let Extensions { status, entry_index, .. } = answer.extensions;
         if status == Some(ReplyStatus::NotLeader) {
@@ -1234,7 +1234,7 @@ impl Client {
             arrived,
             from,
             id,
-            Answer { extensions: &answer.extensions, operations: 1, len: answer.body.len() },
+            Response { extensions: &answer.extensions, operations: 1, len: answer.body.len() },
         );
         match self.requests.find(id) {
             Some(request) if matches!(request.role(), Role::Open { .. }) => {
@@ -1251,15 +1251,15 @@ impl Client {
     }
 
     #[inline]
-    fn note_epoch(&mut self, now: Instant, from: Address, answer: &Extensions) {
-        if let Some(epoch) = answer.epoch
+    fn note_epoch(&mut self, now: Instant, from: Address, reply: &Extensions) {
+        if let Some(epoch) = reply.epoch
             && self.newest.is_none_or(|newest| epoch >= newest.epoch)
         {
             self.newest = Some(NewestEpoch { epoch, node: from, at: now });
         }
     }
 
-    /// Learns about nodes and paths from the answer to `id`.
+    /// Learns about nodes and paths from the reply to `id`.
     #[inline]
     fn take_signals(
         &mut self,
@@ -1267,20 +1267,20 @@ impl Client {
         arrived: Instant,
         from: Address,
         id: RequestId,
-        Answer { extensions: answer, operations, len }: Answer<'_>,
+        Response { extensions: reply, operations, len }: Response<'_>,
     ) {
-        self.note_epoch(now, from, answer);
+        self.note_epoch(now, from, reply);
         let Some(request) = self.requests.find(id) else { return };
         let (role, sent) = (request.role(), request.first_sent());
         // The servers may have held the request since before its latest copy.
-        let is_earlier_copy = answer.timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
+        let is_earlier_copy = reply.timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
         if let Some(round_trip) = request.round_trip(self.downloads.began(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
         if request.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
-            let (timing, was_retransmitted) = (answer.timing, request.attempts() > 1);
+            let (timing, was_retransmitted) = (reply.timing, request.attempts() > 1);
             if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
-                self.counters.answers_marked += 1;
+                self.counters.replies_marked += 1;
             }
             let copies = if request.path() == Path::Full { self.paths.copies(&self.config) } else { 0 };
             let sample =
@@ -1297,13 +1297,7 @@ impl Client {
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);
             self.updates.heard();
-            self.routing.answered(
-                now,
-                from,
-                answer.timing.map(Timing::load).unwrap_or_default(),
-                request,
-                &self.config,
-            );
+            self.routing.answered(now, from, reply.timing.map(Timing::load).unwrap_or_default(), request, &self.config);
             self.paths.heard(from);
             // A copy that was withheld says nothing about the path to the group.
             let has_tried_group = request.attempts() > self.config.unicast_after;
@@ -1323,7 +1317,7 @@ impl Client {
         }
     }
 
-    /// Ends the operations of a request that an answer has. `next` returns the position of each in
+    /// Ends the operations of a request that a reply has. `next` returns the position of each in
     /// the request, with the status and the body of its reply.
     #[inline]
     fn conclude(
@@ -1344,7 +1338,7 @@ impl Client {
             if !matches!(status, Some(ReplyStatus::TooLarge | ReplyStatus::NotLeader)) {
                 ordered = Some(request.operations()[at].seq);
             }
-            // The servers keep no details for each session, so only the first answer has them.
+            // The servers keep no details for each session, so only the first reply has them.
             let has_details = status == Some(ReplyStatus::Refused) && rejection.starts_with(&body);
             let body = if has_details { rejection.clone() } else { body };
             Some((at, Outcome::of_reply(status, body, request_max)?))
@@ -1361,7 +1355,7 @@ impl Client {
             }
             Role::Session { client, .. } => {
                 self.answered = Some(now);
-                // The answer to a direct read may arrive after its retransmission to all nodes.
+                // The reply to a direct read may arrive after its retransmission to all nodes.
                 if let Some(seq) = ordered.filter(|_| !was_direct) {
                     self.sessions.ordered(client, seq, sent);
                 }
@@ -1446,8 +1440,8 @@ impl Client {
         let pause = match next {
             Next::Nothing => return Some(()),
             Next::Round => self.congestion.pause_between_rounds(now.since(asked)).max(pause_min).min(ROUND_PAUSE_MAX),
-            Next::AwaitAnswer => (wait / 2)
-                .max(claim.map_or(Duration::ZERO, |claim| self.congestion.await_answer(now, from, claim, asked))),
+            Next::AwaitReply => (wait / 2)
+                .max(claim.map_or(Duration::ZERO, |claim| self.congestion.await_reply(now, from, claim, asked))),
         };
         if pause.is_zero() {
             let room = self.congestion.room_for_round(now);
@@ -1501,7 +1495,7 @@ impl Client {
         self.end(id, None, None, |_| end.take());
     }
 
-    /// Ends all operations of a request without an answer.
+    /// Ends all operations of a request without a reply.
     fn end_request(&mut self, id: RequestId, outcome: &Outcome) {
         self.end(id, None, None, |request| request.operations().front().map(|_| (0, outcome.clone())));
     }
@@ -1570,7 +1564,7 @@ impl Client {
             Current::Closed if self.updates.is_closing() => return,
             Current::Closed => {}
             // Leases may depend on the session, and only the servers know whether it has ended.
-            // [Keep-alives take effect and their answers are lost, and the client drops its locks.]
+            // [Keep-alives take effect and their replies are lost, and the client drops its locks.]
             Current::Open(client) if self.config.session_expiry.is_some() => {
                 if !self.is_updating() {
                     self.send_update(now, client, Fate::Lives);
@@ -1593,16 +1587,16 @@ impl Client {
         self.sessions.requested(id);
     }
 
-    /// Processes the answer to the request `id` for a session, which was first sent at `sent`.
-    fn handle_session_opened(&mut self, id: RequestId, sent: Instant, answer: &Message) {
-        let client = answer.extensions.session.map_or(0, |session| session.client);
-        if answer.extensions.status.is_some() || !self.sessions.open(client, sent) {
+    /// Processes the reply to the request `id` for a session, which was first sent at `sent`.
+    fn handle_session_opened(&mut self, id: RequestId, sent: Instant, reply: &Message) {
+        let client = reply.extensions.session.map_or(0, |session| session.client);
+        if reply.extensions.status.is_some() || !self.sessions.open(client, sent) {
             self.counters.responses_mismatched += 1;
             return;
         }
         tracing::debug!(client, attempts = self.requests.find(id).map(Request::attempts), "session opened");
         self.counters.sessions_opened += 1;
-        self.rejection = answer.body.clone();
+        self.rejection = reply.body.clone();
         self.updates.session_opened();
         self.end_request(id, &Outcome::Unknown);
     }

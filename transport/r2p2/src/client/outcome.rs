@@ -163,7 +163,7 @@ pub struct Completion<R = Bytes> {
     pub outcome: Outcome<R>,
     /// Index of the log entry in which the operation was executed, if the server stated it.
     pub entry_index: Option<u64>,
-    /// Node that answered, or `None` without an answer.
+    /// Node that answered, or `None` without a reply.
     pub from: Option<Address>,
     /// How often the request was sent. Copies sent to several targets at the same time count once.
     pub attempts: u32,

@@ -1,9 +1,9 @@
-//! Finds out which nodes multicast reaches, and keeps the way open for answers (protocol.md §7.15,
+//! Finds out which nodes multicast reaches, and keeps the way open for replies (protocol.md §7.15,
 //! §7.16).
 //!
 //! A *probe* is an admin request that belongs to no operation, so no operation waits for it. A node
 //! that answers a probe to the group receives multicast. Every other node gets a copy of each
-//! request. A probe to a single node opens NATs and firewalls for the answers of that node.
+//! request. A probe to a single node opens NATs and firewalls for the replies of that node.
 //!
 //! Probes only travel with requests, so an idle client sends none.
 
@@ -104,7 +104,7 @@ impl Paths {
         DueProbes { to_each_node, to_group }
     }
 
-    /// Stops waiting for the answers to the last probe, because a full queue may have dropped them.
+    /// Stops waiting for the replies to the last probe, because a full queue may have dropped them.
     /// Copies of all requests would only fill it further.
     pub(super) fn exempt_probe(&mut self) {
         self.awaited.clear();
@@ -130,9 +130,9 @@ impl Paths {
         self.open_at = self.open_at.min(self.opened + INTERVAL);
     }
 
-    /// Handles an answer that belongs to no operation. Returns whether it is that of a probe.
-    pub(super) fn probe_answered(&mut self, answer: &Header, from: Address) -> bool {
-        if self.probe != Some((answer.rid, answer.extensions.entry_index)) {
+    /// Handles a reply that belongs to no operation. Returns whether it is that of a probe.
+    pub(super) fn probe_answered(&mut self, reply: &Header, from: Address) -> bool {
+        if self.probe != Some((reply.rid, reply.extensions.entry_index)) {
             return false;
         }
         self.awaited.retain(|node| *node != from);
@@ -191,10 +191,10 @@ mod tests {
         };
         let mut packets = Vec::new();
         write_packets(&head, b"", config.packet_max, &mut |packet| packets.push(packet)).unwrap();
-        let answer = Header::parse(&Packet::new_checked(&packets[0][..]).unwrap()).unwrap();
-        assert!(!paths.probe_answered(&answer, NODES[0]), "no probe has this rid");
+        let reply = Header::parse(&Packet::new_checked(&packets[0][..]).unwrap()).unwrap();
+        assert!(!paths.probe_answered(&reply, NODES[0]), "no probe has this rid");
         paths.group_probed(Some(head));
-        assert!(paths.probe_answered(&answer, NODES[0]));
+        assert!(paths.probe_answered(&reply, NODES[0]));
         assert_eq!((paths.unreached(), paths.check(&config)), (&NODES[1..], Ok(())));
         assert!(paths.check(&ClientConfig::default()).is_err());
     }

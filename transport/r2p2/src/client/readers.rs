@@ -14,7 +14,7 @@ const RATIO_MAX: u64 = 64;
 /// Stride of the fastest node. Those of the others are rounded to whole numbers.
 const STRIDE: u64 = 16;
 
-/// The nodes for direct reads. Each gets a share in inverse proportion to its time for an answer, by
+/// The nodes for direct reads. Each gets a share in inverse proportion to its time for a reply, by
 /// stride scheduling (Waldspurger and Weihl, 1995). Nodes that do not answer get none.
 #[derive(Debug)]
 pub(super) struct Readers {
@@ -26,10 +26,10 @@ pub(super) struct Readers {
 #[derive(Clone, Copy, Debug)]
 struct Reader {
     node: Address,
-    /// Time of the node's latest answer to any operation.
+    /// Time of the node's latest reply to any operation.
     heard: Instant,
     spared_until: Instant,
-    /// Smoothed time for the answer to a direct read, in nanoseconds.
+    /// Smoothed time for the reply to a direct read, in nanoseconds.
     delay: Option<u64>,
     /// Each read adds the node's stride, and the node with the lowest sum gets the next one.
     pass: u64,

@@ -101,7 +101,7 @@ impl Role {
 /// Destination of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Path {
-    /// Only the node that sent the latest answer.
+    /// Only the node that sent the latest reply.
     Sticky(Address),
     /// Only this node, as a direct read.
     Reader(Address),
@@ -120,7 +120,7 @@ pub(super) struct Transmission {
     pub(super) cluster: u64,
 }
 
-/// A request that waits for its answers. A lone operation is a request of one.
+/// A request that waits for its replies. A lone operation is a request of one.
 ///
 /// Each copy is written from the operations that have not ended. So no copy has an operation that
 /// was given up, and copies have the same bytes until an operation ends.
@@ -136,7 +136,7 @@ pub(super) struct Request {
     /// Digest of the body, computed for the first multi-packet copy.
     digest: Option<Digest>,
     upload: Option<Box<Upload>>,
-    /// Time at which the first packet of an answer has arrived.
+    /// Time at which the first packet of a reply has arrived.
     answer_began: Option<Instant>,
     /// The room of all operations in the congestion windows, if they need any.
     claim: Option<Claim>,
@@ -275,7 +275,7 @@ impl Request {
     }
 
     /// Returns the position of the operation that a packet with these extensions names. A matching
-    /// rid is not enough: rids recur, so an attacker can have recorded an answer for each rid.
+    /// rid is not enough: rids recur, so an attacker can have recorded a reply for each rid.
     #[inline]
     pub(super) fn position_named(&self, packet: &Extensions) -> Option<usize> {
         let is_named = match (self.role, packet.session) {
@@ -343,7 +343,7 @@ impl Request {
         self.copies.last_sent
     }
 
-    /// Records the arrival of a packet of an answer, and returns the arrival of the first one.
+    /// Records the arrival of a packet of a reply, and returns the arrival of the first one.
     pub(super) fn note_answer(&mut self, arrived: Instant) -> Instant {
         *self.answer_began.get_or_insert(arrived)
     }
@@ -362,7 +362,7 @@ impl Request {
         self.upload.as_deref_mut()
     }
 
-    /// Returns the number of timeouts without an answer.
+    /// Returns the number of timeouts without a reply.
     pub(super) const fn timeouts(&self) -> u32 {
         self.copies.timeouts
     }
@@ -394,7 +394,7 @@ impl Request {
     }
 
     /// Returns whether a DROP or NOT LEADER reply arrived after the latest copy. The request's
-    /// timer then means a retry, not a missing answer.
+    /// timer then means a retry, not a missing reply.
     pub(super) const fn is_backing_off(&self) -> bool {
         self.copies.is_backing_off
     }
@@ -411,7 +411,7 @@ impl Request {
         }
     }
 
-    /// Returns the round-trip time that an answer at `now` shows. There is none if the answer may
+    /// Returns the round-trip time that a reply at `now` shows. There is none if the reply may
     /// belong to another copy (Karn's algorithm), or if the request is no ordinary one.
     ///
     /// Packets that an ACK has asked for are no other copy. [Each long request loses a packet, so the
@@ -513,7 +513,7 @@ impl Request {
         self.copies.attempts = self.copies.attempts.saturating_add(1);
     }
 
-    /// Records that the latest copy got no answer, and doubles the retransmission timeout.
+    /// Records that the latest copy got no reply, and doubles the retransmission timeout.
     pub(super) fn timed_out(&mut self, rtt: &mut RttEstimator) {
         if !self.role.is_admin() && !self.role.is_update() {
             rtt.timed_out(self.copies.wait);
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_answer_to_a_single_copy_gives_a_round_trip() {
+    fn only_the_reply_to_a_single_copy_gives_a_round_trip() {
         let (mut request, now) = (started(IN_SESSION, 1), Instant::ZERO + WAIT);
         request.sent(Instant::ZERO, Path::Full, false);
         assert_eq!(request.round_trip(now), Some(WAIT));

@@ -32,7 +32,7 @@ impl RequestId {
 /// The requests in flight. Each has a rid, and one timer from its first copy on.
 ///
 /// An operation keeps its rid for all copies. So a request that was [detached](Self::detach) from a
-/// bundle shares the bundle's rid, and only the seqs tell their answers apart.
+/// bundle shares the bundle's rid, and only the seqs tell their replies apart.
 #[derive(Debug)]
 pub(super) struct Requests {
     slots: Vec<Slot>,

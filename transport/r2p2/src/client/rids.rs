@@ -10,7 +10,7 @@ pub(super) const RIDS: usize = 1 << 16;
 /// The rids in flight, and a counter that cycles through all rids.
 ///
 /// A rid in flight is never assigned again. A free rid is assigned only after the counter has
-/// passed all others, so that late answers to its previous use have the longest time to arrive.
+/// passed all others, so that late replies to its previous use have the longest time to arrive.
 #[derive(Debug)]
 pub(super) struct Rids {
     /// The highest rid, which is one less than a power of two.

@@ -13,7 +13,7 @@ use crate::{Address, Instant};
 const LOAD_MIN: Duration = Duration::from_micros(32);
 /// Time for which they then count as busy.
 const LOADED_FOR: Duration = Duration::from_secs(1);
-/// Factor with which the load of a node adds to the time for its answer. The reads of all nodes wait
+/// Factor with which the load of a node adds to the time for its reply. The reads of all nodes wait
 /// for a busy leader, so their times alone do not tell it from its followers.
 const LOAD_WEIGHT: u32 = 16;
 
@@ -43,10 +43,10 @@ impl<'a> Destinations<'a> {
     }
 }
 
-/// Learns from answers and timeouts where requests should go.
+/// Learns from replies and timeouts where requests should go.
 #[derive(Debug)]
 pub(super) struct Routing {
-    /// Node that sent the latest answer, used with [`Route::Sticky`].
+    /// Node that sent the latest reply, used with [`Route::Sticky`].
     sticky: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
@@ -131,20 +131,20 @@ impl Routing {
         // The node that answers a direct read need not be the leader, so it does not become the
         // sticky node.
         if !config.direct_reads || request.kind() == Kind::Write {
-            // No seal covers the source address. A stranger whose copy of an answer arrives first
+            // No seal covers the source address. A stranger whose copy of a reply arrives first
             // must not get the next requests.
             self.sticky = Some(from).filter(|from| config.nodes.is_empty() || config.nodes.contains(from));
         }
     }
 
-    /// Records that `request` has ended with an answer, which shows whether the group has worked.
+    /// Records that `request` has ended with a reply, which shows whether the group has worked.
     pub(super) fn completed(&mut self, request: &Request, config: &ClientConfig) {
         if config.may_have_forwarder() && !request.went_to_each() {
             self.group_loss.answered(request.timeouts() >= config.unicast_after);
         }
     }
 
-    /// Records that the latest copy of `request` got no answer in time.
+    /// Records that the latest copy of `request` got no reply in time.
     pub(super) fn timed_out(&mut self, now: Instant, request: &Request) {
         match request.path() {
             Path::Sticky(node) => self.not_leader(node),
@@ -169,7 +169,7 @@ impl Routing {
         self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));
     }
 
-    /// Returns the node that sent the latest answer.
+    /// Returns the node that sent the latest reply.
     #[cfg(test)]
     pub(super) const fn sticky(&self) -> Option<Address> {
         self.sticky
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn first_copies_do_not_follow_an_answer_from_a_stranger() {
+    fn first_copies_do_not_follow_a_reply_from_a_stranger() {
         let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
         let mut routing = Routing::new(&NODES, 0);
         routing.answered(NOW, Address::v4(Ipv4Addr::LOCALHOST, 3), Duration::ZERO, &write(), &config);

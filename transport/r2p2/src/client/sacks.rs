@@ -1,6 +1,6 @@
 //! Decides when a client tells the leader which messages it lacks (protocol.md §5.10).
 //!
-//! A SACK is one datagram without an answer. A client sends at most one in a millisecond, and
+//! A SACK is one datagram without a reply. A client sends at most one in a millisecond, and
 //! none while its messages arrive without gaps.
 
 use std::time::Duration;

@@ -146,7 +146,7 @@ impl SessionUpdates {
 
     /// Returns the longest time for which an update may wait for its retransmission.
     ///
-    /// The retransmission timeout follows the slowest recent answers, and may exceed the expiry time
+    /// The retransmission timeout follows the slowest recent replies, and may exceed the expiry time
     /// of the session. One lost keep-alive would then end the session, and so would a deaf leader,
     /// to which followers pass only retransmissions.
     pub(super) fn wait_max(&self) -> Duration {
@@ -179,7 +179,7 @@ impl SessionUpdates {
 
     /// Records that the update in flight was answered or given up.
     pub(super) fn ended(&mut self) {
-        // Without an answer to its closing update, the session ends by its expiry.
+        // Without a reply to its closing update, the session ends by its expiry.
         if self.is_closing() {
             self.session_ended();
         }

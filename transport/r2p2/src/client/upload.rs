@@ -8,7 +8,7 @@
 //! Lost packets are retransmitted in *rounds* of one window. If more are wanted, an inquiry follows the
 //! round, and its ACK begins the next one. After [`SPARE_ROUNDS`] a timeout comes between them.
 //!
-//! A server forgets a request when it is complete. So if no server has a part of it, the answer may
+//! A server forgets a request when it is complete. So if no server has a part of it, the reply may
 //! be under way, and the client waits a little longer before it retransmits everything.
 
 use std::collections::BTreeSet;
@@ -83,8 +83,8 @@ pub(super) enum Next {
     Nothing,
     /// It sends a round, at once or after a pause.
     Round,
-    /// It gives the answer some more time.
-    AwaitAnswer,
+    /// It gives the reply some more time.
+    AwaitReply,
 }
 
 impl Upload {
@@ -111,7 +111,7 @@ impl Upload {
         self.round
     }
 
-    /// Returns whether the timer of the request means a round, and not a missing answer.
+    /// Returns whether the timer of the request means a round, and not a missing reply.
     pub(super) const fn is_round_due(&self) -> bool {
         matches!(self.phase, Phase::Pausing | Phase::Forgotten)
     }
@@ -142,7 +142,7 @@ impl Upload {
         let (phase, next) = match self.phase {
             Phase::Sent | Phase::Forgotten if !self.wanted.is_empty() => (Phase::Pausing, Next::Round),
             Phase::InRound if is_after_round => (Phase::Pausing, Next::Round),
-            Phase::Sent if is_after_round && at > self.incomplete => (Phase::Forgotten, Next::AwaitAnswer),
+            Phase::Sent if is_after_round && at > self.incomplete => (Phase::Forgotten, Next::AwaitReply),
             phase => (phase, Next::Nothing),
         };
         self.phase = phase;
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_duplicate_of_the_last_packet_shows_no_loss() {
-        assert_eq!(ack(&mut Upload::new(at(1), 8), Some(5), 0..7), (0, Next::AwaitAnswer));
+        assert_eq!(ack(&mut Upload::new(at(1), 8), Some(5), 0..7), (0, Next::AwaitReply));
     }
 
     #[test]
@@ -239,7 +239,7 @@ mod tests {
         ack(&mut upload, Some(5), [0]);
         assert_eq!(ack(&mut upload, Some(5), 0..8), (0, Next::Nothing), "another server has a part");
         upload.take(at(10), Part::Round(32));
-        assert_eq!(ack(&mut upload, Some(20), 1..8), (0, Next::AwaitAnswer));
+        assert_eq!(ack(&mut upload, Some(20), 1..8), (0, Next::AwaitReply));
         assert_eq!(upload.take(at(30), Part::Round(32)).0.len(), 8);
     }
 }

@@ -30,7 +30,7 @@ crate::counters! {
     packets_refused_unexpected_type,
     /// Forwarded packets from addresses that may not forward.
     packets_refused_unknown_forwarder,
-    /// Packets whose source cannot receive an answer: port 0, or an unspecified, multicast or
+    /// Packets whose source cannot receive a reply: port 0, or an unspecified, multicast or
     /// broadcast address.
     packets_refused_unusable_source,
     /// Packets of requests for another cluster.

@@ -117,7 +117,7 @@ pub enum ServerEvent {
 /// A complete request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IncomingRequest {
-    /// Address for the answer: the client, which for a forwarded request differs from the packet's
+    /// Address for the reply: the client, which for a forwarded request differs from the packet's
     /// source.
     pub from: Address,
     /// Address that received the request. For several packets that of the packet which completed
@@ -141,7 +141,7 @@ pub struct Misdirected {
 /// A request that was refused for its length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooLongRequest {
-    /// Address for the answer.
+    /// Address for the reply.
     pub from: Address,
     /// Address that received the packet which exceeded the limit.
     pub via: Via,
@@ -298,17 +298,17 @@ impl Server {
     }
 }
 
-/// Returns the head of an answer. As in the C implementation it has the request's rid and always
+/// Returns the head of a reply. As in the C implementation it has the request's rid and always
 /// the policy `Fixed`.
 pub const fn response_head(rid: u16, extensions: Extensions) -> MessageHead {
     MessageHead { kind: MessageType::Response, policy: Policy::Fixed, rid, extensions }
 }
 
-/// Divides the answer to the request `rid` into packets; see [`write_packets`] for arguments and
+/// Divides the reply to the request `rid` into packets; see [`write_packets`] for arguments and
 /// errors.
 ///
 /// `extensions` must repeat the request's session or nonce, and must be empty if the request had no
-/// extensions. A long answer [gets a digest](MessageHead::with_digest).
+/// extensions. A long reply [gets a digest](MessageHead::with_digest).
 pub fn write_response(
     rid: u16,
     extensions: Extensions,

@@ -1,4 +1,4 @@
-//! Collects the answers to the operations of a bundle in one packet (protocol.md §3.8).
+//! Collects the replies to the operations of a bundle in one packet (protocol.md §3.8).
 
 use bytes::Bytes;
 
@@ -7,17 +7,17 @@ use crate::Address;
 use crate::message::write_packets;
 use crate::wire::{BundleWriter, Extensions, ITEM_LEN, ReplyStatus, SEAL_GROWTH, Session};
 
-/// The answers that wait to leave together.
+/// The replies that wait to leave together.
 ///
 /// # Contract
 ///
-/// Answers share a packet if they go to the same address, and differ only in rid, seq, status and
-/// body. Any other answer first sends the waiting ones. The caller must [`flush`](Self::flush)
+/// Replies share a packet if they go to the same address, and differ only in rid, seq, status and
+/// body. Any other reply first sends the waiting ones. The caller must [`flush`](Self::flush)
 /// before it waits for anything.
 #[derive(Debug)]
 pub struct SharedResponse {
     packet_max: usize,
-    /// Receiver, rid and extensions of the first answer.
+    /// Receiver, rid and extensions of the first reply.
     first: Option<(Address, u16, Extensions)>,
     items: BundleWriter,
 }
@@ -28,7 +28,7 @@ impl SharedResponse {
         Self { packet_max, first: None, items: BundleWriter::default() }
     }
 
-    /// Adds the answer to the request `rid`. Returns `false` if it is too long to share a packet, or
+    /// Adds the reply to the request `rid`. Returns `false` if it is too long to share a packet, or
     /// has no session. The caller then sends it alone.
     #[inline]
     pub fn push(
@@ -53,7 +53,7 @@ impl SharedResponse {
         is_added
     }
 
-    /// Adds an answer that the caller knows to be like the last one that it has pushed. Returns `false`
+    /// Adds a reply that the caller knows to be like the last one that it has pushed. Returns `false`
     /// if that one has left, or if this one cannot join it.
     #[inline]
     pub fn push_alike(&mut self, (rid, seq): (u16, u64), status: Option<ReplyStatus>, body: &[u8]) -> bool {
@@ -65,12 +65,12 @@ impl SharedResponse {
         self.packet_max.saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_GROWTH)
     }
 
-    /// Returns whether no answer waits.
+    /// Returns whether no reply waits.
     pub const fn is_empty(&self) -> bool {
         self.first.is_none()
     }
 
-    /// Sends the waiting answers. A single one leaves as an ordinary response.
+    /// Sends the waiting replies. A single one leaves as an ordinary response.
     #[inline]
     pub fn flush(&mut self, send: &mut dyn FnMut(Address, Bytes)) {
         if self.first.is_some() {
@@ -96,11 +96,11 @@ mod tests {
     use super::*;
     use crate::wire::{Header, Items, Packet, ReplyStatus};
 
-    /// Pushes answers, given as seq, entry index and length. Returns the seqs of each packet.
-    fn packets(answers: &[(u64, u64, usize)]) -> Vec<Vec<u64>> {
+    /// Pushes replies, given as seq, entry index and length. Returns the seqs of each packet.
+    fn packets(replies: &[(u64, u64, usize)]) -> Vec<Vec<u64>> {
         let (mut shared, mut sent) = (SharedResponse::new(1000), Vec::new());
         let mut send = |_, packet: Bytes| sent.push(packet);
-        for &(seq, index, len) in answers {
+        for &(seq, index, len) in replies {
             let extensions = Extensions {
                 session: Some(Session { client: 3, seq, first_unacked: 1 }),
                 entry_index: Some(index),
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_answer_does_not_part_the_others() {
+    fn a_long_reply_does_not_part_the_others() {
         assert_eq!(packets(&[(1, 5, 10), (2, 5, 900), (3, 5, 10)]), [[1, 3]]);
     }
 }

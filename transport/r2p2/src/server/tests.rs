@@ -28,7 +28,7 @@ fn receives_a_request_of_the_c_implementation() {
 }
 
 #[test]
-fn writes_an_answer_for_the_c_implementation() {
+fn writes_a_reply_for_the_c_implementation() {
     let mut packets = Vec::new();
     write_response(0x1234, Extensions::default(), b"answer", C_PACKET_MAX, &mut |packet| packets.push(packet)).unwrap();
     assert_eq!(packets, [&b"\xcc\x08\x11\xc0\x12\x34\x00\x01answer"[..]]);
@@ -384,7 +384,7 @@ fn response_heads_have_policy_fixed_and_the_given_extensions() {
 }
 
 #[test]
-fn long_answers_to_two_copies_of_a_request_are_not_joined() {
+fn long_replies_to_two_copies_of_a_request_are_not_joined() {
     let answer = |extensions, body: &[u8]| {
         let mut packets = Vec::new();
         Responses::new(C_PACKET_MAX).send(9, extensions, body, &mut |packet| packets.push(packet)).unwrap();

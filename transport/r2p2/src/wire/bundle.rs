@@ -7,7 +7,7 @@
 //! |---|---|
 //! | 2 | rid of the operation |
 //! | 2 | its seq, less the seq in the extension *session* |
-//! | 1 | status of its answer; 0 for a success, and in a request |
+//! | 1 | status of its reply; 0 for a success, and in a request |
 //! | 2 | length of its body |
 //! | any | its body |
 //!
@@ -23,14 +23,14 @@ pub const BUNDLE_MAX: u8 = 32;
 /// Bytes that an item has in front of its body.
 pub const ITEM_LEN: usize = 7;
 
-/// The request of one operation in a bundle, or its answer.
+/// The request of one operation in a bundle, or its reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
     /// Rid of the request in which the operation was first sent.
     pub rid: u16,
     /// Distance of the operation's seq from that of the first item.
     pub offset: u16,
-    /// Status of an answer, unless the request simply succeeded.
+    /// Status of a reply, unless the request simply succeeded.
     pub status: Option<ReplyStatus>,
     /// Position of the operation's body in the body of the bundle.
     pub body: Range<usize>,

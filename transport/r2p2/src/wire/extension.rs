@@ -39,10 +39,10 @@ pub struct Extensions {
     /// The signals of congestion control. Only a message with a session has them.
     pub timing: Option<Timing>,
     /// Index of the log entry at which the request was executed. In a request without a session it
-    /// is a nonce instead, which every answer repeats. A request with a session has it only if it is
+    /// is a nonce instead, which every reply repeats. A request with a session has it only if it is
     /// a [pull](super::Pull).
     pub entry_index: Option<u64>,
-    /// Status of an answer, unless the request simply succeeded.
+    /// Status of a reply, unless the request simply succeeded.
     pub status: Option<ReplyStatus>,
     /// Digest of the whole message (see [`digest`](super::digest)).
     pub digest: Option<Digest>,
@@ -101,7 +101,7 @@ impl ClientKey {
     /// Right to send commands of an operator.
     pub const OPERATE: u8 = 2;
 
-    /// Returns the key for an answer to a client, in which the rights mean nothing. `None` for 0.
+    /// Returns the key for a reply to a client, in which the rights mean nothing. `None` for 0.
     pub const fn of_answer(number: u32) -> Option<Self> {
         if number == 0 { None } else { Some(Self { number, rights: 0 }) }
     }
@@ -119,7 +119,7 @@ pub struct Session {
     pub client: u64,
     /// Number of the operation within the session.
     pub seq: u64,
-    /// The client has an answer to all operations below this seq, or has given them up. An update
+    /// The client has a reply to all operations below this seq, or has given them up. An update
     /// of the session, which has seq 0, has its number here.
     pub first_unacked: u64,
 }
@@ -162,13 +162,13 @@ impl SessionTerms {
 /// Origin of a forwarded packet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Forwarded {
-    /// Address of the client, to which servers send the answer.
+    /// Address of the client, to which servers send the reply.
     pub client: Address,
     /// How often the packet has been forwarded. It prevents loops.
     pub hop: u8,
 }
 
-/// Status of an answer, unless the request simply succeeded.
+/// Status of a reply, unless the request simply succeeded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum ReplyStatus {

@@ -21,9 +21,9 @@ pub enum MessageType {
     Drop,
     /// Message between servers that expects a [`RaftReply`](Self::RaftReply).
     RaftRequest,
-    /// Answer to a [`RaftRequest`](Self::RaftRequest).
+    /// Reply to a [`RaftRequest`](Self::RaftRequest).
     RaftReply,
-    /// Message between servers that expects no answer.
+    /// Message between servers that expects no reply.
     RaftMessage,
     /// Message of the service to a client, which has not asked for it (protocol.md §5.10).
     Event,

@@ -35,15 +35,15 @@ fn record(rule: Rule) -> Rc<RefCell<Vec<Bytes>>> {
 /// No operation ends, and no lease becomes longer.
 ///
 /// A seal keeps an attacker from changing a packet. But request ids recur, so a long recording has
-/// an answer with each. This attacker writes the id instead.
+/// a reply with each. This attacker writes the id instead.
 pub(super) fn recorded_answers(site: &mut Site) {
     let (mut config, expiry) = (site.config(&[1, 3]), site.between(200 * MS..=400 * MS));
     let has_sessions = site.rng().random_bool(0.5);
     (config.client.nonce_seed, config.node.timing.tick) = (Some(site.rng().random()), 2 * TICK);
     (config.plain_clients, config.client.session_expiry) = if has_sessions { (0, Some(expiry)) } else { (2, None) };
     let (s, client) = (&mut site.launch(config, true), Party::Client(CALLER));
-    println!("an attacker repeats answers; the client has a session: {has_sessions}");
-    let answers = record(s.watch("*").to(client));
+    println!("an attacker repeats replies; the client has a session: {has_sessions}");
+    let replies = record(s.watch("*").to(client));
     open(s);
     let operation = |s: &mut Scenario| s.pick(&[Add(1, 1), Get(1)]);
     for _ in 0..3 {
@@ -59,9 +59,9 @@ pub(super) fn recorded_answers(site: &mut Site) {
     let mut rids: Vec<Bytes> = requests.take().iter().map(|request| request.slice(RID)).collect();
     rids.sort_unstable();
     rids.dedup();
-    let (answers, leader) = (answers.take(), request_address(s.first_leader()));
-    for (rid, answer) in rids.iter().flat_map(|rid| answers.iter().map(move |answer| (rid, answer))) {
-        s.send_raw(leader, client_address(CALLER), [&answer[..RID.start], rid, &answer[RID.end..]].concat().into());
+    let (replies, leader) = (replies.take(), request_address(s.first_leader()));
+    for (rid, reply) in rids.iter().flat_map(|rid| replies.iter().map(move |reply| (rid, reply))) {
+        s.send_raw(leader, client_address(CALLER), [&reply[..RID.start], rid, &reply[RID.end..]].concat().into());
     }
     s.run_for(MS);
     assert!(!s.has_completions_of(CALLER), "a recorded packet ends an operation");

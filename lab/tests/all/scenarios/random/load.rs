@@ -1,4 +1,4 @@
-//! The load of random scenarios, and the promises about its answers.
+//! The load of random scenarios, and the promises about its replies.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ pub(super) fn tolerates(s: &mut Scenario, limit: Duration) {
     assert_eq!(s.leader(), Some(s.first_leader()), "the leader has resigned");
 }
 
-/// Returns a rule that counts the answers to operations, without those to admin requests.
+/// Returns a rule that counts the replies to operations, without those to admin requests.
 pub(super) fn watch_answers(s: &mut Scenario) -> Rule {
     s.watch("response").which(|flight| {
         let header = Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));

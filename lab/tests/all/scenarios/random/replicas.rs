@@ -70,15 +70,15 @@ fn restart(s: &mut Scenario, bugs: &Bugs, build: Build, accepted: &[LogIndex]) {
     s.restart_all(Duration::ZERO);
 }
 
-/// Checks that all nodes stop for changed replies, and that no client gets an answer until then.
+/// Checks that all nodes stop for changed replies, and that no client gets a response until then.
 /// Meanwhile an operator asks for snapshots. Returns the index that each node names.
 fn stop(s: &mut Scenario) -> Vec<LogIndex> {
-    let (end, answers) = (s.now() + 10 * SECOND, watch_answers(s));
+    let (end, replies) = (s.now() + 10 * SECOND, watch_answers(s));
     while !s.running().is_empty() {
         assert!(s.now() < end, "nodes {:?} keep running", s.running());
         s.run_for(100 * MS);
         s.running().into_iter().for_each(|id| _ = s.take_snapshot(id));
-        assert!(answers.hits() == 0, "a node answers from a state that it has not verified");
+        assert!(replies.hits() == 0, "a node replies from a state that it has not verified");
     }
     let named = |id| match s.host(id).stopped() {
         Some(StopReason::ChangedReplies(changed)) if changed.is_by_upgrade() => changed.index(),
@@ -195,10 +195,10 @@ pub(super) fn diverged_replicas(site: &mut Site) {
     [unanswered, fetches].iter().for_each(|rule| s.stop(rule));
     let mut delays = vec![transfers];
     delays.extend(sound.iter().map(|id| s.lose("snapshot_fetch").to(*id)));
-    let answers = sound.iter().fold(watch_answers(s), |rule, id| rule.not_from(*id));
+    let replies = sound.iter().fold(watch_answers(s), |rule, id| rule.not_from(*id));
     let chunks = s.watch("snapshot_chunk");
     s.run_for(SECOND);
-    assert!(answers.hits() == 0, "a diverged replica answers a client");
+    assert!(replies.hits() == 0, "a diverged replica answers a client");
     assert!(chunks.hits() == 0, "a diverged replica serves its snapshot");
     delays.iter().for_each(|rule| s.stop(rule));
     if is_upgraded {

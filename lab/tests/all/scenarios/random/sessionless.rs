@@ -27,13 +27,13 @@ const LONG: usize = 2_000;
 /// its copy for 100 ms.
 const FORGOTTEN_AFTER: Duration = Duration::from_millis(200);
 
-/// Returns the numbers in the answers that have arrived at an address.
+/// Returns the numbers in the replies that have arrived at an address.
 fn answers(s: &mut Scenario, at: Address) -> Vec<Option<u64>> {
     s.mailbox(at).iter().map(|packet| decode_reply(packet.get(r2p2::wire::HEADER_LEN..)?)).collect()
 }
 
 /// A client has one counter for all its ports, which wraps, or begins anew after a restart. Each id
-/// always has the same request. A read gets one answer. So does a write, unless the nodes must still
+/// always has the same request. A read gets one reply. So does a write, unless the nodes must still
 /// remember it.
 pub(super) fn reused_ids(site: &mut Site) {
     let (mut config, remembered) = (site.config(&[3, 3, 5]), site.pick(&[4, 6, 8]));

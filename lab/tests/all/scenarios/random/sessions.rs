@@ -39,7 +39,7 @@ pub(super) fn living_client(site: &mut Site) {
     (config.node.timing.tick, config.node.limits.replier_queue_max) = (4 * TICK, 1);
     (config.client.session_expiry, config.client.give_up) = (Some(expiry), 3 * expiry);
     match trouble {
-        // A client has such timeouts after answers that took this long.
+        // A client has such timeouts after replies that took this long.
         DeafLeader => (config.client.retransmit_min, config.client.retransmit_max) = (expiry, 2 * expiry),
         DeafToGateway => {
             (config.gateway, config.client.unicast_after) = (Some(GatewayConfig::default()), AROUND_GATEWAY_AFTER);
@@ -126,7 +126,7 @@ pub(super) fn slow_reads(site: &mut Site) {
     s.host_mut(1).settings_mut().service_time = time;
     s.client(LOADER).begin_many(count, Get(1));
     s.run_for(SECOND);
-    // One copy of each read may be on its way when the answer leaves.
+    // One copy of each read may be on its way when the reply leaves.
     let executed = s.applier(1).map_or(0, |applier| applier.counters().reads_executed);
     assert!(executed <= 2 * count as u64, "the node executes {executed} reads");
 }
@@ -140,11 +140,11 @@ pub(super) fn quiet_restart(site: &mut Site) {
     let (before, down) = (s.client(CALLER).value(Add(1, 0)), s.between(Duration::ZERO..=SECOND));
     s.run_for(TICK);
     println!("all nodes are down for {down:?}");
-    let answers = watch_answers(s);
+    let replies = watch_answers(s);
     s.restart_all(down);
     s.elect();
     s.run_for(2 * TICK);
-    assert!(answers.hits() == 0, "the nodes repeat {} answers", answers.hits());
+    assert!(replies.hits() == 0, "the nodes repeat {} answers", replies.hits());
     let after = s.client(CALLER).value(Add(1, 0));
     assert!(after == before, "a register has {after} instead of {before}");
     let (all, bit) = (s.all(), s.rng().random());

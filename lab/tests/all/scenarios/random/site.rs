@@ -89,7 +89,7 @@ impl Site {
         Scenario::cluster(config.nodes).with(|all| *all = config).of_programs(self.bugs.programs(has_hash))
     }
 
-    /// Starts a cluster, and returns it when it has a leader and both clients have had an answer.
+    /// Starts a cluster, and returns it when it has a leader and both clients have had a reply.
     pub(super) fn start(&self, config: WorldConfig) -> Scenario {
         let mut s = self.launch(config, true);
         open(&mut s);

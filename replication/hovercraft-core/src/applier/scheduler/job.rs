@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::applier::answering::{self, Answer, Answering, Origin};
+use crate::applier::answering::{self, Answering, Origin, Response};
 use crate::applier::failure::{Cause, Panic};
 use crate::applier::replicated::Replicated;
 use crate::applier::{ApplierCounters, Transmit};
@@ -45,7 +45,7 @@ pub(super) struct Task {
     pub(super) context: QueryContext,
     /// Index of the request's entry, or of the last entry before a direct read.
     pub(super) index: LogIndex,
-    /// The request and the origin that its answer names; `None` if another node answers it.
+    /// The request and the origin that its reply names; `None` if another node answers it.
     pub(super) answer_to: Option<(RequestHead, Origin)>,
     /// Whether the request is a read without a log entry.
     pub(super) is_direct: bool,
@@ -112,7 +112,7 @@ impl Job {
     }
 
     /// Answers the client of a job that has run, if this node is the replier. A write that has
-    /// panicked gets no answer, nor does a direct read that has to go through the log.
+    /// panicked gets no reply, nor does a direct read that has to go through the log.
     pub(in crate::applier) fn answer(
         &mut self,
         answering: &mut Answering,
@@ -130,7 +130,7 @@ impl Job {
         }
         answering::finish_reply(&mut self.reply, counters);
         if let (Some((request, origin)), None) = (&self.task.answer_to, &self.panic) {
-            answering.send_as(*origin, request, &Answer::of_reply(index, &self.reply), counters, send);
+            answering.send_as(*origin, request, &Response::of_reply(index, &self.reply), counters, send);
         }
     }
 

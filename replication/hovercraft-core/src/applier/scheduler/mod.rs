@@ -11,7 +11,7 @@
 //!    sessions, cached replies, the applier's timers, message numbers and the applied index.
 //!
 //! A write that has panicked keeps its claim. So every later request that was answered is
-//! independent of it, and gets the same answer when the write is skipped.
+//! independent of it, and gets the same reply when the write is skipped.
 //!
 //! The scheduler starts no thread and reads no clock. The window is empty while all requests are
 //! short.

@@ -28,12 +28,12 @@ impl Group {
         Committed { index: self.index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE }
     }
 
-    /// Applies a bundle on all nodes, and returns the answers by packet.
+    /// Applies a bundle on all nodes, and returns the replies by packet.
     fn apply_bundle(&mut self, first_unacked: u64, operations: &[(u64, &str)]) -> Vec<Vec<Answered>> {
         let bundle = self.bundle(first_unacked, operations);
-        let answers = self.nodes.iter_mut().flat_map(|node| execute(node, &bundle)).collect();
+        let replies = self.nodes.iter_mut().flat_map(|node| execute(node, &bundle)).collect();
         assert_eq!(self.nodes[0].state_hash().unwrap(), self.nodes[1].state_hash().unwrap());
-        answers
+        replies
     }
 }
 
@@ -43,13 +43,13 @@ fn execute(node: &mut Applier, bundle: &Committed) -> Vec<Vec<Answered>> {
     _ = node.handle(Work::Apply(bundle.clone()), &mut send);
     assert_eq!(node.check(), Ok(()));
     node.flush(&mut send);
-    let answers = |Received { rid, extensions, body, .. }: Received| {
+    let replies = |Received { rid, extensions, body, .. }: Received| {
         let (first, text) = (extensions.session.unwrap().seq, |bytes: &[u8]| String::from_utf8_lossy(bytes).into());
         let Some(count) = extensions.bundle else { return vec![(first, extensions.status, text(&body))] };
         let items = Items::parse(&body, rid, count).unwrap();
         items.map(|item| (first + u64::from(item.offset), item.status, text(&body[item.body]))).collect()
     };
-    packets.into_iter().map(answers).collect()
+    packets.into_iter().map(replies).collect()
 }
 
 fn ok(seq: u64, reply: &str) -> Answered {
@@ -63,26 +63,26 @@ fn opened() -> Group {
 }
 
 #[test]
-fn operations_run_in_order_and_share_their_answer() {
-    let answers = opened().apply_bundle(1, &[(1, "append a"), (2, "read"), (4, "append b")]);
-    assert_eq!(answers, [[ok(1, "a"), ok(2, "a"), ok(4, "ab")]]);
+fn operations_run_in_order_and_share_their_reply() {
+    let replies = opened().apply_bundle(1, &[(1, "append a"), (2, "read"), (4, "append b")]);
+    assert_eq!(replies, [[ok(1, "a"), ok(2, "a"), ok(4, "ab")]]);
 }
 
 #[test]
 fn each_operation_is_executed_once_and_fenced_alone() {
     let mut group = opened();
     group.apply(group.request(1, Some((1, 2, 2)), "append b"));
-    let answers = group.apply_bundle(1, &[(1, "append a"), (2, "append b"), (3, "append c")]);
-    assert_eq!(answers, [[ok(2, "b")], [ok(3, "bc")]], "the copy names its first entry");
+    let replies = group.apply_bundle(1, &[(1, "append a"), (2, "append b"), (3, "append c")]);
+    assert_eq!(replies, [[ok(2, "b")], [ok(3, "bc")]], "the copy names its first entry");
     let (effects, packets) = group.apply(group.request(1, Some((1, 3, 2)), "append c"));
     assert_eq!((effects[0], &only(packets).body[..]), (Effect::Duplicate, &b"bc"[..]));
 }
 
 #[test]
 fn a_long_reply_leaves_alone_and_each_has_its_own_limit() {
-    let answers = opened().apply_bundle(1, &[(1, "append a"), (2, "long 240"), (3, "long 241"), (4, "append b")]);
-    assert_eq!(answers[0], [ok(2, &"L".repeat(240))]);
-    let statuses: Vec<_> = answers[1].iter().map(|(seq, status, _)| (*seq, *status)).collect();
+    let replies = opened().apply_bundle(1, &[(1, "append a"), (2, "long 240"), (3, "long 241"), (4, "append b")]);
+    assert_eq!(replies[0], [ok(2, &"L".repeat(240))]);
+    let statuses: Vec<_> = replies[1].iter().map(|(seq, status, _)| (*seq, *status)).collect();
     assert_eq!(statuses, [(1, None), (3, Some(ReplyStatus::ServiceError)), (4, None)]);
 }
 
@@ -133,8 +133,8 @@ fn a_key_without_the_right_to_write_gets_only_its_reads_executed() {
     let mut group = opened();
     let mut bundle = group.bundle(1, &[(1, "append a"), (2, "read")]);
     bundle.entry.request.only_reads = true;
-    let answers = execute(&mut group.nodes[0], &bundle).concat();
-    assert_eq!((answers[0].1, &answers[1]), (Some(ReplyStatus::Refused), &ok(2, "")));
+    let replies = execute(&mut group.nodes[0], &bundle).concat();
+    assert_eq!((replies[0].1, &replies[1]), (Some(ReplyStatus::Refused), &ok(2, "")));
 }
 
 /// Returns a log of two sessions with copies, dissolved bundles, long replies and panics.

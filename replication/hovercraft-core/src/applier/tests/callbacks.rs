@@ -162,8 +162,8 @@ fn the_service_learns_why_sessions_end() {
     node.tick_entry(902, 1, &[(long, 0, false), (third, 0, true)]);
     assert_eq!(node.diary(), "Closed6@8 ");
     let status = |received: &Received| (received.extensions.session.unwrap().client, received.extensions.status);
-    let answers: Vec<_> = node.sent.iter().map(status).collect();
-    assert_eq!(answers, [(short, None), (long, Some(ReplyStatus::Expired)), (third, None)]);
+    let replies: Vec<_> = node.sent.iter().map(status).collect();
+    assert_eq!(replies, [(short, None), (long, Some(ReplyStatus::Expired)), (third, None)]);
 }
 
 #[test]

@@ -88,12 +88,12 @@ impl Group {
         self.apply((Entry::settings(settings.len(), self.time), settings));
     }
 
-    /// Opens a session, and returns its id and the body of the answer.
+    /// Opens a session, and returns its id and the body of the reply.
     fn introduce(&mut self, client_hello: Bytes) -> (u64, String) {
         let (mut entry, _) = self.open_entry(1, self.index);
         entry.request.body_len = client_hello.len() as u32;
-        let answer = only(self.apply((entry, client_hello)).1);
-        (self.index, String::from_utf8(answer.body).unwrap())
+        let reply = only(self.apply((entry, client_hello)).1);
+        (self.index, String::from_utf8(reply.body).unwrap())
     }
 
     /// An operation with a body of one byte, as the leader has classified it.
@@ -123,9 +123,9 @@ fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
     {
         let (session, rejection) = group.introduce(client_hello);
         let (effects, packets) = group.apply(group.operation((session, 1), Class::Write, &0_u8));
-        let answer = only(packets);
-        assert_eq!((effects, answer.extensions.status), (vec![Effect::Refused; 2], Some(ReplyStatus::Refused)));
-        let reason = String::from_utf8(answer.body).unwrap();
+        let reply = only(packets);
+        assert_eq!((effects, reply.extensions.status), (vec![Effect::Refused; 2], Some(ReplyStatus::Refused)));
+        let reason = String::from_utf8(reply.body).unwrap();
         assert!(reason.contains("version 1 of the service `greeter`"), "{reason}");
         assert!(rejection.starts_with(&reason) && rejection.contains(difference), "{rejection}");
     }
@@ -138,7 +138,7 @@ fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
 }
 
 #[test]
-fn the_answer_to_a_client_hello_is_not_much_longer_than_it() {
+fn the_reply_to_a_client_hello_is_not_much_longer_than_it() {
     let mut group = Group::running::<first::Greeter>();
     let in_force = &group.nodes[0].settings().service;
     assert_eq!(refusal::of_client_hello(4, &"d".repeat(999), in_force).len(), 260);
@@ -205,8 +205,8 @@ fn a_refusal_for_lack_of_the_right_is_kept_as_the_reply() {
         let reason = only(packets).body;
         assert_eq!((effects, reason.starts_with(ONLY_READS.as_bytes())), (vec![Effect::Refused; 2], is_certain));
         // The client has meanwhile got a key of the same name that may write.
-        let answer = only(group.apply((write, body)).1);
-        assert_eq!((answer.extensions.status, answer.body), (Some(ReplyStatus::Refused), reason));
+        let reply = only(group.apply((write, body)).1);
+        assert_eq!((reply.extensions.status, reply.body), (Some(ReplyStatus::Refused), reason));
     }
     assert_eq!(group.nodes[1].counters().writes_forbidden, 2);
 }

@@ -48,9 +48,9 @@ fn a_panic_in_query_is_an_error_reply() {
     let session = group.open();
     let (effects, packets) = group.apply(group.request(2, Some((session, 1, 1)), "read panic"));
     assert_eq!(effects, [Effect::ReadElsewhere, Effect::Queried]);
-    let answer = only(packets);
-    assert_eq!(answer.extensions.status, Some(ReplyStatus::ServiceError));
-    assert_eq!(answer.body, b"the service panicked: asked for: read panic");
+    let reply = only(packets);
+    assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
+    assert_eq!(reply.body, b"the service panicked: asked for: read panic");
     let (_, packets) = group.apply(group.request(2, None, "read panic"));
     assert!(packets.is_empty(), "the format of the C implementation has no status");
     // The node continues.
@@ -66,13 +66,13 @@ fn an_entry_can_be_skipped() {
     let write = group.request(1, Some((session, 1, 1)), "panic");
     let (effects, packets) = group.apply(write.clone());
     assert_eq!(effects, [Effect::Skipped; 2]);
-    let answer = only(packets);
-    assert_eq!(answer.extensions.status, Some(ReplyStatus::ServiceError));
-    assert_eq!(answer.body, b"the request was skipped by decision of the operator");
+    let reply = only(packets);
+    assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
+    assert_eq!(reply.body, b"the request was skipped by decision of the operator");
     // The write is not executed at another index either.
     let (effects, packets) = group.apply(group.for_replier(write, 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
-    assert_eq!(only(packets).raw, answer.raw);
+    assert_eq!(only(packets).raw, reply.raw);
     assert_eq!(group.nodes[0].service().downcast::<Text>().text, "");
     group.apply(group.request(1, Some((session, 2, 2)), "append x"));
     let (effects, packets) = group.apply(group.request(1, None, "append y"));

@@ -1,9 +1,9 @@
-mod answers;
 mod bundles;
 mod callbacks;
 mod client_hellos;
 mod execution;
 mod pipeline;
+mod replies;
 mod retransmissions;
 mod snapshots;
 mod streaming;
@@ -102,7 +102,7 @@ struct Received {
 }
 
 impl Received {
-    /// Everything but the timing, which an answer from the cache does not have.
+    /// Everything but the timing, which a reply from the cache does not have.
     fn contents(&self) -> (MessageType, u16, Extensions, &[u8]) {
         (self.kind, self.rid, Extensions { timing: None, ..self.extensions }, &self.body)
     }

@@ -12,7 +12,7 @@ fn every_node_answers_a_duplicate_with_the_first_reply() {
     assert_eq!(effects, [Effect::Duplicate; 2]);
     let second = only(packets);
     assert_eq!((second.from, second.body.as_slice()), (2, &b"x"[..]));
-    assert_eq!(second.extensions, first.extensions, "the answer names the entry that executed the write");
+    assert_eq!(second.extensions, first.extensions, "the reply names the entry that executed the write");
     // These retransmissions have no log entry.
     for node in [1, 2] {
         let (effect, packets) = group.answer_again(node, &write.0.request);
@@ -29,8 +29,8 @@ fn a_retransmission_is_answered_at_its_present_address() {
     group.apply(write.clone());
     let moved = Address::v4(Ipv4Addr::LOCALHOST, 9);
     let retransmission = RequestHead { client: moved, rid: 6, ..write.0.request };
-    let answer = only(group.answer_again(1, &retransmission).1);
-    assert_eq!((answer.to, answer.rid), (moved, 6));
+    let reply = only(group.answer_again(1, &retransmission).1);
+    assert_eq!((reply.to, reply.rid), (moved, 6));
 }
 
 #[test]
@@ -40,9 +40,9 @@ fn an_evicted_reply_is_answered_with_reply_gone() {
     let write = group.request(1, Some((session, 1, 1)), "append x");
     group.apply(write.clone());
     group.apply(group.request(1, Some((session, 2, 1)), "append y"));
-    let gone = |answer: Received| {
-        assert_eq!((answer.extensions.status, answer.body.as_slice()), (Some(ReplyStatus::ReplyGone), &b""[..]));
-        assert_eq!(answer.extensions.session, write.0.request.session);
+    let gone = |reply: Received| {
+        assert_eq!((reply.extensions.status, reply.body.as_slice()), (Some(ReplyStatus::ReplyGone), &b""[..]));
+        assert_eq!(reply.extensions.session, write.0.request.session);
     };
     gone(only(group.answer_again(2, &write.0.request).1));
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));
@@ -53,7 +53,7 @@ fn an_evicted_reply_is_answered_with_reply_gone() {
 }
 
 #[test]
-fn retransmissions_without_an_answer() {
+fn retransmissions_without_a_reply() {
     let mut group = Group::new();
     let session = group.open();
     let before = group.nodes[0].snapshot();
@@ -82,9 +82,9 @@ fn a_write_of_an_expired_session_is_not_executed() {
     group.time += SessionLimits::default().session_expiry;
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));
     assert_eq!(effects, [Effect::Expired; 2]);
-    let answer = only(packets);
-    assert_eq!((answer.from, answer.extensions.status), (2, Some(ReplyStatus::Expired)));
-    assert_eq!(answer.extensions.session, write.0.request.session);
+    let reply = only(packets);
+    assert_eq!((reply.from, reply.extensions.status), (2, Some(ReplyStatus::Expired)));
+    assert_eq!(reply.extensions.session, write.0.request.session);
     assert_eq!(group.nodes[0].service().downcast::<Text>().text, "x");
     let (effect, packets) = group.answer_again(1, &write.0.request);
     assert_eq!(effect, Effect::AnsweredAgain);
@@ -131,7 +131,7 @@ fn a_seq_above_the_window_is_dropped() {
     assert_eq!(effects, [Effect::Wrote; 2]);
     let (effects, packets) = group.apply(group.request(2, Some((session, window + 1, 1)), "append y"));
     assert_eq!(effects, [Effect::AboveWindow; 2]);
-    let answer = only(packets);
-    assert_eq!((answer.from, answer.kind, answer.rid), (2, MessageType::Drop, 5));
+    let reply = only(packets);
+    assert_eq!((reply.from, reply.kind, reply.rid), (2, MessageType::Drop, 5));
     assert_eq!(group.nodes[0].service().downcast::<Text>().text, "x");
 }

@@ -38,7 +38,7 @@ proptest! {
         }
         // The log: the operations in any order, with any number of copies and any repliers.
         let restore_at = restore_at.index(order.len());
-        let mut answers: BTreeMap<(u64, u64), BTreeSet<Vec<u8>>> = BTreeMap::new();
+        let mut replies: BTreeMap<(u64, u64), BTreeSet<Vec<u8>>> = BTreeMap::new();
         for (at, (which, replier, pause)) in order.into_iter().enumerate() {
             let (key, body) = &operations[which.index(operations.len())];
             group.time += TICK * (pause * pause) as u32;
@@ -48,7 +48,7 @@ proptest! {
             for packet in packets {
                 if body != "read" && packet.kind == MessageType::Response && packet.extensions.status.is_none() {
                     let index = packet.extensions.entry_index.unwrap().to_be_bytes();
-                    answers.entry((key.0, key.1)).or_default().insert([&index, &packet.body[..]].concat());
+                    replies.entry((key.0, key.1)).or_default().insert([&index, &packet.body[..]].concat());
                 }
             }
             if at == restore_at {
@@ -62,16 +62,16 @@ proptest! {
                 prop_assert!(node.sessions().cached_bytes() <= node.sessions().limits().cache_bytes_max);
                 prop_assert!(node.sessions().len() <= 3);
             }
-            // A retransmission gets the answer that was given before, or none.
+            // A retransmission gets the reply that was given before, or none.
             let (entry, _) = group.request(1, Some(*key), body);
             let (_, packets) = group.answer_again(3, &entry.request);
             for packet in packets.iter().filter(|packet| packet.extensions.status.is_none()) {
                 let index = packet.extensions.entry_index.unwrap().to_be_bytes();
                 prop_assert!(body != "read");
-                answers.entry((key.0, key.1)).or_default().insert([&index, &packet.body[..]].concat());
+                replies.entry((key.0, key.1)).or_default().insert([&index, &packet.body[..]].concat());
             }
         }
-        prop_assert!(answers.values().all(|answers| answers.len() == 1), "all answers to one write are equal");
+        prop_assert!(replies.values().all(|replies| replies.len() == 1), "all replies to one write are equal");
         let text = &group.nodes[0].service().downcast::<Text>().text;
         let executed: Vec<&str> = text.split_terminator(',').collect();
         let once: BTreeSet<&str> = executed.iter().copied().collect();

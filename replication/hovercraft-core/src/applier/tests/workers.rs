@@ -118,6 +118,6 @@ impl Driven {
     }
 }
 
-fn collect(answers: &mut Vec<Bytes>) -> impl FnMut(Address, Bytes) {
-    |to, packet| answers.push(receive(1, to, &packet).body.into())
+fn collect(replies: &mut Vec<Bytes>) -> impl FnMut(Address, Bytes) {
+    |to, packet| replies.push(receive(1, to, &packet).body.into())
 }

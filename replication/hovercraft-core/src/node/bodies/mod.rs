@@ -120,7 +120,7 @@ impl Bodies {
         known
     }
 
-    /// Notes that a client asks for a session, so that the answer finds it behind NAT (§7.16).
+    /// Notes that a client asks for a session, so that the reply finds it behind NAT (§7.16).
     pub(super) fn note_opening(&mut self, head: RequestHead) {
         self.return_paths.note_opening(head);
     }
@@ -294,7 +294,7 @@ impl Bodies {
     /// was missing.
     pub(super) fn take_piece(&mut self, now: Instant, from: MemberId, piece: Piece, out: &mut Outbox) -> Option<Bytes> {
         let (head, is_whole) = (piece.head, piece.is_whole());
-        // A short body is checked first, so that a damaged answer does not end the questions for it.
+        // A short body is checked first, so that a damaged reply does not end the questions for it.
         let is_damaged = is_whole && !self.is_genuine(&head, &piece.bytes);
         match if is_damaged { Fetched::Unwanted } else { self.fetcher.received(now, from, piece) } {
             Fetched::Part => {}
@@ -341,7 +341,7 @@ impl Bodies {
     pub(super) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let budget = cx.out.packet_max().saturating_sub(128);
-        let mut answer = message::Bodies { found: Vec::new(), missing: Vec::new() };
+        let mut reply = message::Bodies { found: Vec::new(), missing: Vec::new() };
         let mut len = 0;
         for item in &fetch.items {
             let Some(piece) = self.find(item, raft.log()) else {
@@ -349,9 +349,9 @@ impl Bodies {
                     self.defer(to, *item);
                     continue;
                 }
-                if answer.missing.last() != Some(&item.identity) {
+                if reply.missing.last() != Some(&item.identity) {
                     cx.counters().bodies_unavailable += 1;
-                    answer.missing.push(item.identity);
+                    reply.missing.push(item.identity);
                     len += 16;
                 }
                 continue;
@@ -363,15 +363,15 @@ impl Bodies {
                 self.unordered.note_sent(&item.identity, raft.term());
             }
             if len > 0 && len + piece.encoded_len() > budget {
-                let full = std::mem::replace(&mut answer, message::Bodies { found: Vec::new(), missing: Vec::new() });
+                let full = std::mem::replace(&mut reply, message::Bodies { found: Vec::new(), missing: Vec::new() });
                 cx.send(to.node(), &Message::Bodies(full));
                 len = 0;
             }
             len += piece.encoded_len();
-            answer.found.push(piece);
+            reply.found.push(piece);
         }
         if len > 0 {
-            cx.send(to.node(), &Message::Bodies(answer));
+            cx.send(to.node(), &Message::Bodies(reply));
         }
     }
 
@@ -489,8 +489,8 @@ mod tests {
         let items = [1, 2, 3].map(|seq| FetchItem { index: 0, identity: request(seq).0.identity, piece: 0 });
         parts.bodies.handle_fetch(member(3), &Fetch { items: items.into() }, context!(parts, START));
         let found = [1, 2].map(request).map(|(head, body)| Piece::of(head, &body, 0)).into();
-        let answer = message::Bodies { found, missing: vec![items[2].identity] };
-        assert_eq!(parts.sent(), [(To::Member(3), Message::Bodies(answer))]);
+        let reply = message::Bodies { found, missing: vec![items[2].identity] };
+        assert_eq!(parts.sent(), [(To::Member(3), Message::Bodies(reply))]);
     }
 
     #[test]

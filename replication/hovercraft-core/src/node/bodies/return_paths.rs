@@ -1,7 +1,7 @@
 //! Answers clients where this node has heard them (protocol.md §7.16).
 //!
 //! An entry states the client's address as the leader has seen it. A symmetric NAT shows each node
-//! another port, and passes only that node's answers to it. So a replier prefers the source of its
+//! another port, and passes only that node's replies to it. So a replier prefers the source of its
 //! own copy of the request. This never touches replicated state.
 //!
 //! A copy from a gateway states the port that the gateway has seen, so this does not help there.
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_of_a_replaced_entry_does_not_go_to_the_former_client() {
+    fn the_reply_of_a_replaced_entry_does_not_go_to_the_former_client() {
         let (mut paths, seen) = (ReturnPaths::default(), opening(1, 9).client);
         (4..7).for_each(|index| paths.insert(index, &opening(1, 1), seen));
         assert_eq!(paths.take(5, &opening(2, 2)), None);

@@ -57,7 +57,7 @@ pub(super) enum Rivalry {
     /// collecting pre-votes before it answers.
     GiveWay,
     /// This node has the better claim and has only just asked for pre-votes. The other node gets no
-    /// answer, and gives way when that request arrives.
+    /// reply, and gives way when that request arrives.
     Withhold,
 }
 

@@ -103,7 +103,7 @@ impl Backlog {
         self.requests += requests;
     }
 
-    /// Ends a round. `answered` is its last entry behind which this node owes an answer. The applier
+    /// Ends a round. `answered` is its last entry behind which this node owes a reply. The applier
     /// may defer other rounds, so their age says nothing. The round ends with so many direct
     /// `reads`.
     #[inline]

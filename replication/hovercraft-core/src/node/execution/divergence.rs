@@ -4,7 +4,7 @@
 //! same indices. Each node sends its newest hash to the others, and judges only itself.
 //!
 //! A node whose hash differs from that of a quorum has *diverged*. No byte of its state leaves it
-//! from then on: no answer, no message to a client, no snapshot. Its log is still right, so it
+//! from then on: no reply, no message to a client, no snapshot. Its log is still right, so it
 //! votes and acknowledges as before. The snapshot of another member ends this.
 //!
 //! If the quorum runs another program, the diverged replica may have the last right state. Its

@@ -53,7 +53,7 @@ pub(super) struct Execution {
     /// Highest index that the applier has executed.
     applied: LogIndex,
     /// Highest index that was in the log before this process started and has not been replaced.
-    /// Such an entry is executed without an answer.
+    /// Such an entry is executed without a reply.
     restored: LogIndex,
     /// Highest index that the applier was ever given.
     reached: LogIndex,
@@ -275,7 +275,7 @@ impl Execution {
         self.restored = self.restored.min(first - 1);
     }
 
-    /// The entries that the applier has and the answers that it owes, with their limits.
+    /// The entries that the applier has and the replies that it owes, with their limits.
     pub(super) fn queues(&self) -> [Queue; 2] {
         let window = self.config.limits.window_entries_max;
         // A snapshot that waits for the applier is no entry, however many it covers.
@@ -286,7 +286,7 @@ impl Execution {
         ]
     }
 
-    /// Checks that the applier has only committed entries, and owes answers only for unapplied
+    /// Checks that the applier has only committed entries, and owes replies only for unapplied
     /// ones.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let Self { applied, dispatched, .. } = *self;
@@ -295,7 +295,7 @@ impl Execution {
         invariant!(is_committed, "the applier has entry {dispatched}, which is not committed");
         invariant!(self.installing <= Some(dispatched), "the applier has a later snapshot than entry {dispatched}");
         let is_ordered = self.owed.iter().is_sorted() && self.owed.front().is_none_or(|(owed, _)| *owed > applied);
-        invariant!(is_ordered, "answers are owed for {:?}, and entry {applied} is applied", self.owed);
+        invariant!(is_ordered, "replies are owed for {:?}, and entry {applied} is applied", self.owed);
         let rounds = self.backlog.len() as u64;
         invariant!(rounds <= self.reached.max(dispatched) - applied, "{rounds} rounds wait behind entry {applied}");
         Ok(())
@@ -682,7 +682,7 @@ mod tests {
     use crate::message::AppendEntry;
     use crate::node::fixture::*;
 
-    /// Index of each entry in this work, and whether it is executed without an answer.
+    /// Index of each entry in this work, and whether it is executed without a reply.
     fn entries(work: Vec<Work>) -> Vec<(LogIndex, bool)> {
         let entry = |work| if let Work::Apply(entry) = work { Some((entry.index, entry.replayed)) } else { None };
         work.into_iter().filter_map(entry).collect()
@@ -750,7 +750,7 @@ mod tests {
         parts.execution = Execution::new(&parts.config, Some(parts.replica.raft().log()));
         parts.log_request(2, 1);
         assert_eq!(entries(parts.commit()), [(1, true), (2, false)]);
-        assert_eq!(parts.execution.handle_applied(START, 2), 1, "the number of answers");
+        assert_eq!(parts.execution.handle_applied(START, 2), 1, "the number of replies");
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl ReadsAlone {
         !self.by_index.is_empty() && self.identities.contains_key(&head.identity)
     }
 
-    /// Forgets the reads up to `index`. A later copy shows that their answer was lost.
+    /// Forgets the reads up to `index`. A later copy shows that their reply was lost.
     #[inline]
     pub(super) fn applied(&mut self, index: LogIndex) {
         while let Some((_, identity)) = self.by_index.front().filter(|(read, _)| *read <= index) {

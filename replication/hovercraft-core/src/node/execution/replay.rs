@@ -114,7 +114,7 @@ impl Replay {
     }
 
     fn withhold(&self, out: &mut Outbox) {
-        out.withhold_answers(!self.expected.is_empty());
+        out.withhold_replies(!self.expected.is_empty());
     }
 }
 
@@ -140,10 +140,10 @@ mod tests {
     #[test]
     fn no_retransmission_is_answered_before_the_last_hash() {
         let (mut replay, mut parts) = replay(None);
-        for (index, answers) in [(10, 0), (20, 0), (30, 1)] {
+        for (index, replies) in [(10, 0), (20, 0), (30, 1)] {
             assert_eq!(replay.compare(hash(index, 1), &mut parts.out), Comparison::Equal);
             parts.out.apply(Work::Answer { request: request(1).0 });
-            assert_eq!(parts.work().len(), answers);
+            assert_eq!(parts.work().len(), replies);
         }
     }
 

@@ -128,7 +128,7 @@ fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &H
     }
 }
 
-/// Takes the bodies in the answer to a Fetch, or a session update that a follower passes on.
+/// Takes the bodies in the reply to a Fetch, or a session update that a follower passes on.
 fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
     parts.bodies.note_unavailable(parts.now, from, &bodies.missing, &mut parts.out);
     let mut is_any_new = false;

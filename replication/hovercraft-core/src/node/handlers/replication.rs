@@ -389,7 +389,7 @@ pub(crate) fn awaits_applied(parts: &Parts) -> bool {
 }
 
 /// Handles the report that the applier has executed all entries up to `index`, and has sent the
-/// answers `at` that time.
+/// replies `at` that time.
 pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
     parts.is_unsettled |= awaits_applied(parts);
     let (now, answered) = (parts.now, parts.execution.handle_applied(at, index));

@@ -1,5 +1,5 @@
 //! The node's side towards clients (protocol.md §5.2, §7.8): it puts requests together, checks
-//! them, and gives the answers that need no execution. It also reports to gateways and routers
+//! them, and gives the replies that need no execution. It also reports to gateways and routers
 //! (§9).
 
 mod forwarders;
@@ -374,7 +374,7 @@ impl Intake {
 impl Intake {
     /// Takes a request into the unordered set, unless it is a copy. Only the leader reacts to the
     /// copy of a request that is in the log (§7.8), and only once it has `applied` the entry. Until
-    /// then the replier's answer is still to come. A copy whose client has given up gets none (§9).
+    /// then the replier's reply is still to come. A copy whose client has given up gets none (§9).
     #[inline]
     pub(super) fn take(
         &mut self,
@@ -481,7 +481,7 @@ impl Intake {
     ///
     /// A sessionless client takes a DROP of its only copy for "certainly not executed". In a group
     /// that is not true: a follower may have the request, and the next leader may order it. So such
-    /// a client gets no answer, and waits for its timeout.
+    /// a client gets no reply, and waits for its timeout.
     pub(super) fn refuse(&mut self, head: &RequestHead, out: &mut Outbox) {
         self.forwarders.finished(head);
         if head.session.is_some() || self.config.mode == Mode::Unreplicated {
@@ -551,7 +551,7 @@ fn server_config(config: &NodeConfig) -> ServerConfig {
     server
 }
 
-/// Answers a client that has a session or is opening one. The answer names the epoch of the
+/// Answers a client that has a session or is opening one. The reply names the epoch of the
 /// membership.
 fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Context<'_>) {
     let epoch = Some(cx.raft.committed_membership().epoch);
@@ -669,14 +669,14 @@ mod tests {
     fn a_retransmitted_write_is_not_ordered_again_and_answered_once_it_is_applied_unless_it_is_given_up() {
         let (mut parts, _) = Parts::leading(|_| {});
         parts.log_request(1, 2);
-        for (applied, deadline, answers) in [(1, at(1), 0), (2, at(1), 1), (2, START, 0)] {
+        for (applied, deadline, replies) in [(1, at(1), 0), (2, at(1), 1), (2, START, 0)] {
             let copy = ClientRequest {
                 arrival: Arrival { deadline, ..Arrival::at(START) },
                 head: request(1).0,
                 body: request(1).1,
             };
             assert_eq!(parts.intake.take(copy, applied, &mut parts.bodies, context!(parts, START)), None);
-            assert_eq!(parts.work().iter().filter(|work| matches!(work, Work::Answer { .. })).count(), answers);
+            assert_eq!(parts.work().iter().filter(|work| matches!(work, Work::Answer { .. })).count(), replies);
         }
     }
 

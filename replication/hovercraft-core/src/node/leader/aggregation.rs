@@ -16,12 +16,12 @@
 //! # Followers
 //! Without multicast, armed Appends come through the aggregator and count as if the leader had sent
 //! them. After an armed Append, a follower acknowledges to the aggregator until it takes an Append
-//! without an arm id. Answers to heartbeats and rejections go to the leader directly. So do all
+//! without an arm id. Replies to heartbeats and rejections go to the leader directly. So do all
 //! acknowledgements during a change of the membership, and until the leader has accepted the
 //! process. An AggCommit of the current term and of the epoch in the node's own log counts as a
 //! *notice*: it commits only what was verified (§6.6).
 //!
-//! Messages of the aggregator do not show that any node is alive. Only heartbeats and the answers
+//! Messages of the aggregator do not show that any node is alive. Only heartbeats and the replies
 //! to them do.
 
 use std::collections::BTreeMap;
@@ -242,7 +242,7 @@ impl Aggregation {
         cx.out.send_to_aggregator(cx.raft.term(), &Message::Arm(arm));
     }
 
-    /// Handles the aggregator's answer to an Arm message. Only the answer to the last one of this
+    /// Handles the aggregator's reply to an Arm message. Only the reply to the last one of this
     /// term counts.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
         let is_asked = matches!(self.state, State::Asked { .. });
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_answer_to_the_last_arm_message_of_this_term_arms() {
+    fn only_the_reply_to_the_last_arm_message_of_this_term_arms() {
         for (term, request, arm) in [(1, 1, Some(9)), (0, 1, None), (1, 0, None)] {
             let (mut parts, mut aggregation) = asked();
             aggregation.handle_armed(term, Armed { request, arm: 9 }, context!(parts, START));

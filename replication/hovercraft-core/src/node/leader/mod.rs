@@ -258,7 +258,7 @@ impl Leader {
         self.orderer.announce(now, orderer::Need::TICK_ENTRY, at, &self.replicator)
     }
 
-    /// Notes that this node has executed the entries up to `index`, and has sent its answers.
+    /// Notes that this node has executed the entries up to `index`, and has sent its replies.
     pub(super) fn handle_applied(&mut self, now: Instant, index: LogIndex) {
         self.orderer.repliers_mut().applied(now, self.config.me.node(), index);
         self.replicator.handle_applied(index);
@@ -320,10 +320,10 @@ impl Leader {
         has_applied && now.since(record.at) >= self.config.timing.order_age_max
     }
 
-    /// Notes the entries whose answers a failed member may have owed. A replier never owes more
+    /// Notes the entries whose replies a failed member may have owed. A replier never owes more
     /// than its queue holds, so only the last of its entries count. Of these, a client has the
-    /// answers that a later request of it acknowledges. Entries from before a recovery are not of
-    /// this node's `cluster`, and get no answer (protocol.md §3.7).
+    /// replies that a later request of it acknowledges. Entries from before a recovery are not of
+    /// this node's `cluster`, and get no reply (protocol.md §3.7).
     pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log, cluster: ClusterId) {
         if !self.config.mode.is_spread() {
             return;
@@ -343,7 +343,7 @@ impl Leader {
             if entry.is_request() && entry.replier == gone.node() {
                 room -= 1;
                 // A short log may drop the entry as soon as it is applied. An old request for a
-                // session shows no sign of its answer, so it counts only among the last entries.
+                // session shows no sign of its reply, so it counts only among the last entries.
                 let is_old_opening = head.opens_session() && self.config.limits.replier_queue_max - room > QUEUE_MIN;
                 if !is_answered && !is_old_opening {
                     self.inherited.insert(index, (head, record.body.clone()));
@@ -354,11 +354,11 @@ impl Leader {
 
     /// Removes and returns an inherited request that is `applied` by now. The leader answers it as
     /// if its client had sent it again, which the client would do later. A client that already has
-    /// its answer ignores the second one.
+    /// its reply ignores the second one.
     pub(super) fn take_inherited(&mut self, applied: LogIndex, out: &mut Outbox) -> Option<(RequestHead, Bytes)> {
         loop {
             let (head, body) = self.inherited.first_entry().filter(|first| *first.key() <= applied)?.remove();
-            // A sessionless client could take the answer for that to another request.
+            // A sessionless client could take the reply for that to another request.
             if head.session.is_some() {
                 out.counters_mut().replies_taken_over += 1;
                 return Some((head, body));
@@ -371,7 +371,7 @@ impl Leader {
 impl Leader {
     /// Sends the followers and the aggregator everything that is new since the last call.
     pub(super) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &mut Reads, cx: &mut Context<'_>) {
-        let (time, answers) = (self.time(cx.now), reads.take_answers());
+        let (time, replies) = (self.time(cx.now), reads.take_answers());
         let Self { config, orderer, replicator, aggregation, .. } = self;
         orderer.repliers_mut().measure(cx.now, cx.raft.commit(), replicator.in_step());
         let is_awaited = |told, commit| {
@@ -379,7 +379,7 @@ impl Leader {
                 || orderer.repliers().others_owe(config.me.node(), told, commit)
                 || reads.others_wait(told, commit)
         };
-        replicator.replicate(time, answers, is_awaited, aggregation, cx);
+        replicator.replicate(time, replies, is_awaited, aggregation, cx);
         aggregation.report_persisted(applied, peers, cx);
     }
 
@@ -390,7 +390,7 @@ impl Leader {
         }
     }
 
-    /// Whether this leader has committed an entry of its term, keeps leading, and owes no answer of a
+    /// Whether this leader has committed an entry of its term, keeps leading, and owes no reply of a
     /// failed member.
     pub(super) fn is_steady(&self, raft: &Consensus) -> bool {
         raft.commit_is_current() && !raft.is_transferring() && self.inherited.is_empty()

@@ -21,7 +21,7 @@ use crate::node::status::Queue;
 use crate::requests::repliers::Repliers;
 use crate::requests::unordered::Waiting;
 
-/// The requests that wait for a leader, and the nodes that owe answers.
+/// The requests that wait for a leader, and the nodes that owe replies.
 #[derive(Debug)]
 pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
@@ -81,7 +81,7 @@ enum Unorderable {
 
 impl Orderer {
     /// State after an election: all requests in the unordered set wait, and the repliers of
-    /// unapplied entries owe their answers.
+    /// unapplied entries owe their replies.
     pub(super) fn new(config: &Arc<NodeConfig>, raft: &Consensus, applied: LogIndex, bodies: &Bodies) -> Self {
         let mut repliers = Repliers::new(
             config.me.node(),
@@ -120,12 +120,12 @@ impl Orderer {
         self.pending.len()
     }
 
-    /// The answers that each voter owes.
+    /// The replies that each voter owes.
     pub(super) fn repliers(&self) -> &Repliers {
         &self.repliers
     }
 
-    /// The answers that each voter owes, to note applied entries and new voters.
+    /// The replies that each voter owes, to note applied entries and new voters.
     pub(super) fn repliers_mut(&mut self) -> &mut Repliers {
         &mut self.repliers
     }
@@ -253,7 +253,7 @@ impl Orderer {
         }
     }
 
-    /// Chooses the replier of the next entry, which then owes its answers (§5.3). `None` if no node has
+    /// Chooses the replier of the next entry, which then owes its replies (§5.3). `None` if no node has
     /// room.
     pub(super) fn announce(
         &mut self,

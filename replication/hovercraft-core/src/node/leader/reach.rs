@@ -2,16 +2,16 @@
 
 use crate::message::AppendAck;
 
-/// Number of heartbeats to the group without an answer after which a follower gets copies of
+/// Number of heartbeats to the group without a reply after which a follower gets copies of
 /// heartbeats. They must begin before it suspects its leader, which under load takes three.
 const DOUBTED: u32 = 1;
-/// Number of heartbeats to the group without an answer from which a follower counts as unreachable
+/// Number of heartbeats to the group without a reply from which a follower counts as unreachable
 /// by multicast.
 const LOST: u32 = 5;
-/// Number of consecutive answers to copies which shows that unicast works better than multicast. A
+/// Number of consecutive replies to copies which shows that unicast works better than multicast. A
 /// full link drops heartbeats and their copies alike, and more copies would only add to its load.
 const PROVED: u32 = 3;
-/// Number of consecutive answers to copies from which the operator is told.
+/// Number of consecutive replies to copies from which the operator is told.
 const PERSISTENT: u32 = 20;
 
 /// How messages to the group reach a follower. Counted in heartbeats of the leader.
@@ -23,7 +23,7 @@ pub(super) struct Reach {
     has_worked: bool,
     /// Heartbeats since any acknowledgement.
     since_any: u32,
-    /// Consecutive answers to copies of heartbeats.
+    /// Consecutive replies to copies of heartbeats.
     copies_answered: u32,
 }
 

@@ -153,7 +153,7 @@ impl Replicator {
         })
     }
 
-    /// The node whose answer would reach the client of an idle group first (§5.3). That was `before`
+    /// The node whose reply would reach the client of an idle group first (§5.3). That was `before`
     /// so far. Entries wait for the service of this node for `service_wait`.
     ///
     /// One of three voters commits an entry when its Append arrives, half a round trip before the
@@ -174,7 +174,7 @@ impl Replicator {
         let own = measured.clone().map(|(_, round_trip)| round_trip + service_wait).min();
         let others =
             measured.map(|(follower, round_trip)| (follower.member.node(), round_trip / 2 + follower.service_wait));
-        // Each change would wake a node whose path for answers is cold.
+        // Each change would wake a node whose path for replies is cold.
         let favoured = |(node, delay): &(NodeId, Duration)| if *node == before { *delay * 7 / 8 } else { *delay };
         own.map(|delay| (me, delay)).into_iter().chain(others).min_by_key(favoured).map_or(me, |(node, _)| node)
     }
@@ -316,7 +316,7 @@ impl Replicator {
     ) -> Option<AppendAck> {
         let (me, elected, fresh) = (self.config.me.node(), self.elected, self.config.timing.fresh);
         let follower = self.follower_mut(from)?;
-        // On a narrow link one long Append delays the heartbeats, and so their answers.
+        // On a narrow link one long Append delays the heartbeats, and so their replies.
         let is_receiving = !follower.in_step && follower.catch_up.flying_after().is_some();
         let silence_max = if is_receiving { fresh.max(follower.catch_up.timeout()) } else { fresh };
         if now.since(follower.heard.unwrap_or(elected)) > silence_max || follower.present_since > now {
@@ -566,8 +566,8 @@ impl Replicator {
             return;
         }
         cx.counters().heartbeats_sent += 1;
-        // Under load, every second heartbeat needs no answer of a follower that acknowledges entries.
-        // A lost answer must not make that follower look silent. After a lost Append, multicast may have
+        // Under load, every second heartbeat needs no reply of a follower that acknowledges entries.
+        // A lost reply must not make that follower look silent. After a lost Append, multicast may have
         // failed, and only unanswered heartbeats show that.
         let is_prompt = |of: &Progress| {
             of.reach.has_answered() && of.timed.is_none_or(|(.., was_retransmitted)| !was_retransmitted)

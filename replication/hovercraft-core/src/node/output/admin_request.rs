@@ -18,7 +18,7 @@ pub struct AdminRequest {
     /// The key with which the sender has proved itself. Without one, the network is trusted, and
     /// the sender may do everything.
     pub key: Option<ClientKey>,
-    /// A number that the answer repeats, so that the sender can tell it from a recorded one.
+    /// A number that the reply repeats, so that the sender can tell it from a recorded one.
     pub nonce: Option<u64>,
     /// An encoded [`AdminCommand`].
     pub body: Bytes,

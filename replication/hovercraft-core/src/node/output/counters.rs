@@ -118,7 +118,7 @@ r2p2::counters! {
     aggregator_arms_unanswered,
     /// Arm messages answered in time: the aggregator was armed.
     aggregator_arms_confirmed,
-    /// Answers to Arm messages that came too late, or to a node that does not lead.
+    /// Replies to Arm messages that came too late, or to a node that does not lead.
     aggregator_arms_confirmed_late,
     /// Times that a leader disarmed the aggregator, because the membership changed or a member was
     /// heard for the first time.
@@ -199,7 +199,7 @@ r2p2::counters! {
     entries_repaired,
     /// Requests for such entries, or for a lost snapshot.
     repair_fetches,
-    /// Answers to them that came late or twice, or did not fit.
+    /// Replies to them that came late or twice, or did not fit.
     repair_replies_ignored,
     /// Runs of entries read from the journal, after a restart or for a follower that catches up.
     journal_reads,
@@ -256,7 +256,7 @@ r2p2::counters! {
     /// Requests for votes and votes ignored because this node had just started, and not all members
     /// had confirmed that they know of no later data of it.
     votes_unconfirmed,
-    /// Answers that this leader has given in place of a failed replier.
+    /// Replies that this leader has given in place of a failed replier.
     replies_taken_over,
     /// Elections for which this node has campaigned.
     elections_started,

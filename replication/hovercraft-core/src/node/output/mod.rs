@@ -54,7 +54,7 @@ pub enum Output {
 }
 
 impl Output {
-    /// Whether this is a heartbeat, a request for a vote, or the answer to one. Such a datagram must
+    /// Whether this is a heartbeat, a request for a vote, or the reply to one. Such a datagram must
     /// not wait behind others, because its delay can cause or prolong an election (protocol.md
     /// §7.3).
     #[inline]

@@ -47,7 +47,7 @@ pub(crate) struct Outbox {
     /// Whether work for the applier is dropped.
     withholds_work: bool,
     /// Whether work is dropped that answers clients without a log entry.
-    withholds_answers: bool,
+    withholds_replies: bool,
 }
 
 impl Outbox {
@@ -70,7 +70,7 @@ impl Outbox {
             digest_key: config.has_keys().then_some(config.digest_key),
             rid: 0,
             withholds_work: false,
-            withholds_answers: false,
+            withholds_replies: false,
         }
     }
 
@@ -154,21 +154,21 @@ impl Outbox {
     /// Gives work to the applier.
     #[inline]
     pub(crate) fn apply(&mut self, work: Work) {
-        if !(self.withholds_work || self.withholds_answers && work.is_optional()) {
+        if !(self.withholds_work || self.withholds_replies && work.is_optional()) {
             self.push(Output::Apply(work));
         }
     }
 
     /// Sets whether work for the applier is dropped, because its state has diverged. Clients then
-    /// get their answers from another node, after a retransmission.
+    /// get their replies from another node, after a retransmission.
     pub(crate) fn withhold_work(&mut self, withholds: bool) {
         self.withholds_work = withholds;
     }
 
     /// Sets whether the applier gets no work that answers clients without a log entry, because its
     /// state is unverified. Clients then retransmit.
-    pub(crate) fn withhold_answers(&mut self, withholds: bool) {
-        self.withholds_answers = withholds;
+    pub(crate) fn withhold_replies(&mut self, withholds: bool) {
+        self.withholds_replies = withholds;
     }
 
     /// Gives work to the snapshot store.
@@ -241,7 +241,7 @@ impl Outbox {
         let written = write_response(rid, extensions, body, BASE_PACKET_MAX, &mut |packet| {
             self.outputs.push_back(Output::Client { to, packet });
         });
-        verify!(written.is_ok(), "the node itself writes only short answers");
+        verify!(written.is_ok(), "the node itself writes only short replies");
     }
 
     /// Answers a request about the node or its group.

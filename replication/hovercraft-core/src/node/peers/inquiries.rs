@@ -11,7 +11,7 @@ use crate::id::{MemberId, NodeId};
 /// between two ticks.
 const STRANGERS_MAX: u32 = 16;
 
-/// State of the questions that a node asks and answers about the membership.
+/// State of the questions that a node asks and replies about the membership.
 #[derive(Debug)]
 pub(super) struct Inquiries {
     /// When this node last heard a leader, or last asked a member for the membership.
@@ -68,7 +68,7 @@ impl Inquiries {
         has_room
     }
 
-    /// Allows answers to strangers again, at every tick.
+    /// Allows replies to strangers again, at every tick.
     pub(super) fn tick(&mut self) {
         self.strangers = STRANGERS_MAX;
     }

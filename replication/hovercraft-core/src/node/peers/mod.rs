@@ -7,7 +7,7 @@
 //!
 //! All other senders are *strangers*. A node that was away for long may know none of the present
 //! members. It then asks strangers for the membership, and listens to the members that they name,
-//! but never counts by an answer. Nodes tell each other only *committed* memberships, so an epoch
+//! but never counts by a reply. Nodes tell each other only *committed* memberships, so an epoch
 //! that a node was told always means the same members.
 
 mod cluster_id;
@@ -536,7 +536,7 @@ impl Peers {
     /// Refuses the process that has sent a message. `stored` is the number of the last batch that
     /// the member had stored.
     ///
-    /// The process still gets the answers that any stranger gets. It believes the refusal only from
+    /// The process still gets the replies that any stranger gets. It believes the refusal only from
     /// a member at that member's address, and it may know neither.
     fn refuse(
         &self,
@@ -599,7 +599,7 @@ impl Peers {
             _ => {}
         }
         let committed = self.shareable_membership(cx.raft);
-        let answer = match message {
+        let reply = match message {
             Message::MembersQuery(_) => Message::Members(committed.as_sent_to(envelope.from.node())),
             _ if committed.was_removed(envelope.from) => {
                 let is_replaced = committed.of_node(envelope.from.node()).is_some();
@@ -609,7 +609,7 @@ impl Peers {
             }
             _ => self.members_query(),
         };
-        cx.out.send_to(Destination::Peer { node: envelope.from.node(), at: from }, 0, &answer);
+        cx.out.send_to(Destination::Peer { node: envelope.from.node(), at: from }, 0, &reply);
     }
 
     /// Handles a member's refusal of this process. Most reasons stop the node.

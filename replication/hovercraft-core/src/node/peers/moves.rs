@@ -251,7 +251,7 @@ impl Moves {
         let mut hasher = SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
         hasher.write_u64(member.raft());
         hasher.write(&at.to_bytes());
-        // A late answer must not undo a later move.
+        // A late reply must not undo a later move.
         hasher.write(&roster.address(member.node()).unwrap_or(Address::NONE).to_bytes());
         hasher.finish() & !SECOND_ATTEMPT
     }

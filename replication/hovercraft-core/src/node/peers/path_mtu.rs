@@ -1,7 +1,7 @@
 //! Finds the longest datagram that reaches all other nodes (protocol.md §7.17).
 //!
 //! A tunnel may drop long datagrams without any ICMP message. So, as in RFC 8899, a node sends
-//! padded probes and believes only the answers. It uses one length for all members, because one
+//! padded probes and believes only the replies. It uses one length for all members, because one
 //! Append goes to all of them.
 
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ impl PathMtu {
         true
     }
 
-    /// Handles a member's answer to a probe with so many bytes of padding.
+    /// Handles a member's reply to a probe with so many bytes of padding.
     pub(super) fn handle_probed(&mut self, from: NodeId, padding: u16) {
         let len = PROBE_LEN + usize::from(padding);
         if let Some([latest, ..]) = self.answered.get_mut(&from)
@@ -101,14 +101,14 @@ mod tests {
     use super::*;
     use crate::node::fixture::*;
 
-    /// Lets members 2 and 3 answer probes of these lengths, one pair per round; 0 is no answer.
+    /// Lets members 2 and 3 answer probes of these lengths, one pair per round; 0 is no reply.
     /// Returns the packet length after each round.
-    fn lengths<const N: usize>(answers: [[usize; 2]; N]) -> [usize; N] {
+    fn lengths<const N: usize>(replies: [[usize; 2]; N]) -> [usize; N] {
         let Parts { peers, mut out, .. } = Parts::new(|_| {});
         let (mut paths, mut now) = (PathMtu::default(), START);
         paths.set_limit(1472, 0, &mut out);
         paths.probe(now, &peers.roster, &mut out);
-        answers.map(|round| {
+        replies.map(|round| {
             for (node, len) in (2..).zip(round).filter(|(_, len)| *len > 0) {
                 paths.handle_probed(NodeId(node), (len - PROBE_LEN) as u16);
             }

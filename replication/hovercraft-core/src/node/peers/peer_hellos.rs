@@ -14,7 +14,7 @@ use r2p2::Instant;
 use crate::id::MemberId;
 use crate::storage::starts::Starts;
 
-/// The PeerHellos of this process, and the answers that it owes to those of other members.
+/// The PeerHellos of this process, and the replies that it owes to those of other members.
 #[derive(Debug)]
 pub(super) struct PeerHellos {
     /// The starts in this node's data. The last one is that of this process.

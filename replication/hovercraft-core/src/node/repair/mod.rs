@@ -176,7 +176,7 @@ impl Repair {
         }
     }
 
-    /// Takes the answer of a member.
+    /// Takes the reply of a member.
     pub(super) fn handle_reply(
         &mut self,
         now: Instant,
@@ -249,7 +249,7 @@ impl Repair {
         self.restoration.log().last()
     }
 
-    /// Whether an answer proves that no leader has counted or will count this node for the entry.
+    /// Whether a reply proves that no leader has counted or will count this node for the entry.
     ///
     /// The member has an entry of a leader that lacked it, and so it was not committed before that
     /// leader's term. This node has acknowledged nothing to a later leader.

@@ -17,7 +17,7 @@ use crate::node::output::Outbox;
 use crate::node::replica::Needed;
 use crate::storage::StoredRecord;
 
-/// Time after which all members are asked again. Later answers count too.
+/// Time after which all members are asked again. Later replies count too.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// Number of requests without progress after which a search is reported, and between two reports.
@@ -29,7 +29,7 @@ const REPORT_EVERY: u64 = 600;
 /// leader could pass the entry to a member that has answered, and lose it before it answers itself.
 const POLLS: u32 = 2;
 
-/// The result of an answer.
+/// The result of a reply.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
     /// The search goes on.
@@ -54,7 +54,7 @@ pub(super) struct Search {
     ask_at: Instant,
     /// Number of requests since the last progress.
     asked: u64,
-    /// The last answer of each member, as far as it has no records.
+    /// The last reply of each member, as far as it has no records.
     answers: BTreeMap<NodeId, Holding>,
     /// The members that lack the entry and know no leader, in the present poll.
     lacking: BTreeSet<MemberId>,
@@ -123,7 +123,7 @@ impl Search {
         RepairFetch { offset: self.partial.len() as u32, ..self.fetch }
     }
 
-    /// Takes an answer; `None` if it belongs to another request. `membership` is that of the log before
+    /// Takes a reply; `None` if it belongs to another request. `membership` is that of the log before
     /// the entry.
     pub(super) fn handle_reply(
         &mut self,
@@ -179,34 +179,34 @@ impl Search {
     }
 
     fn report(&self, members: &[MemberId]) {
-        let answer = |member: &MemberId| {
-            let answer = match self.answers.get(&member.node()) {
+        let reply = |member: &MemberId| {
+            let reply = match self.answers.get(&member.node()) {
                 None => "does not answer",
                 Some(Holding::Compacted | Holding::Records(_)) => "has it in a snapshot, or can take one",
                 Some(Holding::Unreadable) => "cannot read it either",
                 Some(Holding::Absent { .. }) => "does not have it",
             };
-            format!("{} {answer}", member.node())
+            format!("{} {reply}", member.node())
         };
         let (node, what) = (self.me.node(), describe(self.needed));
-        let answers = members.iter().map(answer).collect::<Vec<_>>().join(", ");
+        let replies = members.iter().map(reply).collect::<Vec<_>>().join(", ");
         let holdings = || members.iter().map(|member| self.answers.get(&member.node()));
         if holdings().any(|holding| holding == Some(&Holding::Compacted)) {
-            tracing::info!(%node, answers, "{what} is damaged on this node, which waits for a snapshot");
+            tracing::info!(%node, replies, "{what} is damaged on this node, which waits for a snapshot");
         } else if members.is_empty() || holdings().any(|holding| holding.is_none()) {
             tracing::warn!(
-                %node, answers,
+                %node, replies,
                 "{what} is damaged on this node, which does not vote without it. Start the members that do not answer"
             );
         } else if self.fetch.ends_snapshot {
             tracing::error!(
-                %node, answers,
+                %node, replies,
                 "{what} is damaged on this node, and no other member has all of it. The node does not vote without it, \
                  and tries to join the intact parts of the members. If the cluster gets no leader, restore a backup"
             );
         } else {
             tracing::error!(
-                %node, answers,
+                %node, replies,
                 "{what} is damaged on this node, and no other member has it. It may have been committed, so the node \
                  does not vote without it. If the cluster has no leader, restore a backup, or let the node with the highest \
                  `last` in `hovercraft status` continue alone (`hovercraft cluster recover`)"

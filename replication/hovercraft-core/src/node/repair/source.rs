@@ -20,7 +20,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(in crate::node) struct RepairSource {
     config: Arc<NodeConfig>,
-    /// The request for which the journal is being read, and the answer if that fails.
+    /// The request for which the journal is being read, and the reply if that fails.
     waiting: Option<(MemberId, RepairFetch, Holding)>,
     /// The records that were read last, the index of the first one, and the time of their last use.
     run: Option<(Vec<StoredRecord>, LogIndex, Instant)>,

@@ -212,7 +212,7 @@ impl Replica {
             MessageType::MsgAppendResponse
                 if Some(to) == self.raft.leader() && message.index > self.raft.persisted() => {}
             MessageType::MsgAppendResponse if Some(to) == self.raft.leader() => return Some(Duty::Acknowledge),
-            // The receiver leads an earlier term. The answer tells it that its term has ended.
+            // The receiver leads an earlier term. The reply tells it that its term has ended.
             MessageType::MsgAppendResponse => {
                 out.send(to.node(), term, &Message::AppendAck(AppendAck::default()));
             }

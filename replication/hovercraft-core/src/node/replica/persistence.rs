@@ -4,14 +4,14 @@
 //! Changes are collected while inputs are handled, and leave as one batch when the node settles.
 //! The following wait for the driver's report that a batch is persisted.
 //!
-//! - Requests for votes, and answers to them, wait for the term and the vote.
+//! - Requests for votes, and replies to them, wait for the term and the vote.
 //! - Acknowledgements wait for the term and for the entries.
 //! - The leader's own count and the execution of entries wait for the entries, through Raft's
 //!   persisted index.
 //! - The PeerHello of this process waits for its start, and a PeerHelloAck for the start of the
 //!   accepted process.
 //!
-//! Nothing else has to wait. An answer to a heartbeat and a rejection promise nothing that a
+//! Nothing else has to wait. A reply to a heartbeat and a rejection promise nothing that a
 //! restart could break, because the leader of a term was elected by votes that were persisted.
 
 use std::collections::VecDeque;

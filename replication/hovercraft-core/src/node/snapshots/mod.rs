@@ -799,7 +799,7 @@ impl Snapshots {
     }
 
     /// Reads a chunk for an operator's backup. If too many chunks are being read, there is no
-    /// answer, and the operator's program asks again.
+    /// reply, and the operator's program asks again.
     pub(super) fn read_for_operator(
         &mut self,
         now: Instant,
@@ -839,9 +839,9 @@ impl Snapshots {
                 cx.send(to, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
             }
             Reader::Operator { from, rid, key, nonce } => {
-                let answer = ChunkReport { info, chunk }.encode();
+                let reply = ChunkReport { info, chunk }.encode();
                 let request = AdminRequest { from, rid, key, nonce, body: Bytes::new() };
-                cx.out.respond_to_admin(&request, cx.raft.committed_membership().epoch, &answer);
+                cx.out.respond_to_admin(&request, cx.raft.committed_membership().epoch, &reply);
             }
         }
     }

@@ -242,7 +242,7 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Handles the answer of a source that does not have the snapshot, or not yet.
+    /// Handles the reply of a source that does not have the snapshot, or not yet.
     pub(crate) fn handle_missing(
         &mut self,
         from: MemberId,
@@ -546,7 +546,7 @@ struct Receiver {
     ask_at: Instant,
     /// Time of the last question for any snapshot.
     asked_at: Instant,
-    /// Whether a question to this source has timed out, so that an answer may belong to an earlier
+    /// Whether a question to this source has timed out, so that a reply may belong to an earlier
     /// question than the last.
     has_retransmitted: bool,
     /// Whether nothing may be asked for before `ask_at`.
@@ -609,7 +609,7 @@ impl Receiver {
         self.sources.get(self.at).copied()
     }
 
-    /// Starts to wait for an answer.
+    /// Starts to wait for a reply.
     fn asked(&mut self, now: Instant) {
         self.ask_at = now + self.wait;
     }
@@ -721,7 +721,7 @@ struct Chunks {
 }
 
 impl Chunks {
-    /// State after the first answer to a question for any snapshot, which has also asked for the
+    /// State after the first reply to a question for any snapshot, which has also asked for the
     /// chunks of a first window.
     fn new(asked_at: Instant, has_retransmitted: bool, info: SnapshotInfo, max: usize) -> Self {
         let mut window = ChunkWindow::new(max);

@@ -6,7 +6,7 @@ fn a_write_of_an_expired_session_is_refused() {
     let client = log.open();
     assert_eq!(log.write(client, 1, 1), Admission::Execute);
     log.record(client, 1, b"1");
-    // The answer is lost, and the session is not used until it expires.
+    // The reply is lost, and the session is not used until it expires.
     log.pass(EXPIRY);
     assert_eq!(log.write(client, 1, 1), Admission::Expired);
     // Neither time, nor later sessions, nor another seq bring the session back.

@@ -11,7 +11,7 @@ use super::stopwatch::StageTimes;
 use super::trace::Trace;
 
 /// The stages of an operation, in their order.
-pub const STAGES: [&str; 4] = ["order", "commit", "execute", "answer"];
+pub const STAGES: [&str; 4] = ["order", "commit", "execute", "reply"];
 /// Name of the histogram of all stages together, in status reports.
 pub const TOTAL: &str = "operation.duration";
 
@@ -97,7 +97,7 @@ impl Recorder {
                     order_us = nanos(0, 1) / 1000,
                     commit_us = nanos(1, 2) / 1000,
                     execute_us = nanos(2, 3) / 1000,
-                    answer_us = nanos(3, 4) / 1000,
+                    reply_us = nanos(3, 4) / 1000,
                     slow_so_far = self.counters.slow,
                     "slow operation; `hovercraft doctor` looks for the cause"
                 );

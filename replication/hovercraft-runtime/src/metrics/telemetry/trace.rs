@@ -86,7 +86,7 @@ impl Trace {
 #[derive(Debug)]
 pub(crate) struct ClientTracer {
     one_in: u64,
-    /// The reads in flight, if the client uses direct reads. The answer to such a read names the
+    /// The reads in flight, if the client uses direct reads. The reply to such a read names the
     /// entry of another operation.
     direct_reads: Option<BTreeSet<Ticket>>,
 }

@@ -186,7 +186,7 @@ impl SnapshotStoreHandle {
         self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
     }
 
-    /// Checks that no read of a table has failed. Otherwise no further answer may leave the node.
+    /// Checks that no read of a table has failed. Otherwise no further reply may leave the node.
     pub(super) fn check_tables(&self) -> Result<(), StorageError> {
         self.tables.as_ref().map_or(Ok(()), |tables| tables.store().check())
     }

@@ -8,7 +8,7 @@ use r2p2::Instant;
 use super::execution::Report;
 use crate::metrics::{AdminCounters, of_part};
 
-/// Maximum number of status requests that wait for an answer.
+/// Maximum number of status requests that wait for a reply.
 const WAITING_MAX: usize = 64;
 /// Time that a status request waits for a report of a busy apply thread. After that, the node
 /// answers with the previous report.

@@ -24,7 +24,7 @@ use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch, Wake};
 use r2p2_udp::{Clock, Waker};
 
 pub(super) use network_changes::NetworkChange;
-pub(super) use sockets::{Answers, REQUESTS, Sockets, open as open_sockets, protectors};
+pub(super) use sockets::{REQUESTS, ReplySender, Sockets, open as open_sockets, protectors};
 pub(super) use waiting::WaitingSockets;
 
 use arrivals::Arrivals;
@@ -56,8 +56,8 @@ pub(super) struct Endpoint {
     sockets: Sockets,
     /// The multicast sockets, which have to follow their interface.
     attached: Vec<Attachment>,
-    /// The packet protector for the answers that an apply thread sends, until that thread takes it.
-    answers_protector: Option<ProtectorConfig>,
+    /// The packet protector for the replies that an apply thread sends, until that thread takes it.
+    replies_protector: Option<ProtectorConfig>,
 }
 
 impl Endpoint {
@@ -72,12 +72,12 @@ impl Endpoint {
                  read and change everything"
             );
         }
-        let [protector, answers_protector] = match &keys {
+        let [protector, replies_protector] = match &keys {
             Some(keys) => protectors(config, &entry, keys)?.map(Some),
             None => [None, None],
         };
         let (sockets, attached) = open_sockets(config, &entry, clock, protector)?;
-        Ok(Self { entry, keys, sockets, attached, answers_protector })
+        Ok(Self { entry, keys, sockets, attached, replies_protector })
     }
 
     /// The clock of the process. All its threads measure time from the same start.
@@ -106,8 +106,8 @@ impl Endpoint {
     }
 
     /// Returns the sender with which the one apply thread answers clients.
-    pub(super) fn take_answers(&mut self, config: &ClusterConfig) -> Answers {
-        self.sockets.answers(config, &self.entry, self.answers_protector.take())
+    pub(super) fn take_answers(&mut self, config: &ClusterConfig) -> ReplySender {
+        self.sockets.answers(config, &self.entry, self.replies_protector.take())
     }
 }
 
@@ -248,7 +248,7 @@ impl Process {
     }
 
     /// Sends the queued datagrams: the urgent ones, the others for nodes, and those for clients.
-    /// Answers state the `load` of the node.
+    /// Replies state the `load` of the node.
     pub(super) fn transmit(&mut self, load: Mark) -> Result<(), NodeError> {
         for (batch, is_urgent) in [(&mut self.urgent, true), (&mut self.to_peers, false)] {
             if !batch.is_empty() {

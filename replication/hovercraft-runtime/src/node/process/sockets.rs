@@ -19,7 +19,7 @@ use crate::metrics::of_part;
 use crate::network::bind::bind;
 use crate::node::error::StartError;
 
-/// Receives client requests for this node alone, and sends all answers to clients.
+/// Receives client requests for this node alone, and sends all replies to clients.
 pub(crate) const REQUESTS: SocketId = SocketId(0);
 /// Receives client requests for all nodes.
 pub(super) const GROUP_REQUESTS: SocketId = SocketId(1);
@@ -138,7 +138,7 @@ pub(crate) fn open(
 }
 
 impl<D> Network<D> {
-    /// Injects the configured faults into everything received and into answers to clients. Messages
+    /// Injects the configured faults into everything received and into replies to clients. Messages
     /// to other nodes are affected only when they are received, so each datagram is exposed once.
     fn new(inner: D, config: &ClusterConfig, stream: u64) -> Self {
         if !config.faults.any() {
@@ -199,7 +199,7 @@ impl Sockets {
     /// all of `ips` if the sockets are bound to a wildcard. Also chooses the source addresses of
     /// such sockets.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
-        // A NAT drops answers from another address than the one to which its client has sent.
+        // A NAT drops replies from another address than the one to which its client has sent.
         let is_wildcard = self.datapath().local_address(REQUESTS).ip().is_unspecified();
         let source = advertised.first().map(|of| of.requests.ip()).filter(|ip| is_wildcard && ips.contains(ip));
         self.sender.set_source(REQUESTS, source);
@@ -267,16 +267,16 @@ impl Sockets {
         socket.0 < self.count
     }
 
-    /// Returns a second sender of answers for the apply thread. It uses the same socket, has the
+    /// Returns a second sender of replies for the apply thread. It uses the same socket, has the
     /// same faults, and a protector of its own.
     pub(crate) fn answers(
         &self,
         config: &ClusterConfig,
         entry: &NodeEntry,
         protector: Option<ProtectorConfig>,
-    ) -> Answers {
+    ) -> ReplySender {
         let network = Network::new(Arc::clone(&self.sender), config, u64::from(entry.id) | 1 << 32);
-        Answers { datapath: Protected::new(network, protector.map(PacketProtector::new)) }
+        ReplySender { datapath: Protected::new(network, protector.map(PacketProtector::new)) }
     }
 
     /// Returns the names and values of all counters of the sockets and of the protector.
@@ -321,13 +321,13 @@ impl<D: Queues> Queues for Network<D> {
     }
 }
 
-/// The sender of answers that the apply thread uses.
+/// The sender of replies that the apply thread uses.
 #[derive(Debug)]
-pub(crate) struct Answers {
+pub(crate) struct ReplySender {
     datapath: Protected<Network<Arc<dyn Sender>>>,
 }
 
-impl Answers {
+impl ReplySender {
     pub(crate) fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
         self.datapath.transmit(batch)
     }

@@ -1,4 +1,4 @@
-//! Requests to the service, and the bodies of HTTP requests and answers.
+//! Requests to the service, and the bodies of HTTP requests and replies.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -172,7 +172,7 @@ pub(super) fn response(status: StatusCode, kind: &'static str, body: impl Into<B
     response
 }
 
-/// An answer with the status 204.
+/// A reply with the status 204.
 pub(super) fn no_content() -> Response<Body> {
     let mut response = Response::new(Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;

@@ -1,4 +1,4 @@
-//! Answers that explain a failure.
+//! Replies that explain a failure.
 
 use bytes::Bytes;
 use hovercraft_core::applier::ONLY_READS;
@@ -30,7 +30,7 @@ impl Executed {
     }
 }
 
-/// An answer that explains why there is no reply (RFC 9457).
+/// A response that explains why there is no reply (RFC 9457).
 #[derive(Debug)]
 pub(super) struct Problem {
     status: StatusCode,
@@ -66,7 +66,7 @@ impl Problem {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
     }
 
-    /// Turns the refusal of memory for a reply into the answer to its request. A write has been
+    /// Turns the refusal of memory for a reply into the response to its request. A write has been
     /// executed by then, so its caller must not simply repeat it.
     pub(super) fn for_reply(self, kind: Kind) -> Self {
         if kind == Kind::Read {

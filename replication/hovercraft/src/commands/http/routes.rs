@@ -1,4 +1,4 @@
-//! The answer to each request: first the checks of its sender, and then the work for its path.
+//! The reply to each request: first the checks of its sender, and then the work for its path.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -45,12 +45,12 @@ pub(super) struct Peer {
 /// Answers a request.
 pub(super) async fn answer(state: &Arc<State>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
     let (head, body) = request.into_parts();
-    let (answer, origin) = match state.sites().check(&head, peer.local, peer.tls.as_deref()) {
+    let (reply, origin) = match state.sites().check(&head, peer.local, peer.tls.as_deref()) {
         Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
         Ok(origin) => (admit(state, peer, head, body).await, origin),
         Err(problem) => (Err(problem), None),
     };
-    let mut response = answer.unwrap_or_else(Problem::response);
+    let mut response = reply.unwrap_or_else(Problem::response);
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     // A reply may have bytes of any client, which a browser must not take for a page or a script.

@@ -34,7 +34,7 @@ impl Sites {
         Ok(Self { hosts, origins: origins.iter().map(origin).collect::<Result<_, _>>()? })
     }
 
-    /// Refuses a request of a foreign page. Returns the origin of a page that may read the answer.
+    /// Refuses a request of a foreign page. Returns the origin of a page that may read the reply.
     /// `local` is the address at which the request has arrived.
     pub(super) fn check(
         &self,
@@ -46,7 +46,7 @@ impl Sites {
         let stated = request.uri.authority().map(Authority::to_string);
         let hosts: Vec<String> = request.headers.get_all(HOST).iter().map(text).chain(stated).collect();
         // The owner of a page can point the page's own name at this server (DNS rebinding). The
-        // browser then lets the page read the answers, and only the host shows the difference.
+        // browser then lets the page read the replies, and only the host shows the difference.
         if let Some(host) = hosts.iter().find(|host| !self.is_own(host, local, tls)) {
             let detail = format!("this server is not `{host}`; if that is its name, start it with --allow-host");
             return Err(Problem::forbidden("foreign host", detail));

@@ -310,7 +310,7 @@ fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
     const COUNT: u32 = 2000;
     // A thread that only spins would keep the other one from a single core.
     for mut datapath in bench.each_spin().take(2) {
-        let (waker, (give, given), (answer, answered)) = (datapath.waker(), mpsc::channel(), mpsc::channel());
+        let (waker, (give, given), (reply, answered)) = (datapath.waker(), mpsc::channel(), mpsc::channel());
         std::thread::spawn(move || {
             for number in 0..COUNT {
                 _ = give.send(number);
@@ -328,7 +328,7 @@ fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
             for number in given.try_iter() {
                 taken += 1;
                 if number % 2 == 0 {
-                    _ = answer.send(());
+                    _ = reply.send(());
                 }
             }
         }

@@ -81,7 +81,7 @@ fn only_canonical_decimal_values_are_numbers() {
 }
 
 #[test]
-fn an_answer_of_the_wrong_kind_fails() {
+fn a_reply_of_the_wrong_kind_fails() {
     fails(&answered([(0, 1, Op::get("a"), Ret::Number(0))]));
     fails(&answered([(0, 1, Op::get("a"), page(&[], None))]));
     fails(&answered([(0, 1, Op::scan("", None, 9), Ret::Stored)]));

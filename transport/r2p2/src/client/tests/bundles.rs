@@ -15,7 +15,7 @@ impl World {
         tickets
     }
 
-    /// Returns a world whose client has learned that `count` writes can share an answer.
+    /// Returns a world whose client has learned that `count` writes can share a reply.
     fn bundling(count: usize) -> Self {
         let mut world = Self::open(bundling());
         world.client.bundles.answered(Kind::Write, count, count);
@@ -80,7 +80,7 @@ fn reads_do_not_travel_with_writes() {
 }
 
 #[test]
-fn bundles_grow_while_their_answers_share_a_packet() {
+fn bundles_grow_while_their_replies_share_a_packet() {
     let (mut world, mut sizes) = (World::open(bundling()), Vec::new());
     for _ in 0..4 {
         world.submit_all(&[Kind::Write; 32]);
@@ -193,7 +193,7 @@ fn a_bundle_of_a_length_that_was_answered_dissolves_only_at_its_fourth_timeout()
 }
 
 #[test]
-fn a_late_answer_to_a_dissolved_bundle_counts_and_leaves_later_bundles_large() {
+fn a_late_reply_to_a_dissolved_bundle_counts_and_leaves_later_bundles_large() {
     let mut world = World::bundling(3);
     world.submit_all(&[Kind::Write; 3]);
     let first = world.only_sent();

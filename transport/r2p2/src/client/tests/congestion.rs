@@ -57,7 +57,7 @@ fn a_marked_flight_halves_the_window_once() {
     assert_eq!((flight.len(), world.client.is_held_back()), (32, true));
     world.pass(ms(4));
     flight.iter().for_each(|request| world.answer_timed(request, NODES[0], ms(4), Some(3)));
-    assert_eq!((world.sent().len(), world.client.counters().answers_marked), (16, 32));
+    assert_eq!((world.sent().len(), world.client.counters().replies_marked), (16, 32));
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn each_copy_states_the_time_until_the_client_gives_up() {
 }
 
 #[test]
-fn a_late_answer_with_a_mark_or_to_the_first_copy_is_no_evidence_of_lost_multicast() {
+fn a_late_reply_with_a_mark_or_to_the_first_copy_is_no_evidence_of_lost_multicast() {
     for (is_to_first, queue, unreached) in [(false, None, 3), (false, Some(50), 0), (true, None, 0)] {
         let probing = Some(Probing { request: "members".into(), delivery: Delivery::Multicast });
         let mut world = World::open(ClientConfig { probing, ..config() });

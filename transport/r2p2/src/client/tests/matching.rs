@@ -1,9 +1,9 @@
-//! Matching of answers to operations, and their outcomes.
+//! Matching of replies to operations, and their outcomes.
 
 use super::*;
 
 #[test]
-fn the_first_complete_answer_wins() {
+fn the_first_complete_reply_wins() {
     let mut world = World::open(config());
     world.submit("a");
     let sent = world.only_sent();

@@ -1,4 +1,4 @@
-//! Tests of the client, with hand-made answers, and with a small exactly-once server behind a lossy
+//! Tests of the client, with hand-made replies, and with a small exactly-once server behind a lossy
 //! network in virtual time.
 
 mod bundles;

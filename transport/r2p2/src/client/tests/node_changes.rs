@@ -34,7 +34,7 @@ fn operations_in_flight_are_resent_with_the_same_rid_and_seq() {
 }
 
 #[test]
-fn an_answer_to_an_earlier_copy_completes_the_operation() {
+fn a_reply_to_an_earlier_copy_completes_the_operation() {
     let mut world = World::open(config());
     world.submit("a");
     let before = world.only_sent();
@@ -166,7 +166,7 @@ fn an_epoch_in_an_unrelated_answer_is_ignored() {
 }
 
 #[test]
-fn silence_starts_with_an_operation_and_ends_with_an_answer() {
+fn silence_starts_with_an_operation_and_ends_with_a_reply() {
     let mut world = World::new(config());
     world.pass(ms(5));
     assert_eq!(world.client.silent_since(), None, "no request was sent");
@@ -186,7 +186,7 @@ fn silence_starts_with_an_operation_and_ends_with_an_answer() {
     world.submit("b");
     assert_eq!(world.client.silent_since(), Some(answered));
     world.drop_packet(&sent);
-    assert_eq!(world.client.silent_since(), Some(world.now), "a DROP is an answer too");
+    assert_eq!(world.client.silent_since(), Some(world.now), "a DROP is a reply too");
     world.answer(&sent, NODES[0], b"");
     let other = world.only_sent();
     world.answer(&other, NODES[0], b"");

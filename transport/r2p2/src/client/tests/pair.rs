@@ -160,8 +160,8 @@ impl Pair {
                 let refuse = self.rng.random_bool(self.faults.refusal);
                 let (epoch, nodes) = &self.listening;
                 let node = nodes[self.rng.random_range(0..nodes.len())];
-                for answer in self.server.handle(self.now, &packet, refuse, *epoch) {
-                    self.carry(|| Datagram::ToClient(node, answer.clone()));
+                for reply in self.server.handle(self.now, &packet, refuse, *epoch) {
+                    self.carry(|| Datagram::ToClient(node, reply.clone()));
                 }
             }
         }

@@ -53,7 +53,7 @@ fn a_stall_costs_one_copy() {
 }
 
 #[test]
-fn the_answer_to_a_later_copy_releases_the_overtaken_requests_at_once() {
+fn the_reply_to_a_later_copy_releases_the_overtaken_requests_at_once() {
     for (answered, released) in [(0, vec![2, 3, 4]), (2, vec![2])] {
         let mut world = World::open(config());
         let (flight, _) = stall(&mut world);
@@ -86,7 +86,7 @@ fn no_copy_waits_for_an_oldest_request_that_has_timed_out_twice() {
 }
 
 #[test]
-fn an_answer_that_has_needed_a_single_node_sends_the_withheld_copies_to_single_nodes() {
+fn a_reply_that_has_needed_a_single_node_sends_the_withheld_copies_to_single_nodes() {
     let mut world = World::open(config());
     let (flight, _) = stall(&mut world);
     let mut to_nodes = Vec::new();

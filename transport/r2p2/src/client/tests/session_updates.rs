@@ -96,7 +96,7 @@ fn the_next_session_is_opened_after_the_last_one_has_ended() {
     assert_eq!(world.only_sent().session().client, 0);
 }
 
-/// Lets the client run without answers until it has an event, and returns the time that took.
+/// Lets the client run without replies until it has an event, and returns the time that took.
 fn wait_for_event(world: &mut World) -> Duration {
     let start = world.now;
     while !world.client.has_event() {
@@ -128,7 +128,7 @@ fn a_paused_client_asks_before_it_says_that_the_servers_are_lost() {
     assert_eq!(wait_for_event(&mut world), ms(1500));
     let alive = world.sent().pop().unwrap_or(alive);
     world.answer(&alive, NODES[0], b"");
-    assert_eq!(world.client.poll_event(), None, "an answer withdraws the report");
+    assert_eq!(world.client.poll_event(), None, "a reply withdraws the report");
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn the_first_submission_opens_a_session_for_held_operations() {
 }
 
 #[test]
-fn the_answer_to_a_client_hello_completes_the_reason_of_a_refusal() {
+fn the_reply_to_a_client_hello_completes_the_reason_of_a_refusal() {
     let mut world = World::new(ClientConfig { client_hello: "I am kv".into(), request_max: 1, ..config() });
     world.submit("a");
     world.submit("b");

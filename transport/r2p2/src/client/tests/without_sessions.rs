@@ -20,7 +20,7 @@ fn requests_have_no_extensions_and_are_sent_once() {
 }
 
 #[test]
-fn an_answer_completes_the_operation() {
+fn a_reply_completes_the_operation() {
     let mut world = World::new(plain());
     world.submit("hello");
     let sent = world.only_sent();

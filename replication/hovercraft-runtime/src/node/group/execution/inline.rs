@@ -92,10 +92,10 @@ impl Execution for Inline {
         self.is_waiting = false;
     }
 
-    fn advance(&mut self, answers: &mut TransmitBatch, _: Mark) -> Result<bool, NodeError> {
+    fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, NodeError> {
         self.take_restored()?;
         let Slot::Ready(applier) = &mut self.applier else { return Ok(false) };
-        self.is_waiting &= !self.workers.collect(applier, answers, &mut self.recorder);
+        self.is_waiting &= !self.workers.collect(applier, replies, &mut self.recorder);
         if self.is_waiting {
             return Ok(false);
         }
@@ -107,7 +107,7 @@ impl Execution for Inline {
         {
             let route = applier.route(self.backlog.iter());
             if route == Route::Wait {
-                self.is_waiting = applier.is_idle() || !self.workers.advance(applier, answers, &mut self.recorder)?;
+                self.is_waiting = applier.is_idle() || !self.workers.advance(applier, replies, &mut self.recorder)?;
                 if self.is_waiting {
                     break;
                 }
@@ -135,7 +135,7 @@ impl Execution for Inline {
                 }
                 work => {
                     applier.look_ahead(std::iter::once(&work).chain(self.backlog.iter()));
-                    match execute(applier, work, (self.clock, begun), answers) {
+                    match execute(applier, work, (self.clock, begun), replies) {
                         Ok(rest) => rest.into_iter().for_each(|rest| self.backlog.resume((rest, stage_times.take()))),
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
@@ -146,12 +146,12 @@ impl Execution for Inline {
         }
         self.paused_at = (now >= end && !self.backlog.is_empty()).then_some(now);
         if let Slot::Ready(applier) = &mut self.applier {
-            applier.flush(&mut |to, packet| answers.push(REQUESTS, to, packet));
+            applier.flush(&mut |to, packet| replies.push(REQUESTS, to, packet));
             self.progress = Some(Progress::of(applier, now));
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
         self.snapshot_store.check_tables().map(|()| true).map_err(|error| {
-            answers.clear();
+            replies.clear();
             StopReason::from(error).into()
         })
     }

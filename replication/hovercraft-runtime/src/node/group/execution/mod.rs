@@ -44,9 +44,9 @@ fn execute(
     applier: &mut Applier,
     work: Work,
     (clock, begun): (Clock, Instant),
-    answers: &mut TransmitBatch,
+    replies: &mut TransmitBatch,
 ) -> Result<Option<Work>, ApplyPanic> {
-    let send = &mut |to, packet| answers.push(REQUESTS, to, packet);
+    let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
     let Work::Apply(mut committed) = work else { return applier.handle(work, send).map(|_| None) };
     let mut tick = if committed.count() > 1 { coarse_ticks() } else { 0 };
     let mut goes_on = |_: &mut Applier, operation: &Committed, effect| {
@@ -78,9 +78,9 @@ pub(super) trait Execution: Send {
 
     /// Executes queued work, or hands it to the apply thread, whose replies will state this `load`.
     ///
-    /// Returns whether this thread has executed any. It must then send the replies in `answers`, and
+    /// Returns whether this thread has executed any. It must then send the replies in `replies`, and
     /// call [`Execution::answered`].
-    fn advance(&mut self, answers: &mut TransmitBatch, load: Mark) -> Result<bool, NodeError>;
+    fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, NodeError>;
 
     /// Notes that the network thread has sent the replies that [`Execution::advance`] added.
     fn answered(&mut self, now: Instant);
@@ -187,7 +187,7 @@ impl OnPanic {
 
 /// Maximum length of the queue at which replies to retransmissions and reads without a log entry
 /// are still added. Beyond it, the client has to send the request again.
-const QUEUE_FOR_ANSWERS_MAX: usize = 16_384;
+const QUEUE_FOR_REPLIES_MAX: usize = 16_384;
 
 /// Queue of work for an applier.
 ///
@@ -202,7 +202,7 @@ pub(super) struct Backlog {
 
 impl Backlog {
     pub(super) fn push(&mut self, job: Job) {
-        if job.0.is_optional() && self.work.len() >= QUEUE_FOR_ANSWERS_MAX {
+        if job.0.is_optional() && self.work.len() >= QUEUE_FOR_REPLIES_MAX {
             self.replies_dropped += 1;
             return;
         }
@@ -266,10 +266,10 @@ mod tests {
             ..RequestHead::NONE
         };
         let mut backlog = Backlog::default();
-        for _ in 0..=QUEUE_FOR_ANSWERS_MAX {
+        for _ in 0..=QUEUE_FOR_REPLIES_MAX {
             backlog.push((Work::Answer { request }, None));
         }
-        assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_ANSWERS_MAX, 1));
+        assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_REPLIES_MAX, 1));
         let committed = Committed {
             part: hovercraft_core::applier::Part::WHOLE,
             index: 1,
@@ -279,6 +279,6 @@ mod tests {
             replayed: false,
         };
         backlog.push((Work::Apply(committed), None));
-        assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_ANSWERS_MAX + 1, 1));
+        assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_REPLIES_MAX + 1, 1));
     }
 }

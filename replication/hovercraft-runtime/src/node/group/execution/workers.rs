@@ -108,14 +108,14 @@ impl Workers {
     pub(super) fn advance(
         &mut self,
         applier: &mut Applier,
-        answers: &mut TransmitBatch,
+        replies: &mut TransmitBatch,
         recorder: &mut Recorder,
     ) -> Result<bool, NodeError> {
-        match applier.step(&mut |to, packet| answers.push(REQUESTS, to, packet)) {
+        match applier.step(&mut |to, packet| replies.push(REQUESTS, to, packet)) {
             Ok(Some(Step::Dispatch(job))) => self.dispatch(job),
             Ok(Some(Step::Executed(ticket, _))) => self.record(ticket, recorder),
             Ok(Some(Step::Retired)) => {}
-            Ok(None) => return Ok(self.collect(applier, answers, recorder)),
+            Ok(None) => return Ok(self.collect(applier, replies, recorder)),
             Err(panic) => {
                 self.stage_times.clear();
                 self.on_panic.handle(panic)?;
@@ -128,7 +128,7 @@ impl Workers {
     pub(super) fn collect(
         &mut self,
         applier: &mut Applier,
-        answers: &mut TransmitBatch,
+        replies: &mut TransmitBatch,
         recorder: &mut Recorder,
     ) -> bool {
         if self.outstanding == 0 {
@@ -145,7 +145,7 @@ impl Workers {
                     self.dispatch(next);
                 }
             }
-            applier.complete(job, &mut |to, packet| answers.push(REQUESTS, to, packet));
+            applier.complete(job, &mut |to, packet| replies.push(REQUESTS, to, packet));
         }
         count > 0
     }

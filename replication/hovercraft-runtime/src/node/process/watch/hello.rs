@@ -114,7 +114,7 @@ mod tests {
         Address::v4([127, 0, 0, 1].into(), port)
     }
 
-    /// The accepting side finds the proof invalid, so the other side waits in vain for an answer.
+    /// The accepting side finds the proof invalid, so the other side waits in vain for a reply.
     const REFUSED: [Step; 2] = [Step::Send(Vec::new()), Step::Invalid];
 
     /// Runs both sides of a connection, with its address as each side knows it.

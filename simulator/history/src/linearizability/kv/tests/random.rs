@@ -27,7 +27,7 @@ pub(super) struct Workload {
 impl Workload {
     const SMALL: Self = Self { seed: 1, operations: 60, clients: 4, keys: 2, unknown: 10, scans: 0, values: 0 };
 
-    /// Runs clients that each wait for an answer before the next request. Each operation is
+    /// Runs clients that each wait for a reply before the next request. Each operation is
     /// executed on one map at a time between its invocation and its return.
     fn run(&self) -> History<Op, Ret> {
         let mut rng = SmallRng::seed_from_u64(self.seed);
@@ -102,7 +102,7 @@ fn answer(map: &mut Arc<BTreeMap<Bytes, Bytes>>, op: &Op, pairs_max: usize) -> R
     }
 }
 
-/// Replaces the answer of one operation with an impossible one.
+/// Replaces the reply of one operation with an impossible one.
 fn with_impossible_answer(history: &History<Op, Ret>, seed: u64) -> Option<History<Op, Ret>> {
     let mut operations: Vec<_> = history.operations().cloned().collect();
     let mut order: Vec<_> = (0..operations.len()).collect();
@@ -118,12 +118,12 @@ fn with_impossible_answer(history: &History<Op, Ret>, seed: u64) -> Option<Histo
         }
         _ => None,
     };
-    let (victim, answer) = order.into_iter().find_map(|at| Some((at, impossible(operations[at].output.as_ref()?)?)))?;
-    operations[victim].output = Some(answer);
+    let (victim, reply) = order.into_iter().find_map(|at| Some((at, impossible(operations[at].output.as_ref()?)?)))?;
+    operations[victim].output = Some(reply);
     Some(operations.into_iter().collect())
 }
 
-/// Replaces the answer of one get with the answer of a much earlier get of the same key. All values
+/// Replaces the reply of one get with the reply of a much earlier get of the same key. All values
 /// are different.
 fn with_stale_read(history: &History<Op, Ret>, seed: u64) -> History<Op, Ret> {
     let mut operations: Vec<_> = history.operations().cloned().collect();
@@ -170,7 +170,7 @@ proptest! {
     }
 
     #[test]
-    fn an_impossible_answer_fails(workload in workloads(), seed: u64) {
+    fn an_impossible_reply_fails(workload in workloads(), seed: u64) {
         if let Some(history) = with_impossible_answer(&workload.run(), seed) {
             let verdict = check(&history, BUDGET_DEFAULT).verdict;
             prop_assert!(matches!(verdict, Verdict::NotLinearizable(_)), "{}", verdict);

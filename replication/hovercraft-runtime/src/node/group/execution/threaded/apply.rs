@@ -19,7 +19,7 @@ use crate::node::group::execution::workers::{Workers, polling};
 use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execute, split_first};
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{Returner, WakeFlag};
-use crate::node::process::{Answers, REQUESTS};
+use crate::node::process::{REQUESTS, ReplySender};
 
 /// Maximum time that a new applied index waits to be published while no reply is pending, if the
 /// service has a pipeline. A flush may wake the network thread.
@@ -72,7 +72,7 @@ impl Drop for EndGuard {
 pub(super) struct ApplyThread {
     applier: Applier,
     snapshot_store: SnapshotStoreHandle,
-    answers: Answers,
+    answers: ReplySender,
     clock: Clock,
     waker: Waker,
     shared: Arc<Shared>,
@@ -93,7 +93,7 @@ pub(super) struct ApplyThread {
 impl ApplyThread {
     pub(super) fn new(
         Setup { applier, snapshot_store, clock, waker, node, on_panic, recorder }: Setup,
-        answers: Answers,
+        answers: ReplySender,
         shared: Arc<Shared>,
     ) -> Self {
         let (batch, last_flush) = (TransmitBatch::new(), clock.now());
@@ -236,7 +236,7 @@ impl ApplyThread {
         let (mut stage_times, slice) =
             (stage_times.filter(|_| self.applier.halted().is_none()), self.applier.slice(&work));
         if !self.is_unflushed && slice > SLICE {
-            // The thread may have slept since its last flush, which must not split the first answer.
+            // The thread may have slept since its last flush, which must not split the first reply.
             self.last_flush = self.clock.now();
         }
         self.is_unflushed = true;
@@ -259,7 +259,7 @@ impl ApplyThread {
         }
         let now = self.clock.now();
         self.recorder.executed(now, stage_times);
-        let is_lazy = self.applier.has_pipeline() && self.batch.is_empty() && !self.applier.has_waiting_answers();
+        let is_lazy = self.applier.has_pipeline() && self.batch.is_empty() && !self.applier.has_waiting_replies();
         if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { slice } {
             self.flush()?;
         }

@@ -22,7 +22,7 @@ use self::deferral::Deferral;
 use super::{Backlog, Execution, Job, Progress, Report, Setup};
 use crate::node::error::NodeError;
 use crate::node::handoff::{Returns, return_ring};
-use crate::node::process::Answers;
+use crate::node::process::ReplySender;
 
 /// Number of operations and other work items at which a batch is complete. The applier prefetches the
 /// keys of one batch.
@@ -61,7 +61,7 @@ enum ReportRequest {
 }
 
 impl Threaded {
-    pub(in crate::node::group) fn spawn(setup: Setup, answers: Answers) -> io::Result<Self> {
+    pub(in crate::node::group) fn spawn(setup: Setup, answers: ReplySender) -> io::Result<Self> {
         let Setup { ref applier, clock, node, .. } = setup;
         let (to_apply, work) = bounded(BATCHES_MAX);
         // The network thread requests a report only after it has taken the last one.

@@ -162,7 +162,7 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let clock = Clock::new();
     let sockets = Sockets::plain(loopback_datapath(clock), clock);
     let config = ClusterConfig::local(1, &LocalPorts::default());
-    let answers = sockets.answers(&config, &config.nodes[0], None);
+    let replies = sockets.answers(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
     let snapshot_store =
         SnapshotThread::spawn(Box::new(MemorySnapshotStore::new()), None, sockets.waker(), NodeId(1)).unwrap();
@@ -176,7 +176,7 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
         on_panic: OnPanic::Stop,
         recorder,
     };
-    (sockets, Threaded::spawn(setup, answers).unwrap())
+    (sockets, Threaded::spawn(setup, replies).unwrap())
 }
 
 fn committed(index: LogIndex) -> Committed {

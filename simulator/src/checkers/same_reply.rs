@@ -1,10 +1,10 @@
-//! All answers to one write are equal, including the entry that they name. Answers to a read may
+//! All replies to one write are equal, including the entry that they name. Replies to a read may
 //! differ, but not if they name the same entry: each is the state at that entry (protocol.md §6.9).
 //!
 //! A read in the middle of a bundle sees the state before the later operations. A direct copy of it
-//! sees the state behind them, and names the same entry. So such a read may have two answers.
+//! sees the state behind them, and names the same entry. So such a read may have two replies.
 //!
-//! The statuses "reply gone" and "not executed" do not count as answers here. Answers of several
+//! The statuses "reply gone" and "not executed" do not count as replies here. Replies of several
 //! packets are not compared, because nodes may split them differently.
 
 use bytes::Bytes;
@@ -16,26 +16,26 @@ use super::recent::Recent;
 use super::{HISTORY_MAX, Result, Violation};
 use crate::bundles;
 
-/// First answer to every write, and to every read at every index.
+/// First reply to every write, and to every read at every index.
 #[derive(Debug, Default)]
-pub struct SameAnswer {
-    /// First answers by (client, seq, index of the entry). For a write the index is always `None`,
-    /// so that there is one answer whatever entry it names.
-    answers: Recent<(u64, u64, Option<LogIndex>), Answer, HISTORY_MAX>,
+pub struct SameReply {
+    /// First replies by (client, seq, index of the entry). For a write the index is always `None`,
+    /// so that there is one reply whatever entry it names.
+    replies: Recent<(u64, u64, Option<LogIndex>), Reply, HISTORY_MAX>,
     reads: Recent<(u64, u64), (), HISTORY_MAX>,
-    /// The second answer to each read that is not the last operation of the entry with this index.
+    /// The second response to each read that is not the last operation of the entry with this index.
     inner_reads: Recent<(u64, u64, Option<LogIndex>), Option<Vec<u8>>, HISTORY_MAX>,
 }
 
 #[derive(Debug)]
-struct Answer {
+struct Reply {
     by: NodeId,
     index: Option<LogIndex>,
     body: Vec<u8>,
     is_refusal: bool,
 }
 
-impl SameAnswer {
+impl SameReply {
     /// Records an entry that any node executes.
     pub fn ordered(&mut self, entry: &Entry) {
         if let (true, Some(session)) = (entry.read_only, entry.request.session) {
@@ -53,31 +53,30 @@ impl SameAnswer {
     /// Checks a packet that a node sends to a client.
     ///
     /// # Errors
-    /// The answer to a write differs from an earlier one, or the answer to a read from an earlier
+    /// The reply to a write differs from an earlier one, or the reply to a read from an earlier
     /// one for the same entry.
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
-        bundles::operations(packet).try_for_each(|(header, payload)| self.answers(node, &header, payload))
+        bundles::operations(packet).try_for_each(|(header, payload)| self.replies(node, &header, payload))
     }
 
-    fn answers(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
+    fn replies(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
         // A refusal is the reply of its operation too, so no other copy may be executed.
         let is_reply =
             matches!(header.extensions.status, None | Some(ReplyStatus::ServiceError | ReplyStatus::Refused));
         let whole = header.first && header.last;
         let Some(session) = header.extensions.session else { return Ok(()) };
-        // Answers to session updates say nothing about a write.
+        // Replies to session updates say nothing about a write.
         let is_update = session.client != 0 && session.seq == 0;
         if header.kind != MessageType::Response || !is_reply || !whole || is_update {
             return Ok(());
         }
         let (client, seq, index) = (session.client, session.seq, header.extensions.entry_index);
         let is_read = self.reads.contains(&(client, seq));
-        // Only the first answer to a request for a session explains what is wrong with the client.
+        // Only the first reply to a request for a session explains what is wrong with the client.
         let body = if index == Some(client) { &[] } else { payload };
         let key = (client, seq, index.filter(|_| is_read));
         let is_refusal = header.extensions.status == Some(ReplyStatus::Refused);
-        let first =
-            self.answers.get_or_insert_with(key, || Answer { by: node, index, body: body.to_vec(), is_refusal });
+        let first = self.replies.get_or_insert_with(key, || Reply { by: node, index, body: body.to_vec(), is_refusal });
         // A refusal that has left the cache names neither its entry nor its reason.
         let is_evicted = is_refusal && first.is_refusal && (index.is_none() || first.index.is_none());
         if is_evicted || (first.index, &first.body[..]) == (index, body) {
@@ -88,7 +87,7 @@ impl SameAnswer {
         {
             return Ok(());
         }
-        Err(Violation::AnswersDiffer {
+        Err(Violation::RepliesDiffer {
             client,
             seq,
             first: first.by,
@@ -125,8 +124,8 @@ mod tests {
     }
 
     #[test]
-    fn equal_answers_are_accepted() {
-        let mut checker = SameAnswer::default();
+    fn equal_replies_are_accepted() {
+        let mut checker = SameReply::default();
         for node in [N1, N2] {
             assert_eq!(checker.answered(node, &answer(1, None, b"x")), Ok(()));
             assert_eq!(checker.answered(node, &answer(2, None, b"y")), Ok(()));
@@ -137,7 +136,7 @@ mod tests {
 
     #[test]
     fn answers_to_a_read_may_differ_at_different_entries() {
-        let mut checker = SameAnswer::default();
+        let mut checker = SameReply::default();
         checker.ordered(&Entry { read_only: true, ..write(1) });
         assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
         assert_eq!(checker.answered(N2, &answer_at(12, 1, None, b"y")), Ok(()));
@@ -146,16 +145,16 @@ mod tests {
 
     #[test]
     fn different_answers_to_a_read_at_one_entry_are_found() {
-        let mut checker = SameAnswer::default();
+        let mut checker = SameReply::default();
         checker.ordered(&Entry { read_only: true, ..write(1) });
         assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
         let differ = checker.answered(N2, &answer_at(11, 1, None, b"y"));
-        assert!(matches!(differ, Err(Violation::AnswersDiffer { first: N1, second: N2, second_index: 11, .. })));
+        assert!(matches!(differ, Err(Violation::RepliesDiffer { first: N1, second: N2, second_index: 11, .. })));
     }
 
     #[test]
-    fn a_read_in_the_middle_of_a_bundle_has_two_answers_at_most() {
-        let (mut checker, read) = (SameAnswer::default(), Entry { read_only: true, ..write(1) });
+    fn a_read_in_the_middle_of_a_bundle_has_two_replies_at_most() {
+        let (mut checker, read) = (SameReply::default(), Entry { read_only: true, ..write(1) });
         checker.ordered(&read);
         checker.precedes_others(11, &read);
         let accepted =
@@ -164,20 +163,20 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_a_write_that_names_another_entry_is_found() {
-        let mut checker = SameAnswer::default();
+    fn a_reply_to_a_write_that_names_another_entry_is_found() {
+        let mut checker = SameReply::default();
         checker.ordered(&write(1));
         assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
         let differ = checker.answered(N2, &answer_at(12, 1, None, b"x"));
-        assert!(matches!(differ, Err(Violation::AnswersDiffer { first_index: 11, second_index: 12, .. })));
+        assert!(matches!(differ, Err(Violation::RepliesDiffer { first_index: 11, second_index: 12, .. })));
     }
 
     #[test]
     fn a_different_answer_to_a_write_is_found() {
-        let mut checker = SameAnswer::default();
+        let mut checker = SameReply::default();
         checker.ordered(&write(1));
         assert_eq!(checker.answered(N1, &answer(1, None, b"x")), Ok(()));
         let differ = checker.answered(N2, &answer(1, None, b"y"));
-        assert!(matches!(differ, Err(Violation::AnswersDiffer { client: 5, seq: 1, first: N1, second: N2, .. })));
+        assert!(matches!(differ, Err(Violation::RepliesDiffer { client: 5, seq: 1, first: N1, second: N2, .. })));
     }
 }

@@ -1,8 +1,8 @@
-//! An applier sends exactly the answers that its work demands (protocol.md §3.3, §5.7, §7.8).
+//! An applier sends exactly the replies that its work demands (protocol.md §3.3, §5.7, §7.8).
 //!
-//! Clients retransmit their requests, so a missing answer or one from the wrong node only costs them
-//! time. The checker derives each answer from the work, its effect and the reply of the service. The
-//! answer must leave by the next flush, and no other one may. [`super::session_model`] checks the
+//! Clients retransmit their requests, so a missing reply or one from the wrong node only costs them
+//! time. The checker derives each response from the work, its effect and the reply of the service. The
+//! reply must leave by the next flush, and no other one may. [`super::session_model`] checks the
 //! effects, and the session table from which retransmissions are answered.
 
 use std::collections::VecDeque;
@@ -24,9 +24,9 @@ use crate::check::observed::Made;
 /// The result of a comparison. The error is the rule that does not hold.
 type Holds = std::result::Result<(), String>;
 
-/// The answers that the applier of one process has yet to send.
+/// The replies that the applier of one process has yet to send.
 #[derive(Debug)]
-pub struct Answers {
+pub struct Replies {
     node: NodeId,
     owed: VecDeque<Owed>,
     /// The last entry whose client the node reaches at another address, with that address.
@@ -42,7 +42,7 @@ struct Owed {
     contents: Contents,
 }
 
-/// The contents of an answer.
+/// The contents of a reply.
 #[derive(Debug)]
 struct Contents {
     index: Option<LogIndex>,
@@ -69,7 +69,7 @@ impl Contents {
         Self { index: Some(index), status, body: body.cloned() }
     }
 
-    /// The contents for a retransmission of `request`, if that gets an answer.
+    /// The contents for a retransmission of `request`, if that gets a reply.
     fn of_table(request: &RequestHead, applier: &Applier) -> Option<Self> {
         let Session { client, seq, .. } = request.session?;
         Some(match applier.sessions().lookup(client, request.key, seq) {
@@ -87,13 +87,13 @@ impl Contents {
     }
 }
 
-impl Answers {
+impl Replies {
     /// Creates the checker for a new process of `node`.
     pub fn new(node: NodeId) -> Self {
         Self { node, owed: VecDeque::new(), translated: None }
     }
 
-    /// Records the answers that `work` demands. `calls` are those of the service for that work, if
+    /// Records the replies that `work` demands. `calls` are those of the service for that work, if
     /// the simulator observes the service.
     pub(crate) fn handled(&mut self, work: &Work, effect: Effect, calls: Option<&[Made]>, applier: &Applier) -> Result {
         let checked = match work {
@@ -188,7 +188,7 @@ impl Answers {
     /// Checks packets that the applier has sent, except those for a pull.
     ///
     /// # Errors
-    /// A packet begins an answer that the applier does not owe.
+    /// A packet begins a reply that the applier does not owe.
     pub fn sent(&mut self, packets: &[(Address, Bytes)]) -> Result {
         for (to, packet) in packets {
             let starts = bundles::operations(packet).filter(|(of, _)| of.kind == MessageType::Response && of.first);
@@ -216,16 +216,16 @@ impl Answers {
     /// Checks the end of a flush.
     ///
     /// # Errors
-    /// An answer has not left.
+    /// A reply has not left.
     pub fn flushed(&mut self) -> Result {
-        // Without a known status, the checker cannot tell whether the answer is withheld.
+        // Without a known status, the checker cannot tell whether the reply is withheld.
         let is_certain = |owed: &Owed| owed.contents.status.is_some() || owed.name.is_some_and(|(_, seq)| seq == 0);
         let missing = self.owed.drain(..).find(is_certain);
         self.judge(missing.map_or(Ok(()), |owed| Err(format!("it has not sent {:.400}", format!("{owed:?}")))))
     }
 
     fn judge(&self, checked: Holds) -> Result {
-        checked.map_err(|what| Violation::WrongAnswers { node: self.node, what })
+        checked.map_err(|what| Violation::WrongReplies { node: self.node, what })
     }
 }
 

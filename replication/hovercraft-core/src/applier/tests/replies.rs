@@ -6,12 +6,12 @@ fn a_session_id_is_the_index_of_its_entry() {
     group.term_start();
     let (effects, packets) = group.apply(group.open_entry(1, 77));
     assert_eq!(effects, [Effect::SessionOpened; 2]);
-    let answer = only(packets);
-    assert_eq!((answer.to, answer.rid, answer.kind), (client(), 5, MessageType::Response));
-    let session = answer.extensions.session.unwrap();
+    let reply = only(packets);
+    assert_eq!((reply.to, reply.rid, reply.kind), (client(), 5, MessageType::Response));
+    let session = reply.extensions.session.unwrap();
     assert_eq!((session.client, session.seq), (2, 77), "the session's id, and the nonce that names the request");
-    assert_eq!((answer.extensions.entry_index, answer.extensions.status), (Some(2), None));
-    assert_eq!(answer.body, b"");
+    assert_eq!((reply.extensions.entry_index, reply.extensions.status), (Some(2), None));
+    assert_eq!(reply.body, b"");
 }
 
 #[test]
@@ -31,8 +31,8 @@ fn a_write_runs_everywhere_and_is_answered_once() {
         let entry = group.request(replier, Some((session, u64::from(replier), 1)), "append x");
         let (effects, packets) = group.apply(entry);
         assert_eq!(effects, [Effect::Wrote; 2]);
-        let answer = only(packets);
-        assert_eq!((answer.from, answer.body.as_slice()), (replier, &b"xx"[..usize::from(replier)]));
+        let reply = only(packets);
+        assert_eq!((reply.from, reply.body.as_slice()), (replier, &b"xx"[..usize::from(replier)]));
         let expected = Extensions {
             session: Some(Session { client: session, seq: u64::from(replier), first_unacked: 1 }),
             timing: Some(r2p2::wire::Timing::of_response(Instant::ZERO, r2p2::wire::Mark::NONE)),
@@ -40,7 +40,7 @@ fn a_write_runs_everywhere_and_is_answered_once() {
             epoch: Some(1),
             ..Extensions::default()
         };
-        assert_eq!((answer.extensions, answer.policy), (expected, Policy::Fixed));
+        assert_eq!((reply.extensions, reply.policy), (expected, Policy::Fixed));
     }
 }
 
@@ -51,8 +51,8 @@ fn a_read_runs_on_its_replier_only() {
     group.apply(group.request(1, Some((session, 1, 1)), "append x"));
     let (effects, packets) = group.apply(group.request(2, Some((session, 2, 1)), "read"));
     assert_eq!(effects, [Effect::ReadElsewhere, Effect::Queried]);
-    let answer = only(packets);
-    assert_eq!((answer.from, answer.body.as_slice()), (2, &b"x"[..]));
+    let reply = only(packets);
+    assert_eq!((reply.from, reply.body.as_slice()), (2, &b"x"[..]));
     assert_eq!(group.nodes[0].counters().reads_executed, 0);
     assert_eq!(group.nodes[1].counters().reads_executed, 1);
 }
@@ -121,10 +121,10 @@ fn reply_length_at_the_limit_and_one_past_it() {
     let write = group.request(1, Some((session, 2, 1)), "long 101");
     let (effects, packets) = group.apply(write.clone());
     assert_eq!(effects, [Effect::Wrote; 2], "the write was executed");
-    let answer = only(packets);
-    assert_eq!(answer.extensions.status, Some(ReplyStatus::ServiceError));
-    assert_eq!(answer.body, b"executed, but the reply is longer than the limit of 100 bytes");
-    assert_eq!(only(group.answer_again(2, &write.0.request).1).contents(), answer.contents());
+    let reply = only(packets);
+    assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
+    assert_eq!(reply.body, b"executed, but the reply is longer than the limit of 100 bytes");
+    assert_eq!(only(group.answer_again(2, &write.0.request).1).contents(), reply.contents());
     let (_, packets) = group.apply(group.request(1, Some((session, 3, 1)), "read long 101"));
     assert_eq!(only(packets).extensions.status, Some(ReplyStatus::ServiceError));
     let (_, packets) = group.apply(group.request(1, None, "long 101"));
@@ -187,7 +187,7 @@ fn a_direct_read_cannot_borrow_the_session_of_another_key() {
             Vec::new(),
         );
         group.nodes[0].handle(work, &mut |to, packet| packets.push(receive(1, to, &packet))).unwrap();
-        let answer = only(packets);
-        assert_eq!((answer.extensions.status, &answer.body[..]), (status, seen));
+        let reply = only(packets);
+        assert_eq!((reply.extensions.status, &reply.body[..]), (status, seen));
     }
 }
