@@ -11,8 +11,8 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 
 /// Names of all kinds of datagrams, as in [`Flight::what`]: messages between clients and nodes
 /// first, then internal messages with their codes (protocol.md §4). A datagram that arrives with a
-/// flipped bit counts as garbage, whatever it looks like. The kind `protector` stands for challenges,
-/// proofs, and the packets that a packet protector repeats after a proof (§3.5).
+/// flipped bit counts as garbage, whatever it looks like. The kind `protector` stands for
+/// challenges, proofs, and the packets that a packet protector repeats after a proof (§3.5).
 pub const KINDS: [(&str, &[u8]); 37] = [
     ("request", &[]),
     ("response", &[]),

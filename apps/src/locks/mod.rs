@@ -166,7 +166,8 @@ pub struct Locks {
     queues: BTreeMap<String, BTreeSet<u64>>,
     /// Token of each client's claim to a lock.
     clients: BTreeMap<(ClientId, String), u64>,
-    /// Claims that are first in their queues, and wait for the leases of an earlier timeline to end.
+    /// Claims that are first in their queues, and wait for the leases of an earlier timeline to
+    /// end.
     delayed: BTreeSet<u64>,
 }
 
@@ -360,8 +361,8 @@ impl Locks {
     }
 }
 
-/// Time for which a claim with this lease cannot get a lock, because a holder of an earlier timeline
-/// may still rely on it.
+/// Time for which a claim with this lease cannot get a lock, because a holder of an earlier
+/// timeline may still rely on it.
 fn delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
     Some(context.timeline().earlier_leases_end(lease).since(context.now())).filter(|left| !left.is_zero())
 }

@@ -298,7 +298,8 @@ impl Group {
         self.locks.session_closed(ClientId(client), reason, &mut Context::new(context, &mut self.effects));
     }
 
-    /// Begins a new timeline with this state. The sessions of these clients end with its first entry.
+    /// Begins a new timeline with this state. The sessions of these clients end with its first
+    /// entry.
     fn begin_timeline(&mut self, clients: &[u64]) {
         let date = UnixTime::EPOCH + Duration::from_secs(1_800_000_000) + self.now.since(Instant::ZERO);
         self.timeline = self.timeline.next(self.index + 1, self.now, date);

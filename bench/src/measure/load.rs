@@ -119,7 +119,8 @@ pub enum End {
     TimedOut,
     /// The client was told that the operation was not executed.
     Refused,
-    /// Any other response: a service error, an expired session, or a reply that is no longer cached.
+    /// Any other response: a service error, an expired session, or a reply that is no longer
+    /// cached.
     Failed,
 }
 

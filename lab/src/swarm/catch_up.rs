@@ -50,8 +50,8 @@ const FIRST_WINDOW: f64 = 65_536.0;
 /// Round trips besides those of the transfer: a proof, a PeerHello, a heartbeat, the search for
 /// the end of the log, the offer of a snapshot, and the last piece.
 const PREPARATIONS: f64 = 6.0;
-/// Time until the transfer begins: a follower retransmits its PeerHello after 100 ms, and a heartbeat
-/// follows.
+/// Time until the transfer begins: a follower retransmits its PeerHello after 100 ms, and a
+/// heartbeat follows.
 const BEGUN_WITHIN: Duration = Duration::from_millis(110);
 /// Longest pause after a lost Append or a fetch without a reply.
 const RETRIED_WITHIN: Duration = Duration::from_millis(256);

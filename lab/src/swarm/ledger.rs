@@ -1,12 +1,13 @@
-//! The service of the phase of [timelines](super::timelines), and the audit of what its clients learn.
+//! The service of the phase of [timelines](super::timelines), and the audit of what its clients
+//! learn.
 //!
 //! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the receipts of the
 //! clients with the lists of backups and replicas. It checks the promises of protocol.md §3.7:
 //!
 //! - A restored timeline begins with the list of its backup. A recovered one begins with each
 //!   acknowledged write that its survivor had.
-//! - Behind that, a timeline has exactly the writes that it has acknowledged. So no write of a replaced
-//!   cluster takes effect in its successor.
+//! - Behind that, a timeline has exactly the writes that it has acknowledged. So no write of a
+//!   replaced cluster takes effect in its successor.
 //! - A replaced cluster acknowledges only writes that one of its own nodes has executed.
 //! - A client learns that its session has ended, before another timeline answers it.
 //! - All tokens of a timeline are above those of earlier ones.
@@ -173,8 +174,8 @@ impl Audit {
         self.present_mut().recovered = Some(recovered);
     }
 
-    /// Records the last entry that a node of the previous timeline has executed. A node that was left
-    /// behind may still learn from a late datagram that an entry is committed.
+    /// Records the last entry that a node of the previous timeline has executed. A node that was
+    /// left behind may still learn from a late datagram that an entry is committed.
     pub(super) fn set_previous_end(&mut self, last: LogIndex) {
         self.previous_end = last;
     }

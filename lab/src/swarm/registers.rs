@@ -47,8 +47,8 @@ const NEWER_SHARE: f64 = 0.15;
 /// Enough bytes for a snapshot of five chunks.
 const PADDING: usize = 33_000;
 
-/// Lengths of long replies: around the ends of the first packets, many packets, and more than a node
-/// sends unasked.
+/// Lengths of long replies: around the ends of the first packets, many packets, and more than a
+/// node sends unasked.
 const REPLY_LENS: [usize; 8] = [17, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
 
 /// For each mutation, the seed of a run that has found it. A release must not contain their names.
@@ -170,8 +170,8 @@ fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
     reply.write(&words.as_flattened()[..wanted - 8]);
 }
 
-/// [`Registers`] that give replies of any length, set timers, send messages and panic on request, in
-/// a program of the version `VERSION`.
+/// [`Registers`] that give replies of any length, set timers, send messages and panic on request,
+/// in a program of the version `VERSION`.
 #[derive(Clone, Debug, Default)]
 pub struct LongRegisters<const VERSION: u32> {
     registers: Registers,

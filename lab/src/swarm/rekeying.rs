@@ -234,7 +234,8 @@ impl Phase<'_> {
         self.world.kill(id);
         let seals = self.world.seals_mut().expect("the world has seals");
         seals.put_back_first_keys(Party::Node(id));
-        // Time passes. In its first second a packet protector demands a proof, which needs the new key anyway.
+        // Time passes. In its first second a packet protector demands a proof, which needs the new
+        // key anyway.
         let all = (1..=NODES).map(Party::Node).chain((0..=CLIENTS).map(Party::Client));
         all.chain([Party::Gateway, Party::Aggregator(0)]).for_each(|party| seals.shift_clock(party, 2_000_000));
         self.world.start_with(id, Launch::default());

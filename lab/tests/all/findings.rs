@@ -199,8 +199,8 @@ impl StateMachine for Verbose {
 }
 
 /// A full leader must not answer a sessionless request with DROP. A follower may hold the request
-/// and send a ForwardIds message, so that it is executed later. The DROP would have told the client that it is
-/// certainly not executed.
+/// and send a ForwardIds message, so that it is executed later. The DROP would have told the client
+/// that it is certainly not executed.
 #[test]
 fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
     let mut consistent = true;

@@ -135,7 +135,8 @@ fn recent_seeds_are_clean() {
         602_853_889_633,
         // A follower in step got the entries from the leader's journal one read for each timeout.
         193_870_509_926,
-        // False alarm: 126 messages overtook a reply, and a packet protector's window had only 64 packets.
+        // False alarm: 126 messages overtook a reply, and a packet protector's window had only 64
+        // packets.
         249_459_186_776,
         // False alarm: a replier needed a snapshot, and had asked a dead node for it.
         18_442_242_590_492_043_160,
@@ -161,7 +162,8 @@ fn recent_seeds_are_clean() {
         317_051_886_858,
         // The aggregator told all nodes of each late acknowledgement.
         426_848_803_214,
-        // The steady-state check began before a node with a wrong clock had announced itself to a new gateway.
+        // The steady-state check began before a node with a wrong clock had announced itself to a
+        // new gateway.
         1_092_001_589_787,
         // A node deleted its damaged tables for those of the only other node that had some, which then died.
         890_606_916_409,
@@ -207,7 +209,8 @@ const KEPT_WITH_BUNDLES: &[u64] = &[
     766205884277,
     398488350659,
     18442242901801721075,
-    // The steady-state check began before the lost messages of the last write had arrived, and paid for their repair.
+    // The steady-state check began before the lost messages of the last write had arrived, and paid
+    // for their repair.
     18442244645559382752,
 ];
 
@@ -216,7 +219,8 @@ const KEPT: &[u64] = &[
     18442251034987038639,
     // A release left out a node, and a check waited for the next incarnation of that node.
     132687130523,
-    // The budget of the steady-state check had no price for new state hashes, for ForwardIds, and for a client's probe.
+    // The budget of the steady-state check had no price for new state hashes, for ForwardIds, and
+    // for a client's probe.
     18442242661490377430,
     // Clients with direct reads starved at the busy leader, while other clients used the followers.
     679914930718,
@@ -240,13 +244,16 @@ const KEPT: &[u64] = &[
     // A check waited for a timer that the service had cancelled.
     18442248292778773358,
     635007523603,
-    // A follower fetched an earlier long request while a check measured the traffic of the steady-state check.
+    // A follower fetched an earlier long request while a check measured the traffic of the
+    // steady-state check.
     688658230936,
-    // A witness restarted with an old commit index, forgot a newer member, and accepted its stale store.
+    // A witness restarted with an old commit index, forgot a newer member, and accepted its stale
+    // store.
     217903098191,
     // A short queue lost the copies for the last nodes in every round of a long request, without end.
     18442241840594081407,
-    // A check refused a reply to the address of a valid token, which an attacker can pass on to a client.
+    // A check refused a reply to the address of a valid token, which an attacker can pass on to a
+    // client.
     18442244137248207899,
     // A worker behind a router executed two copies of a request, and the client joined both replies.
     342571446768,
@@ -277,7 +284,8 @@ const KEPT: &[u64] = &[
     5003059,
     // A snapshot that waited for a slow service counted as all the entries that it covers.
     520801177198,
-    // The reply to a first copy counted for the latest one, so all waiting operations were repeated.
+    // The reply to a first copy counted for the latest one, so all waiting operations were
+    // repeated.
     572034493130,
     // The replica with workers got a pull before it had sent the reply.
     1051094737852,
@@ -286,7 +294,8 @@ const KEPT: &[u64] = &[
     18442244468547711493,
     // A lone client with long requests was slow for seconds after an overload.
     614451720907,
-    // A leader with a queue in its socket fetched requests known by ForwardIds, and took itself for deaf.
+    // A leader with a queue in its socket fetched requests known by ForwardIds, and took itself for
+    // deaf.
     870301732297,
     // Long requests expired in the leader's queue, behind short ones that had passed them.
     259356065842,
@@ -343,7 +352,8 @@ const KEPT: &[u64] = &[
     // Keep-alives that a deaf leader did not answer held the only credit of a gateway.
     874926221200,
     387674790145,
-    // ForwardIds messages of a follower that needed a snapshot moved the leader's log beyond each snapshot.
+    // ForwardIds messages of a follower that needed a snapshot moved the leader's log beyond each
+    // snapshot.
     713782715988,
     // Each snapshot was too old when the follower asked for it again.
     533216048786,
@@ -352,7 +362,8 @@ const KEPT: &[u64] = &[
     // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long
     // one.
     171676150287,
-    // A deaf leader ignored ForwardIds messages about an unanswered request that only its own log still had.
+    // A deaf leader ignored ForwardIds messages about an unanswered request that only its own log
+    // still had.
     20593402625,
     // The swarm waited for the uncommitted move of a node that was cut off from the leader for
     // good.

@@ -178,8 +178,8 @@ impl RunningRole {
         self.relocator.clone()
     }
 
-    /// Returns a function that gives the role a packet protector with other keys. The role adopts it before it
-    /// reads the next packets, and senders prove themselves again as after a restart.
+    /// Returns a function that gives the role a packet protector with other keys. The role adopts
+    /// it before it reads the next packets, and senders prove themselves again as after a restart.
     pub fn rekeyer(&self) -> impl Fn(ProtectorConfig) + Send + use<> {
         let (rekeyer, waker) = (self.rekeyer.clone(), self.stopper.waker.clone());
         move |config| {

@@ -79,7 +79,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if !keys.can_sign_backups() {
             tell("warning: only the key file of the cluster can sign a backup, so `cluster restore` will need --trust");
         } else if !is_new {
-            // The snapshot store has kept the file that was there, and anyone may have written that.
+            // The snapshot store has kept the file that was there, and anyone may have written
+            // that.
             keys.verify_backup(&path).map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
         } else {
             keys.sign_backup(&args.directory, &info).map_err(Failure::new)?;

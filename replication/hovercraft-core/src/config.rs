@@ -154,10 +154,11 @@ pub struct Timing {
     /// Maximum time before an unacknowledged Append is retransmitted, unless two round trips to the
     /// follower take longer.
     pub append_retry_max: Duration,
-    /// H: time for which a follower holds an unordered request before it sends the leader a ForwardIds message.
+    /// H: time for which a follower holds an unordered request before it sends the leader a
+    /// ForwardIds message.
     pub forward_ids_after: Duration,
-    /// D: interval over which the leader measures how many requests it received only through ForwardIds messages.
-    /// A leader that misses the clients' multicast hands over leadership.
+    /// D: interval over which the leader measures how many requests it received only through
+    /// ForwardIds messages. A leader that misses the clients' multicast hands over leadership.
     pub deaf_window: Duration,
     /// Time after which a leader hands over leadership if it has committed entries to execute,
     /// executes none, and another node makes progress. The same holds if its disk is late for so

@@ -137,9 +137,9 @@ impl RoundTrip {
 
     /// Records a reply that came `elapsed` after the first copy of its message.
     ///
-    /// If the message was retransmitted, the round trip may be shorter. Such replies still raise the
-    /// longest wait step by step. Otherwise every message to a distant node would be repeated, and
-    /// its round trip would never be measured.
+    /// If the message was retransmitted, the round trip may be shorter. Such replies still raise
+    /// the longest wait step by step. Otherwise every message to a distant node would be repeated,
+    /// and its round trip would never be measured.
     pub(crate) fn answered(&mut self, elapsed: Duration, was_retransmitted: bool) {
         if was_retransmitted {
             let before = self.bound.max(self.near_wait_max);

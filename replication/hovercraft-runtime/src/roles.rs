@@ -248,8 +248,8 @@ struct RoleSockets {
     joined: Vec<UdpSocket>,
 }
 
-/// Starts a role. `protector` derives the role's packet protector from the keys, and is called again whenever the
-/// key file is replaced.
+/// Starts a role. `protector` derives the role's packet protector from the keys, and is called
+/// again whenever the key file is replaced.
 fn start<R: Role>(
     config: &ClusterConfig,
     core: R,

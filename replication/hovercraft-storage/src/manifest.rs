@@ -66,7 +66,8 @@ impl Manifest {
         self.db.get(IDENTITY)?.map(|bytes| identity::parse(&bytes)).transpose()
     }
 
-    /// Writes the whole manifest of a new store, which has only `segment`. From here on, the store exists.
+    /// Writes the whole manifest of a new store, which has only `segment`. From here on, the store
+    /// exists.
     pub(super) fn initialize(
         &self,
         identity: &Identity,

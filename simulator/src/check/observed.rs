@@ -1,7 +1,8 @@
 //! A state machine that records what it executes, and checks the invariants of the service.
 //!
 //! It also stands for a fault that damages the state of one replica. The damage changes the state
-//! hash and travels with snapshots, but changes no reply. So the checks of replies need no exemption.
+//! hash and travels with snapshots, but changes no reply. So the checks of replies need no
+//! exemption.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};

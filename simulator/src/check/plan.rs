@@ -24,7 +24,8 @@ pub(crate) struct Plan {
     pub(crate) new: Build,
     /// The program with which the cluster begins, if it is upgraded.
     pub(crate) old: Option<Build>,
-    /// Returns a request for the steady-state check. Without it, the steady-state check draws requests like a client.
+    /// Returns a request for the steady-state check. Without it, the steady-state check draws
+    /// requests like a client.
     pub(crate) probe: Option<fn(Kind) -> Bytes>,
     pub(crate) models: Vec<Model>,
     /// Whether equal seeds are known to give equal runs.

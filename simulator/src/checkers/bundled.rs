@@ -2,7 +2,8 @@
 //!
 //! The applier gets each operation that the entry holds, with its own head and body. Each takes one
 //! *number*, which the service sees as its index. This module counts the numbers from the log, so
-//! that the [judge](mod@crate::check) of a run finds the call behind each reply without asking a node.
+//! that the [judge](mod@crate::check) of a run finds the call behind each reply without asking a
+//! node.
 
 use std::collections::BTreeMap;
 

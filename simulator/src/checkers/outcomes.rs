@@ -45,7 +45,8 @@ impl Outcomes {
     /// Checks the first packet of a copy of an operation.
     ///
     /// # Errors
-    /// The client retransmits a request without a session, or has changed the name of the operation.
+    /// The client retransmits a request without a session, or has changed the name of the
+    /// operation.
     pub fn sends(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
         let (first, at) = *self.sent.entry(ticket).or_insert((*header, now));
         if header.extensions.session.is_none() && at < now {

@@ -1,9 +1,9 @@
 //! An applier sends exactly the replies that its work demands (protocol.md §3.3, §5.7, §7.8).
 //!
 //! Clients retransmit their requests, so a missing reply or one from the wrong node only costs them
-//! time. The checker derives each response from the work, its effect and the reply of the service. The
-//! reply must leave by the next flush, and no other one may. [`super::session_model`] checks the
-//! effects, and the session table from which retransmissions are answered.
+//! time. The checker derives each response from the work, its effect and the reply of the service.
+//! The reply must leave by the next flush, and no other one may. [`super::session_model`] checks
+//! the effects, and the session table from which retransmissions are answered.
 
 use std::collections::VecDeque;
 

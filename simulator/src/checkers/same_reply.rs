@@ -23,7 +23,8 @@ pub struct SameReply {
     /// so that there is one reply whatever entry it names.
     replies: Recent<(u64, u64, Option<LogIndex>), Reply, HISTORY_MAX>,
     reads: Recent<(u64, u64), (), HISTORY_MAX>,
-    /// The second response to each read that is not the last operation of the entry with this index.
+    /// The second response to each read that is not the last operation of the entry with this
+    /// index.
     inner_reads: Recent<(u64, u64, Option<LogIndex>), Option<Vec<u8>>, HISTORY_MAX>,
 }
 

@@ -1,5 +1,5 @@
-//! The promises of the protectors (protocol.md §3.5), checked for each packet that a protector seals or
-//! passes on:
+//! The promises of the protectors (protocol.md §3.5), checked for each packet that a protector
+//! seals or passes on:
 //!
 //! - No two packets have the same key, salt and number, and no body is readable.
 //! - A protector passes on only packets that a protector has sealed, and only unaltered.
@@ -108,14 +108,14 @@ impl SealedPackets {
         ProtectorId(self.protectors.len() - 1)
     }
 
-    /// Records that the key file of a protector has taken so many steps of replacements. Three steps
-    /// replace one secret.
+    /// Records that the key file of a protector has taken so many steps of replacements. Three
+    /// steps replace one secret.
     pub fn has_keys_after(&mut self, protector: ProtectorId, steps: u32) {
         self.protectors[protector.0].steps = steps;
     }
 
-    /// Checks a packet whose key a protector does not know. The check needs a world in which each packet
-    /// arrives only where it was sent.
+    /// Checks a packet whose key a protector does not know. The check needs a world in which each
+    /// packet arrives only where it was sent.
     ///
     /// # Errors
     /// A replacement of keys has locked the sender out too early.
@@ -137,8 +137,9 @@ impl SealedPackets {
         Ok(())
     }
 
-    /// Checks a packet that a protector has sealed at the time `now` on its clock. `plain` is the packet
-    /// without its seal, unless the protector has written it. `receiver` is set if there is only one.
+    /// Checks a packet that a protector has sealed at the time `now` on its clock. `plain` is the
+    /// packet without its seal, unless the protector has written it. `receiver` is set if there is
+    /// only one.
     ///
     /// # Errors
     /// The packet repeats a number, or its body is readable.

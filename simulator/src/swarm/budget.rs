@@ -345,8 +345,9 @@ impl Prices {
         self.message(request) * (self.to_nodes + replicas) + (self.message(reply) + questions) * self.answers
     }
 
-    /// The further traffic of an operation whose request only one node has (§7.1): the ForwardIds, and a
-    /// search in which each other node may ask all its peers. The client may send it again meanwhile.
+    /// The further traffic of an operation whose request only one node has (§7.1): the ForwardIds,
+    /// and a search in which each other node may ask all its peers. The client may send it again
+    /// meanwhile.
     fn forward_ids(&self, lengths: Lengths) -> Cost {
         let others = self.members - 1.0;
         let search = self.message(0) * 2.0 * others + self.message(lengths.0);

@@ -85,7 +85,8 @@ pub enum FaultKind {
     Forgery,
     /// An attacker without a key sends recorded datagrams again.
     Replay,
-    /// The clock of one machine's packet protectors jumps, or time passes for all packet protectors.
+    /// The clock of one machine's packet protectors jumps, or time passes for all packet
+    /// protectors.
     ProtectorClock,
     /// A client or a network role reads its key file again.
     KeyReload,

@@ -176,8 +176,8 @@ pub struct Options {
     pub only: Option<BTreeSet<FaultId>>,
     /// A fault that never ends, if the group can afford it.
     pub lasting: Option<LastingFault>,
-    /// Whether the run ends with a steady-state check: a phase without faults, in which the network loses all
-    /// retransmissions, and then the leader dies.
+    /// Whether the run ends with a steady-state check: a phase without faults, in which the network
+    /// loses all retransmissions, and then the leader dies.
     pub steady_state: bool,
     /// Whether the initial members start at different times.
     pub late_starts: bool,

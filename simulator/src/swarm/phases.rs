@@ -186,8 +186,9 @@ fn recover(
     injector: &mut Injector,
     watch: &ErrorWatch,
 ) -> Option<String> {
-    // A deaf leader needs a ForwardIds message for each request. A gateway may admit only one at a time, and so too few
-    // for the leader to notice its deafness, while the refused clients back off.
+    // A deaf leader needs a ForwardIds message for each request. A gateway may admit only one at a
+    // time, and so too few for the leader to notice its deafness, while the refused clients back
+    // off.
     let is_slow = options.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
     let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
     let (end, helps_from) = (world.now() + bound, world.now() + damage::HELP_AFTER);

@@ -1,4 +1,5 @@
-//! Faults of the packet protectors in a run with seals: clocks that jump, and new packet protectors in running processes.
+//! Faults of the packet protectors in a run with seals: clocks that jump, and new packet protectors
+//! in running processes.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +10,8 @@ use rand::seq::IndexedRandom;
 use super::fault_kinds::FaultId;
 use crate::{Party, World};
 
-/// Maximum jumps of a clock, in seconds. Packet protectors tolerate 1 s, renew a salt after 30 s, and forget it
-/// after 40 s.
+/// Maximum jumps of a clock, in seconds. Packet protectors tolerate 1 s, renew a salt after 30 s,
+/// and forget it after 40 s.
 const JUMPS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
 
 /// The clocks that return when their fault ends, each with its jump in microseconds.
@@ -18,8 +19,8 @@ const JUMPS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
 pub(super) struct SealFaults(BTreeMap<FaultId, (Party, i64)>);
 
 impl SealFaults {
-    /// Lets time pass for all packet protectors, or makes the clock of one machine jump in either direction.
-    /// Half of these clocks stay wrong for the rest of the run.
+    /// Lets time pass for all packet protectors, or makes the clock of one machine jump in either
+    /// direction. Half of these clocks stay wrong for the rest of the run.
     pub(super) fn jump(&mut self, world: &mut World, id: FaultId, rng: &mut SmallRng) -> Option<()> {
         let (parties, most) = (parties(world), JUMPS.choose(rng)? * 1_000_000);
         let seals = world.seals_mut()?;

@@ -1,5 +1,5 @@
-//! The last phase of a run: a steady-state check. The cluster has recovered, and no fault disturbs it any more.
-//! From now on it must work as well as a new one, whatever has happened before.
+//! The last phase of a run: a steady-state check. The cluster has recovered, and no fault disturbs
+//! it any more. From now on it must work as well as a new one, whatever has happened before.
 //!
 //! Clients hide many mistakes, because they send their requests again. So the network loses all
 //! retransmissions now: each operation must be answered because of its first copy. Then the leader
@@ -116,8 +116,8 @@ impl SteadyStateCheck<'_> {
             }
             world.run_for(REST);
         }
-        // A follower may have yet to fetch a request that a ForwardIds message has just brought to the leader.
-        // That traffic, and the reply, do not belong to the check.
+        // A follower may have yet to fetch a request that a ForwardIds message has just brought to
+        // the leader. That traffic, and the reply, do not belong to the check.
         let has_followers = self.is_healthy && self.options.mode != Mode::Unreplicated;
         if has_followers && lagging(world, |leader| leader.consensus().log().last()).is_some() {
             world.run_for(REST);
@@ -126,7 +126,8 @@ impl SteadyStateCheck<'_> {
         }
         let before = elections(world);
         let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
-        // Nodes retransmit no question for a read index. So the check's reads release those that still wait.
+        // Nodes retransmit no question for a read index. So the check's reads release those that
+        // still wait.
         let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.
@@ -255,8 +256,8 @@ impl SteadyStateCheck<'_> {
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
         }
-        // A ForwardIds message takes longer than the shortest sessions last. A deaf leader learns of each request
-        // that way, and any leader of a direct read that is a write for the nodes.
+        // A ForwardIds message takes longer than the shortest sessions last. A deaf leader learns
+        // of each request that way, and any leader of a direct read that is a write for the nodes.
         let is_by_forward_ids =
             !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_forward_ids(last));
         // The timeout of a direct read is longer too, and a client tries each dead member once.
@@ -298,7 +299,8 @@ impl SteadyStateCheck<'_> {
         let Some(leader) = world.leader() else { return Err("there is no leader any more".to_owned()) };
         // The request of a client in mode `raft` dies with its leader. A request that may only wait
         // for a short time does not always survive an election. A log that keeps fewer entries than
-        // these requests and their tick entries no longer says which answers the dead leader has owed.
+        // these requests and their tick entries no longer says which answers the dead leader has
+        // owed.
         let survive = self.options.mode.is_spread()
             && self.options.order_age_max >= Duration::from_secs(1)
             && self.options.retained_entries_max > 2 * AT_DEATH;
@@ -372,9 +374,10 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 
 /// Counts, for each host, the events after which a client may have to retransmit. A replier that
 /// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
-/// drops old requests. A packet protector refuses a sender that has yet to prove itself, and the packet protector of that
-/// sender does not always retransmit the packet (protocol.md §3.5). A client's packet protector with a small window
-/// takes a reply for a copy if a burst of the service's messages has overtaken it.
+/// drops old requests. A packet protector refuses a sender that has yet to prove itself, and the
+/// packet protector of that sender does not always retransmit the packet (protocol.md §3.5). A
+/// client's packet protector with a small window takes a reply for a copy if a burst of the
+/// service's messages has overtaken it.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         let counters = node.counters();

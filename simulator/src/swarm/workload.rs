@@ -277,7 +277,8 @@ impl Workload {
         _ = self.send(world, number, kind, request, cancel_at);
     }
 
-    /// Submits a request of this kind for the steady-state check. Returns false if the client has none.
+    /// Submits a request of this kind for the steady-state check. Returns false if the client has
+    /// none.
     ///
     /// # Errors
     /// The client has reached its limits.

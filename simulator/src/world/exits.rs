@@ -55,8 +55,8 @@ impl Failovers {
         self.since.get_or_insert((now, commit));
     }
 
-    /// Records that a client has the reply to the entry `index`. That ends the failover if the entry
-    /// was committed after the leader's exit.
+    /// Records that a client has the reply to the entry `index`. That ends the failover if the
+    /// entry was committed after the leader's exit.
     pub(super) fn answered(&mut self, now: Instant, index: Option<LogIndex>) {
         if let Some((since, commit)) = self.since
             && index.is_some_and(|index| index > commit)

@@ -548,9 +548,9 @@ impl Host {
         process.receive(local, local - now.since(arrived), datagram)
     }
 
-    /// Ends a sync or a snapshot store job that the process with the number `started` has requested, and
-    /// schedules the end of the next one. Returns whether the node has learnt of it, which it does not
-    /// if it is paused or if that process has ended.
+    /// Ends a sync or a snapshot store job that the process with the number `started` has
+    /// requested, and schedules the end of the next one. Returns whether the node has learnt of it,
+    /// which it does not if it is paused or if that process has ended.
     pub(super) fn end_storage_work(&mut self, notice: Notice, started: u64, event_queue: &mut EventQueue) -> bool {
         let Some(process) = &mut self.process else { return false };
         if started != self.starts || self.backlog.defer(notice) {
@@ -574,7 +574,8 @@ impl Host {
         true
     }
 
-    /// Schedules the end of a sync or a snapshot store job that takes the time `wait`, if one has begun.
+    /// Schedules the end of a sync or a snapshot store job that takes the time `wait`, if one has
+    /// begun.
     pub(super) fn schedule_storage_work(&self, notice: Notice, wait: Option<Duration>, event_queue: &mut EventQueue) {
         if let Some(wait) = wait {
             event_queue.schedule_after(wait, ScheduledEvent::Stored { id: self.id, process: self.starts, notice });

@@ -1259,8 +1259,8 @@ impl World {
         self.checkers[0].numbers().last_of(index)
     }
 
-    /// Returns the index that the service has seen for an operation in the bundle that its reply names.
-    /// `None` if that entry is no bundle with the operation.
+    /// Returns the index that the service has seen for an operation in the bundle that its reply
+    /// names. `None` if that entry is no bundle with the operation.
     pub(crate) fn number_in_bundle(&mut self, client: usize, completion: &Completion) -> Option<u64> {
         let name = self.clients[client].own_fate().name(completion.ticket)?;
         self.checkers[0].numbers().within(completion.entry_index?, name)
@@ -1809,8 +1809,9 @@ impl World {
         self.reload_keys(party);
     }
 
-    /// Makes a client or a network role read its key file again, which gives it a new packet protector. If the
-    /// key of a client has changed, its operations in flight get time to complete.
+    /// Makes a client or a network role read its key file again, which gives it a new packet
+    /// protector. If the key of a client has changed, its operations in flight get time to
+    /// complete.
     pub fn reload_keys(&mut self, party: Party) {
         match (party, &mut self.seals) {
             (Party::Client(number), Some(seals)) => {
@@ -1858,8 +1859,8 @@ impl World {
         datagrams.into_iter().for_each(|datagram| self.launch(sender, datagram));
     }
 
-    /// Returns a datagram as its receiver's core sees it, or `None` if the packet protector keeps it. Sends the
-    /// packet protector's own reaction.
+    /// Returns a datagram as its receiver's core sees it, or `None` if the packet protector keeps
+    /// it. Sends the packet protector's own reaction.
     fn open(&mut self, datagram: Datagram) -> Option<Datagram> {
         let (now, me, date) = (self.now(), datagram.to, self.date(datagram.to));
         let Some(seals) = &mut self.seals else { return Some(datagram) };

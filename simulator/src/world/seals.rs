@@ -1,13 +1,13 @@
 //! The protectors of all processes in a world with seals, and the key files of their machines
 //! (protocol.md §3.5).
 //!
-//! Each process has the real [`PacketProtector`], configured as in a real cluster. A node has one for its
-//! network thread, and in half of its processes another one for its apply thread. Clients with an
-//! even number own the cluster's key file, and so do operators. Each other client has a key of its
-//! own.
+//! Each process has the real [`PacketProtector`], configured as in a real cluster. A node has one
+//! for its network thread, and in half of its processes another one for its apply thread. Clients
+//! with an even number own the cluster's key file, and so do operators. Each other client has a key
+//! of its own.
 //!
-//! A protector reads the time of day of its machine, plus an error that only the protectors of that machine
-//! see. So a run can reach the times after which protectors renew and forget salts.
+//! A protector reads the time of day of its machine, plus an error that only the protectors of that
+//! machine see. So a run can reach the times after which protectors renew and forget salts.
 
 use std::collections::BTreeMap;
 
@@ -147,7 +147,8 @@ impl Seals {
         self.machines.entry(party).or_default().clock_error += micros;
     }
 
-    /// Returns the counters of the protector that receives for the current or last process of a party.
+    /// Returns the counters of the protector that receives for the current or last process of a
+    /// party.
     pub fn counters(&self, party: Party) -> Option<&ProtectorCounters> {
         Some(self.machines.get(&party)?.protectors.first()?.1.counters())
     }
@@ -170,8 +171,8 @@ impl Seals {
         self.machines.entry(Party::Client(client)).or_default().change.get_or_insert_default();
     }
 
-    /// Gives a process new protectors with the keys of its machine. `addresses` are those of a running node, and
-    /// `date` is the time of day of the machine.
+    /// Gives a process new protectors with the keys of its machine. `addresses` are those of a
+    /// running node, and `date` is the time of day of the machine.
     pub(super) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
         let machine = self.machines.entry(party).or_default();
         let (secrets, now) = (machine.file.as_ref().unwrap_or(&self.first), machine.time(date));
@@ -285,8 +286,8 @@ impl Seals {
         (datagrams, found)
     }
 
-    /// Lets the protector of its receiver open a datagram. Returns the datagram without its seal, unless
-    /// the protector keeps it from the process, and the verdict of the checker.
+    /// Lets the protector of its receiver open a datagram. Returns the datagram without its seal,
+    /// unless the protector keeps it from the process, and the verdict of the checker.
     pub(super) fn open(
         &mut self,
         now: Instant,
@@ -312,8 +313,9 @@ impl Seals {
         (Some(Datagram { what, packet, sealed: None, ..*sealed }), self.checker.passed(*id, sealed.from, sealed.wire()))
     }
 
-    /// Returns the next message of a protector to another: its destination, the packet, and the verdict
-    /// of the checker. The protector sends it from the port at which the last datagram has arrived.
+    /// Returns the next message of a protector to another: its destination, the packet, and the
+    /// verdict of the checker. The protector sends it from the port at which the last datagram has
+    /// arrived.
     pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<(Address, Bytes, checkers::Result)> {
         let machine = self.machines.get_mut(&party)?;
         let now = machine.time(date);

@@ -228,7 +228,8 @@ impl SnapshotStore {
         matches!(self.work.front(), Some(Job::Work(SnapshotStoreWork::Seal)))
     }
 
-    /// Returns the index of the received snapshot that the snapshot store is checking, if there is one.
+    /// Returns the index of the received snapshot that the snapshot store is checking, if there is
+    /// one.
     pub(super) fn sealed_index(&self) -> Option<LogIndex> {
         self.is_sealing().then(|| self.kept.receiving())?.map(|info| info.index)
     }
@@ -253,8 +254,8 @@ impl SnapshotStore {
         self.kept.open(info.id)
     }
 
-    /// Returns the term of the last entry in the snapshot of this index, if the snapshot store has that
-    /// snapshot.
+    /// Returns the term of the last entry in the snapshot of this index, if the snapshot store has
+    /// that snapshot.
     pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.kept.list().into_iter().chain(self.checkpoint()).find(|info| info.index == index).map(|info| info.term)
     }

@@ -50,7 +50,8 @@ pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
     }
 }
 
-/// Adds the counters of a packet protector that show what it has refused, with names that start with `protector_`.
+/// Adds the counters of a packet protector that show what it has refused, with names that start
+/// with `protector_`.
 pub(super) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCounters) {
     for (name, count) in [
         ("protector_opened", counters.packets_opened),

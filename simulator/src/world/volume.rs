@@ -61,7 +61,8 @@ struct Counters {
     slow_steps: u64,
 }
 
-/// The storage of a host. A node that is not durable has no drive, and keeps its snapshot store in memory.
+/// The storage of a host. A node that is not durable has no drive, and keeps its snapshot store in
+/// memory.
 pub struct Volume {
     node: NodeId,
     drive: Option<Drive>,
@@ -300,7 +301,8 @@ impl Volume {
         self.snapshot_store.set_seal_delay(delay);
     }
 
-    /// Returns the index of the received snapshot that the snapshot store is checking, if there is one.
+    /// Returns the index of the received snapshot that the snapshot store is checking, if there is
+    /// one.
     pub(crate) fn sealed_index(&self) -> Option<LogIndex> {
         self.snapshot_store.sealed_index()
     }
@@ -510,8 +512,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Ends the current job of the snapshot store. Returns the event for the node, and the duration of the
-    /// next job.
+    /// Ends the current job of the snapshot store. Returns the event for the node, and the duration
+    /// of the next job.
     pub(super) fn end_job(&mut self) -> Result<(Option<SnapshotStoreEvent>, Option<Duration>), StorageError> {
         let snapshot_store = &mut self.snapshot_store;
         if let (Some(drive), Some(own)) = (&mut self.drive, snapshot_store.discarded()) {

@@ -1,10 +1,10 @@
 //! Authentication and encryption of R2P2 packets (protocol.md §3.5). This crate performs no I/O:
 //! the time and random bytes are arguments.
 //!
-//! A [`PacketProtector`] stands between the sockets and the cores of one thread. It *seals* every packet that
-//! leaves, and *opens* every packet that arrives. The cores see packets without a seal. A request
-//! then carries the extension *key* with the number and the rights of the key that its client has
-//! proved.
+//! A [`PacketProtector`] stands between the sockets and the cores of one thread. It *seals* every
+//! packet that leaves, and *opens* every packet that arrives. The cores see packets without a seal.
+//! A request then carries the extension *key* with the number and the rights of the key that its
+//! client has proved.
 //!
 //! # Guarantees
 //!
@@ -17,14 +17,15 @@
 //!   receives packets at its address.
 //!
 //! # Contract with the driver
-//! Create one protector for each thread that sends, with a new random [`ProtectorConfig::seed`]. After
-//! calls of [`PacketProtector::open`], send what [`PacketProtector::poll_control`] returns. Use a new [`Batch`] for new
-//! packets. [`ClusterSecrets`] configures the protector of each kind of process.
+//! Create one protector for each thread that sends, with a new random [`ProtectorConfig::seed`].
+//! After calls of [`PacketProtector::open`], send what [`PacketProtector::poll_control`] returns.
+//! Use a new [`Batch`] for new packets. [`ClusterSecrets`] configures the protector of each kind of
+//! process.
 //!
 //! # Salts
-//! Each protector seals under a *salt* of its own, which has the time of its creation, and counts its
-//! packets. Every salt has its own key for AES-128-GCM. The count and [`Batch::random`] form the
-//! nonce.
+//! Each protector seals under a *salt* of its own, which has the time of its creation, and counts
+//! its packets. Every salt has its own key for AES-128-GCM. The count and [`Batch::random`] form
+//! the nonce.
 //!
 //! A protector accepts an unknown salt at once if it is new. Otherwise it sends a *challenge*, and
 //! accepts the salt when its owner returns it. So wrong clocks cost a round trip.

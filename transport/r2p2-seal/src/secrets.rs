@@ -140,7 +140,8 @@ impl ClusterSecrets {
         AggregatorKeys { roles: derive(&self.members, ROLES), aggregation: derive(&self.members, AGGREGATION) }
     }
 
-    /// Configures the protector for one thread of a node. `sockets` are the node's sockets, by index.
+    /// Configures the protector for one thread of a node. `sockets` are the node's sockets, by
+    /// index.
     pub fn protector(
         &self,
         blank: ProtectorConfig,

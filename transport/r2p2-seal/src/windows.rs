@@ -86,8 +86,8 @@ impl Windows {
     /// Whether a running node can be sealing FEEDBACK under this salt.
     ///
     /// An announcement shows a wrong clock only when it has an unknown salt. After a step of either
-    /// clock, the known salt may last for as long as this protector remembers it. So FEEDBACK may be that
-    /// old, or that far ahead.
+    /// clock, the known salt may last for as long as this protector remembers it. So FEEDBACK may
+    /// be that old, or that far ahead.
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
         now.abs_diff(salt.time()) <= FORGET_AFTER
             || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)

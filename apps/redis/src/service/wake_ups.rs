@@ -1,8 +1,9 @@
 //! Front ends that were told of elements for their blocked clients, and have not yet answered.
 //!
 //! The service cannot know whether a front end is alive, except for the one whose request it
-//! executes. So it gives elements only to waiters of that front end. It sends a *wake-up* to any other, which
-//! then collects them with a request of its own. A dead front end never does, and loses nothing.
+//! executes. So it gives elements only to waiters of that front end. It sends a *wake-up* to any
+//! other, which then collects them with a request of its own. A dead front end never does, and
+//! loses nothing.
 //!
 //! To keep the order of the waiters, a woken front end has its turn for [`TIMEOUT`]. After
 //! that, younger waiters pass it until it answers.

@@ -103,8 +103,8 @@ fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     let began = s.now();
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2, "the write succeeds without a retransmission");
     let took = s.now().since(began);
-    // The first Append is retransmitted without an arm id after at most 1 ms, because round trips are
-    // short.
+    // The first Append is retransmitted without an arm id after at most 1 ms, because round trips
+    // are short.
     assert!(took < Duration::from_millis(5), "{took:?}");
     s.until("the leader does without the aggregator", |world| {
         world.node(leader).unwrap().counters().agg_commits_missed == 1

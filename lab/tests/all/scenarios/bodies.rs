@@ -121,8 +121,8 @@ fn a_follower_that_is_behind_sends_no_forward_ids_for_old_requests() {
 /// §7.1 [its ForwardIds messages move the log on, so that each snapshot is too old]
 ///
 /// 1. The leader keeps 10 entries. A follower receives 40 requests, and none of their entries.
-/// 2. The follower waits for a snapshot. Its ForwardIds messages would make the leader order the requests again
-///    and again.
+/// 2. The follower waits for a snapshot. Its ForwardIds messages would make the leader order the
+///    requests again and again.
 #[test]
 fn a_follower_behind_a_short_log_sends_no_forward_ids() {
     let setup = Scenario::cluster(3).with(|config| {
@@ -131,7 +131,8 @@ fn a_follower_behind_a_short_log_sends_no_forward_ids() {
     let mut s = setup.registers();
     let [leader, f, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    // The other follower may forward the id of a retransmission that arrives after its entry has left the log.
+    // The other follower may forward the id of a retransmission that arrives after its entry has
+    // left the log.
     s.lose("forward_ids").not_from(f);
     let appends = s.lose("append").to(f);
     s.client(0).begin_many(40, Add(1, 1));
@@ -234,7 +235,8 @@ fn forward_ids_begin_again_for_a_new_leader() {
 /// The checker of exchanges must take it for progress that a leader gives a body up. The swarm
 /// raised a false alarm with seed 18442242497156279496.
 ///
-/// 1. Only one follower receives 200 requests. Its ForwardIds messages arrive after it has forgotten them.
+/// 1. Only one follower receives 200 requests. Its ForwardIds messages arrive after it has
+///    forgotten them.
 /// 2. The leader asks for one body at a time, so each reply causes its next Fetch. An exchange may
 ///    have 76 datagrams here.
 #[test]

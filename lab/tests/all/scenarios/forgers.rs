@@ -41,8 +41,8 @@ fn forge(packet: &Bytes, change: impl FnOnce(&mut Envelope, &mut Message)) -> By
     [&packet[..header_len], &message.emit(&envelope)[..]].concat().into()
 }
 
-/// Returns what a packet protector passes on if a forger flips those bits of the ciphertext in which `forged`
-/// differs. With a stream cipher alone, that would be `forged`.
+/// Returns what a packet protector passes on if a forger flips those bits of the ciphertext in
+/// which `forged` differs. With a stream cipher alone, that would be `forged`.
 fn through_protectors([sender, receiver]: &mut [PacketProtector; 2], genuine: &Bytes, forged: &[u8]) -> Option<Bytes> {
     let (batch, at) = (Batch { now: 1 << 50, random: 0 }, peer_address(1));
     let mut sealed = sender.seal(batch, 0, at, genuine, true)?.to_vec();

@@ -12,8 +12,8 @@ use simulator::registers::Request::{Add, Get, Set};
 /// ordered.
 const SOON: Duration = Duration::from_millis(500);
 
-/// §7.1 [a leader deaf to client multicast]: it learns of the requests from ForwardIds messages of the followers.
-/// It must transfer leadership to a node that receives the requests itself.
+/// §7.1 [a leader deaf to client multicast]: it learns of the requests from ForwardIds messages of
+/// the followers. It must transfer leadership to a node that receives the requests itself.
 #[test]
 fn a_leader_deaf_to_client_multicast_transfers_leadership() {
     let mut s = Scenario::cluster(3).with(|config| config.client.unicast_after = 1_000_000).registers();

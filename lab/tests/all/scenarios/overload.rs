@@ -19,8 +19,8 @@ const MS: Duration = Duration::from_millis(1);
 ///    bodies.
 /// 2. The copies arrive while that follower is paused for more than 20 ms. When it reads them, its
 ///    log has forgotten the requests.
-/// 3. It must send no ForwardIds messages for them. Otherwise the leader would order them again, and take itself
-///    for deaf.
+/// 3. It must send no ForwardIds messages for them. Otherwise the leader would order them again,
+///    and take itself for deaf.
 #[test]
 fn a_resumed_follower_sends_no_forward_ids_for_old_requests() {
     const MANY: u64 = 10_000;

@@ -179,7 +179,8 @@ fn a_sudden_queue_causes_no_election() {
     }
 }
 
-/// Makes both followers send a ForwardIds message every 25 ms. The leader answers each with Fetches, in vain.
+/// Makes both followers send a ForwardIds message every 25 ms. The leader answers each with
+/// Fetches, in vain.
 fn exchange_forward_ids(s: &mut Scenario, leader: u16) {
     s.lose("request").to(leader);
     s.lose("bodies").to(leader);

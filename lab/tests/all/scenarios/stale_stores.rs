@@ -107,7 +107,8 @@ fn a_stale_store_that_lacks_only_a_start_is_noticed() {
     }
 }
 
-/// §7.5 [the node with a stale store is started several times alone, and so has as many batches as it had lost]
+/// §7.5 [the node with a stale store is started several times alone, and so has as many batches as
+/// it had lost]
 #[test]
 fn a_stale_store_is_noticed_after_several_starts() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);

@@ -54,7 +54,8 @@ impl ChunkReport {
         to.into()
     }
 
-    /// Decodes a report. Any bytes are safe. The checksum is not verified; a snapshot store does that.
+    /// Decodes a report. Any bytes are safe. The checksum is not verified; a snapshot store does
+    /// that.
     pub fn decode(mut from: Bytes) -> Option<Self> {
         if from.try_get_u8().ok()? != CHUNK_MARK {
             return None;

@@ -93,8 +93,8 @@ impl Frozen {
         Self { head, service, tables: tables.into_iter().map(Image::of).collect(), origin }
     }
 
-    /// The [growth](super::ApplyReport::table_growth) of the tables so far, and the generation of the
-    /// state in its store.
+    /// The [growth](super::ApplyReport::table_growth) of the tables so far, and the generation of
+    /// the state in its store.
     pub(crate) fn origin(&self) -> (u64, u64) {
         self.origin
     }

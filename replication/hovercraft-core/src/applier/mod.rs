@@ -184,8 +184,8 @@ impl Applier {
     /// # Panics
     /// - If an entry is not the next one of the log, or comes without its body.
     /// - After a failed [`Applier::restore`].
-    /// - If the work needs a snapshot store. The caller handles such work with [`Applier::freeze`] and
-    ///   [`Applier::restore`].
+    /// - If the work needs a snapshot store. The caller handles such work with [`Applier::freeze`]
+    ///   and [`Applier::restore`].
     pub fn handle(&mut self, work: Work, send: &mut Transmit<'_>) -> Result<Effect, ApplyPanic> {
         if !self.health.is_sound() && !matches!(work, Work::Reset) {
             assert!(!self.health.is_broken(), "an applier cannot go on after an error");
@@ -309,17 +309,18 @@ impl Applier {
         }
     }
 
-    /// Whether the last [`prefetch`](Self::prefetch) has found the tables [cold](ApplyReport::is_cold). The driver
-    /// should then pass it all the work that waits.
+    /// Whether the last [`prefetch`](Self::prefetch) has found the tables
+    /// [cold](ApplyReport::is_cold). The driver should then pass it all the work that waits.
     pub fn is_cold(&self) -> bool {
         self.is_cold
     }
 
-    /// Time after which a driver that has executed `work` sends the waiting replies; see [`Work::slice`].
+    /// Time after which a driver that has executed `work` sends the waiting replies; see
+    /// [`Work::slice`].
     #[inline]
     pub fn slice(&self, work: &Work) -> Duration {
-        /// The slice while each operation waits for the disk. Single replies would make clients send
-        /// single requests, each with a sync and datagrams of its own.
+        /// The slice while each operation waits for the disk. Single replies would make clients
+        /// send single requests, each with a sync and datagrams of its own.
         const WHILE_COLD: Duration = Duration::from_millis(2);
         if self.is_cold { WHILE_COLD } else { work.slice() }
     }
@@ -883,7 +884,8 @@ impl Applier {
     }
 
     /// Returns the work for the leader that follows from the applied state. The driver passes it to
-    /// [`Node::handle_apply_report`](crate::Node::handle_apply_report) together with the applied index.
+    /// [`Node::handle_apply_report`](crate::Node::handle_apply_report) together with the applied
+    /// index.
     pub fn apply_report(&mut self) -> ApplyReport {
         ApplyReport { table_growth: self.table_growth, is_cold: self.is_cold, ..self.replicated.apply_report() }
     }

@@ -39,8 +39,8 @@ impl Numbering {
     }
 
     /// Follows a change of the settings' timeline from `former` to `next`, behind the entry at
-    /// `applied`. The leader has chosen the first token of a new timeline from indices, so the tokens
-    /// here may be further already.
+    /// `applied`. The leader has chosen the first token of a new timeline from indices, so the
+    /// tokens here may be further already.
     pub(super) fn follow(&mut self, applied: LogIndex, former: Timeline, next: Timeline) {
         self.timeline = if next.beginning() == former.beginning() {
             next.with_beginning(self.timeline.beginning())

@@ -99,8 +99,8 @@ pub struct ApplyReport {
 }
 
 impl ApplyReport {
-    /// Whether the node must learn of this apply report at once, if it knows the one `before`. A later
-    /// `due` can wait, because the node wakes at the earlier time anyway.
+    /// Whether the node must learn of this apply report at once, if it knows the one `before`. A
+    /// later `due` can wait, because the node wakes at the earlier time anyway.
     pub fn is_urgent_after(&self, before: &Self) -> bool {
         self.due < before.due
             || (self.clock, self.has_messages, self.has_timers)
@@ -491,8 +491,8 @@ impl Replicated {
         });
     }
 
-    /// Retransmits the messages that a numbered SACK lacks, if `key` owns the session `client`. They
-    /// go to the address that the log has for the session, and not to the SACK's source.
+    /// Retransmits the messages that a numbered SACK lacks, if `key` owns the session `client`.
+    /// They go to the address that the log has for the session, and not to the SACK's source.
     pub(super) fn retransmit(
         &mut self,
         now: Instant,

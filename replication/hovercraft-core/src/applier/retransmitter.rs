@@ -1,10 +1,11 @@
-//! The leader's retransmissions of the messages that one client lacks: [`Retransmitter`] (protocol.md §5.10).
+//! The leader's retransmissions of the messages that one client lacks: [`Retransmitter`]
+//! (protocol.md §5.10).
 //!
 //! The leader retransmits a message only because a SACK names it, so a silent client gets none. The
 //! retransmissions for one SACK are a *round*, and their packets have its label. A SACK returns
 //! the latest label that has arrived. That gives the round trip, and shows that a missing message of
-//! an earlier round is lost and not on its way. So no timeout can retransmit a long message that still
-//! crosses a narrow link.
+//! an earlier round is lost and not on its way. So no timeout can retransmit a long message that
+//! still crosses a narrow link.
 //!
 //! A SACK may lie, so the window does not bound the leader's work. A [`Budget`] does, with limits
 //! for the SACKs in a period and for the messages in a round.
@@ -41,8 +42,8 @@ const SACKS_MAX: u32 = 8;
 /// Time in which SACKs are counted. A client retransmits a SACK only after a longer time.
 const PERIOD: Duration = Duration::from_millis(4);
 
-/// Number of retransmissions that a message adds to the budget. At a loss of 30 %, a message of 1 MiB
-/// needs six.
+/// Number of retransmissions that a message adds to the budget. At a loss of 30 %, a message of 1
+/// MiB needs six.
 const REPEATS: usize = 8;
 
 /// Bytes that a second adds to the budget, so that a repair ends at any loss.

@@ -1,8 +1,9 @@
 //! Messages of the service to clients: [`Unacknowledged`] keeps them until the clients acknowledge
 //! them (protocol.md §5.10).
 //!
-//! The messages and their numbers are replicated state. Their retransmission is not: only the leader
-//! retransmits messages, when a SACK names them, and probes the clients that acknowledge nothing.
+//! The messages and their numbers are replicated state. Their retransmission is not: only the
+//! leader retransmits messages, when a SACK names them, and probes the clients that acknowledge
+//! nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

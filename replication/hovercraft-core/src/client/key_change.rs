@@ -31,8 +31,8 @@ impl KeyChange {
         self.drained_at.unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Returns whether the session of the old key may end now. The caller then replaces its packet protector,
-    /// and calls [`Endpoint::end_key_change`].
+    /// Returns whether the session of the old key may end now. The caller then replaces its packet
+    /// protector, and calls [`Endpoint::end_key_change`].
     ///
     /// With `keeps_session`, the change does not begin while the session is alive.
     pub fn is_drained(&mut self, now: Instant, client: &mut Endpoint, keeps_session: bool) -> bool {

@@ -404,8 +404,8 @@ impl Consensus {
         self.raft.prs().get(peer.raft()).map(|progress| progress.next_idx)
     }
 
-    /// Ends the probing of a peer that has retransmitted its acknowledgement of `matched`, which shows
-    /// that its log matches.
+    /// Ends the probing of a peer that has retransmitted its acknowledgement of `matched`, which
+    /// shows that its log matches.
     ///
     /// The crate waits for a *new* acknowledgement before it changes the peer to state Replicate.
     /// In an idle group that would never arrive.

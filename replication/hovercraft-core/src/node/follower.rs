@@ -369,8 +369,8 @@ impl Follower {
     }
 
     /// Whether the log is full and cannot be compacted, because a slow service has not executed the
-    /// committed entries. The leader retransmits refused Appends, and does not choose such a node as a
-    /// replier (§5.3, §7.4).
+    /// committed entries. The leader retransmits refused Appends, and does not choose such a node
+    /// as a replier (§5.3, §7.4).
     ///
     /// Entries that are not known to be committed do not count. The leader's window limits them,
     /// and the node needs further Appends to learn that they are committed.
@@ -723,8 +723,8 @@ impl Follower {
 
     /// Notes if this log is far behind the leader's, which reaches at least to `theirs`.
     fn note_lag(&mut self, now: Instant, theirs: LogIndex, raft: &Consensus) {
-        // A follower that is further behind sends no ForwardIds messages. A leader recognises at least twice as
-        // many of its newest entries by their requests.
+        // A follower that is further behind sends no ForwardIds messages. A leader recognises at
+        // least twice as many of its newest entries by their requests.
         let lag_max = self.config.limits.retention.requests_min as u64 / 2;
         if theirs > raft.log().last() + lag_max {
             self.note_behind(now);
@@ -764,18 +764,19 @@ impl Follower {
         (index > 0 && index <= raft.persisted()).then(|| (leader.node(), Message::Installed(Installed { index, term })))
     }
 
-    /// Sends the leader a ForwardIds message about requests that have waited too long to be ordered: the leader
-    /// may not have received them.
+    /// Sends the leader a ForwardIds message about requests that have waited too long to be
+    /// ordered: the leader may not have received them.
     ///
     /// Requests that came while this node was far behind, or late, are left out. They may have been
     /// ordered without its knowledge, and so long ago that the leader would not recognise them. The
     /// same holds for bodies that it has fetched for entries which a snapshot has covered since.
     ///
-    /// A leader that marks its entries as overloaded gets no ForwardIds messages. Afterwards, it gets them for
-    /// requests from that time only if their clients have retransmitted them.
+    /// A leader that marks its entries as overloaded gets no ForwardIds messages. Afterwards, it
+    /// gets them for requests from that time only if their clients have retransmitted them.
     ///
     /// A request stays here if the leader fetches it and then replies from its cache, or refuses
-    /// it. Its ForwardIds messages must end all the same, because each of them moves the whole body.
+    /// it. Its ForwardIds messages must end all the same, because each of them moves the whole
+    /// body.
     pub(super) fn send_forward_ids(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
         let now = cx.now;
         let after = self.config.timing.forward_ids_after;

@@ -1,6 +1,7 @@
 //! Decides whether the group is overloaded, and which resource limits it (protocol.md §9).
 //!
-//! The part also measures the load that each reply states, by which clients spread their reads (§5.8).
+//! The part also measures the load that each reply states, by which clients spread their reads
+//! (§5.8).
 //!
 //! The verdict only informs operators. Clients react to the marks of single requests, and an
 //! overloaded node is as ready as any other.

@@ -39,12 +39,12 @@
 //!   [`Node::handle_persisted`] or [`Node::handle_storage_error`]. Only nodes with
 //!   [`NodeConfig::durable`] return it.
 //! - [`Output::Apply`] is work for an [`Applier`](crate::applier::Applier), which may run on
-//!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_apply_report`]
-//!   after their replies have been sent, at once if the node [awaits](Node::awaits_applied) them.
-//!   Hashes of the state are reported to [`Node::handle_digest`], and snapshots to
-//!   [`Node::handle_snapshot_store`].
-//! - [`Output::SnapshotStore`] is work for a [`SnapshotStore`](crate::snapshot::SnapshotStore) or for the
-//!   [`Journal`], which may be slow and must not block the network. It is reported
+//!   another thread. Entries are reported to [`Node::handle_applied`] and
+//!   [`Node::handle_apply_report`] after their replies have been sent, at once if the node
+//!   [awaits](Node::awaits_applied) them. Hashes of the state are reported to
+//!   [`Node::handle_digest`], and snapshots to [`Node::handle_snapshot_store`].
+//! - [`Output::SnapshotStore`] is work for a [`SnapshotStore`](crate::snapshot::SnapshotStore) or
+//!   for the [`Journal`], which may be slow and must not block the network. It is reported
 //!   to [`Node::handle_snapshot_store`].
 //!
 //! # Invariants
@@ -504,14 +504,14 @@ impl Node {
     /// Whether the node waits for the applier to execute entries.
     ///
     /// Otherwise an applier on another thread need not wake the driver for its progress, unless it
-    /// has a hash, has halted, or its apply report [is urgent](ApplyReport::is_urgent_after). The driver reports
-    /// that progress before the next input.
+    /// has a hash, has halted, or its apply report [is urgent](ApplyReport::is_urgent_after). The
+    /// driver reports that progress before the next input.
     pub fn awaits_applied(&self) -> bool {
         self.parts.steady.is_none() || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
     }
 
-    /// Handles the result of [`Applier::apply_report`](crate::applier::Applier::apply_report). The driver
-    /// passes it together with the applied index.
+    /// Handles the result of [`Applier::apply_report`](crate::applier::Applier::apply_report). The
+    /// driver passes it together with the applied index.
     pub fn handle_apply_report(&mut self, apply_report: ApplyReport) {
         self.parts.snapshots.handle_table_growth(apply_report.table_growth);
         self.parts.execution.backlog_mut().set_cold(apply_report.is_cold);
@@ -545,8 +545,8 @@ impl Node {
         }
     }
 
-    /// Handles a report of the snapshot store about work of [`Output::SnapshotStore`], or of the applier about
-    /// [`Work::Snapshot`] and [`Work::Install`].
+    /// Handles a report of the snapshot store about work of [`Output::SnapshotStore`], or of the
+    /// applier about [`Work::Snapshot`] and [`Work::Install`].
     ///
     /// [`Work::Snapshot`]: crate::applier::Work::Snapshot
     /// [`Work::Install`]: crate::applier::Work::Install
@@ -873,7 +873,8 @@ impl Node {
         self.parts.execution.tables_lost_at()
     }
 
-    /// The snapshots in the snapshot store, by index, without those that may contain a diverged state.
+    /// The snapshots in the snapshot store, by index, without those that may contain a diverged
+    /// state.
     pub fn snapshots(&self) -> impl Iterator<Item = SnapshotInfo> {
         self.parts.execution.trusted(self.parts.snapshots.kept())
     }

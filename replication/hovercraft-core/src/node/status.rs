@@ -1,8 +1,8 @@
 //! The report of a node about itself (`hovercraft status`), and the definition of "ready".
 //!
 //! A node is ready if this very process has its vote and the committed data (protocol.md §7.6): it
-//! has no reason to be [`NotReady`], and has executed everything that was committed at most [`LAG_MAX`] ago.
-//! Every command, probe and notification that says "ready" takes it from here.
+//! has no reason to be [`NotReady`], and has executed everything that was committed at most
+//! [`LAG_MAX`] ago. Every command, probe and notification that says "ready" takes it from here.
 
 use std::fmt;
 use std::time::Duration;
@@ -443,8 +443,8 @@ pub(super) enum NotReady {
 }
 
 impl NotReady {
-    /// The reason why a membership keeps the member `me` from being ready. A permanent learner needs no
-    /// vote. Another incarnation of the same node does not count.
+    /// The reason why a membership keeps the member `me` from being ready. A permanent learner
+    /// needs no vote. Another incarnation of the same node does not count.
     pub(super) fn in_membership(membership: &Membership, me: MemberId) -> Option<Self> {
         match membership.get(me).map(|member| member.role) {
             Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,

@@ -710,8 +710,8 @@ impl<T: Transport> Operator<T> {
         }
         let longest = replies.iter().filter_map(|(_, reply)| reply.as_ref().map(Bytes::len)).max();
         self.pace.note(self.now(), longest.unwrap_or(0));
-        // A node sends this refusal in place of any reply. It counts only if no node accepts the key,
-        // because a node that lags behind may not know that a revocation was undone.
+        // A node sends this refusal in place of any reply. It counts only if no node accepts the
+        // key, because a node that lags behind may not know that a revocation was undone.
         let mut forbidden = None;
         for (_, reply) in &mut replies {
             if let Some(refusal) = reply.as_deref().and_then(AdminReply::forbidden) {
@@ -1138,8 +1138,8 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Copies the chunks that the snapshot store lacks. Leaves the unanswered requests in `waiting`, each
-    /// with the number of its chunk.
+    /// Copies the chunks that the snapshot store lacks. Leaves the unanswered requests in
+    /// `waiting`, each with the number of its chunk.
     async fn copy(
         &mut self,
         address: Address,

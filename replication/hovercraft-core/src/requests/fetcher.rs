@@ -314,8 +314,8 @@ impl Fetcher {
     /// Handles the reply that the node `from` does not have a body: the next node is asked without
     /// waiting for the timeout.
     ///
-    /// If the ForwardIds came from that node, the body is given up. A follower that still has the request
-    /// sends another ForwardIds message. Returns whether the body is given up.
+    /// If the ForwardIds came from that node, the body is given up. A follower that still has the
+    /// request sends another ForwardIds message. Returns whether the body is given up.
     pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
         let Some(wanted) = self.wanted.get_mut(identity) else { return false };
         if wanted.ask_first == Some(from) {

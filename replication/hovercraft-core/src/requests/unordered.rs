@@ -10,12 +10,13 @@ use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::Term;
 use crate::log::entry::RequestHead;
 
-/// Number of times that a follower sends a body to one leader before its ForwardIds messages about it end (§7.1).
-/// The second time makes up for a lost datagram, so that the client need not wait for its timeout.
+/// Number of times that a follower sends a body to one leader before its ForwardIds messages about
+/// it end (§7.1). The second time makes up for a lost datagram, so that the client need not wait
+/// for its timeout.
 const SENT_MAX: u8 = 2;
 
-/// Time for which a request stays after its client has given up. Its entry or a ForwardIds message about it may
-/// still be under way.
+/// Time for which a request stays after its client has given up. Its entry or a ForwardIds message
+/// about it may still be under way.
 const GIVEN_UP_KEPT: Duration = Duration::from_millis(100);
 
 /// Limits of an [`UnorderedSet`].
@@ -83,7 +84,8 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// Whether the leader of `term` has fetched the body so often that another ForwardIds message would not help.
+    /// Whether the leader of `term` has fetched the body so often that another ForwardIds message
+    /// would not help.
     pub fn is_delivered(&self, term: Term) -> bool {
         self.sent_in == term && self.sent >= SENT_MAX
     }

@@ -143,8 +143,8 @@ impl QueryContext {
         self.timeline.token(self.index)
     }
 
-    /// The present timeline of the cluster. It tells a service that grants leases when the leases of
-    /// earlier timelines are over.
+    /// The present timeline of the cluster. It tells a service that grants leases when the leases
+    /// of earlier timelines are over.
     pub const fn timeline(&self) -> Timeline {
         self.timeline
     }

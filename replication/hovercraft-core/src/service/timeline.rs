@@ -14,9 +14,9 @@ const LEAD_MARGIN: u64 = 1_000_000;
 /// The part of a log that one cluster has written.
 ///
 /// A timeline begins when a cluster starts empty, is restored from a backup, or is recovered from
-/// one node. The state may then lack the end of an earlier timeline, whose clients still have tokens
-/// and rely on leases. A cluster cannot know that it is the first one, so every timeline assumes
-/// that there was an earlier one.
+/// one node. The state may then lack the end of an earlier timeline, whose clients still have
+/// tokens and rely on leases. A cluster cannot know that it is the first one, so every timeline
+/// assumes that there was an earlier one.
 ///
 /// The default is a timeline without a known beginning, for tests of a service. Its tokens are the
 /// indices of the log, and no lease has to wait.

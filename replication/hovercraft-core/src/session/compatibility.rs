@@ -1,8 +1,8 @@
 //! Whether the client of a session fits the version of the service in force: [`Compatibility`]
 //! (protocol.md §3.3).
 //!
-//! The compatibility follows from the client's ClientHello and the descriptors in the log, never from the
-//! program of a node. The table keeps no ClientHello, because one may have many kilobytes.
+//! The compatibility follows from the client's ClientHello and the descriptors in the log, never
+//! from the program of a node. The table keeps no ClientHello, because one may have many kilobytes.
 
 use bytes::{Buf, BufMut};
 
@@ -79,8 +79,8 @@ impl Compatibility {
         (Self { verdict, fingerprint }, difference)
     }
 
-    /// Returns the compatibility under the version `new`. `None` if the fingerprint is not enough to
-    /// tell, so that the client must introduce itself again.
+    /// Returns the compatibility under the version `new`. `None` if the fingerprint is not enough
+    /// to tell, so that the client must introduce itself again.
     pub(super) fn after(self, change: Change, new: &Descriptor) -> Option<Self> {
         // The name of a service never changes.
         if self.fingerprint == 0 || change == Change::Same {

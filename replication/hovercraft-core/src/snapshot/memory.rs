@@ -11,7 +11,8 @@ use super::{Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStor
 use crate::id::{LogIndex, Term};
 use crate::storage::error::StorageError;
 
-/// Keeps all snapshots in memory. To simulate a crash, clone it and call [`SnapshotStore::abandon`].
+/// Keeps all snapshots in memory. To simulate a crash, clone it and call
+/// [`SnapshotStore::abandon`].
 #[derive(Clone, Debug, Default)]
 pub struct MemorySnapshotStore {
     /// Snapshots by (index, id).

@@ -16,19 +16,19 @@
 //!
 //! # Contract of a [`SnapshotStore`]
 //! - A snapshot in [`SnapshotStore::list`] is complete, and stays so until it is removed. When
-//!   [`SnapshotStore::put`] or [`SnapshotStore::seal`] returns, the snapshot is as safe as the node's
-//!   durability policy demands. After a crash during either call, the snapshot is there completely
-//!   or not at all.
-//! - The snapshot store receives at most one snapshot at a time. Its chunks may arrive in any order and
-//!   repeatedly, but a [`DurableSnapshotStore`](crate::table::DurableSnapshotStore) takes none that is 1024 chunks
-//!   behind a missing one. A chunk that does not match its checksum or does not fit is refused at once.
-//!   [`SnapshotStore::seal`] checks whether all chunks together are the announced snapshot. Until then
-//!   the snapshot is not listed, and a restart discards it.
+//!   [`SnapshotStore::put`] or [`SnapshotStore::seal`] returns, the snapshot is as safe as the
+//!   node's durability policy demands. After a crash during either call, the snapshot is there
+//!   completely or not at all.
+//! - The snapshot store receives at most one snapshot at a time. Its chunks may arrive in any order
+//!   and repeatedly, but a [`DurableSnapshotStore`](crate::table::DurableSnapshotStore) takes none
+//!   that is 1024 chunks behind a missing one. A chunk that does not match its checksum or does not
+//!   fit is refused at once. [`SnapshotStore::seal`] checks whether all chunks together are the
+//!   announced snapshot. Until then the snapshot is not listed, and a restart discards it.
 //! - Reading checks each chunk, and the whole at the end. Damage that has occurred meanwhile is an
 //!   error.
 //! - A view of a checkpoint lasts only as long as its process. A received one is then a checkpoint.
-//! - The memory used does not depend on the size of a snapshot, except for [`MemorySnapshotStore`], and
-//!   for one bit per chunk while receiving.
+//! - The memory used does not depend on the size of a snapshot, except for [`MemorySnapshotStore`],
+//!   and for one bit per chunk while receiving.
 
 pub(crate) mod blocks;
 mod memory;
@@ -141,7 +141,8 @@ pub enum Sealed {
 /// [`StorageError::State`], and those of [`SnapshotStore::read`] and [`SnapshotStore::scrub`].
 pub trait SnapshotStore: Send {
     /// Writes a snapshot and returns its identification. It blocks until the snapshot is safe. If
-    /// the snapshot store already has the same snapshot, this copy replaces it, because it may be damaged.
+    /// the snapshot store already has the same snapshot, this copy replaces it, because it may be
+    /// damaged.
     ///
     /// # Errors
     /// See the trait. An error of `state`, which writes the state, is returned too.
@@ -196,8 +197,8 @@ pub trait SnapshotStore: Send {
     /// Number of the first missing chunk, starting from `from`.
     fn missing(&self, from: u64) -> Option<u64>;
 
-    /// Checks the received snapshot, and adds it to the snapshot store if it is complete and the announced
-    /// one.
+    /// Checks the received snapshot, and adds it to the snapshot store if it is complete and the
+    /// announced one.
     ///
     /// # Errors
     /// See the trait.

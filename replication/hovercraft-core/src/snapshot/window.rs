@@ -126,8 +126,8 @@ impl ChunkWindow {
         self.order.remove(&asked.turn);
         self.arrivals = (self.arrivals + 1).min(TOLERANT_BELOW);
         let round_trip = (!asked.is_retransmitted).then(|| now.since(asked.at));
-        // A retransmitted chunk may answer the earlier question. It counts unless it is faster than the
-        // path, because after a timeout a whole window of chunks is retransmitted.
+        // A retransmitted chunk may answer the earlier question. It counts unless it is faster than
+        // the path, because after a timeout a whole window of chunks is retransmitted.
         let elapsed = now.since(asked.at);
         let counts = !asked.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
         let queue = if counts { Queueing::observe(&mut self.path, now, elapsed) } else { Queueing::Begun };

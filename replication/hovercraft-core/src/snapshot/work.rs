@@ -63,15 +63,16 @@ pub enum SnapshotStoreWork {
     RemoveBefore(LogIndex),
     /// Remove the snapshot with this id. Has no result.
     Remove(u64),
-    /// Check [`SCRUB_STEP_CHUNKS`] chunks of a snapshot. Results in [`SnapshotStoreEvent::Scrubbed`].
+    /// Check [`SCRUB_STEP_CHUNKS`] chunks of a snapshot. Results in
+    /// [`SnapshotStoreEvent::Scrubbed`].
     Scrub {
         /// Id of the snapshot.
         id: u64,
         /// Number of the first chunk.
         first: u64,
     },
-    /// Take the next step towards a view of the newest checkpoint. Results in [`SnapshotStoreEvent::Taking`],
-    /// or after the last step in [`SnapshotStoreEvent::Taken`].
+    /// Take the next step towards a view of the newest checkpoint. Results in
+    /// [`SnapshotStoreEvent::Taking`], or after the last step in [`SnapshotStoreEvent::Taken`].
     Export,
     /// Drop the steps of an export so far. Has no result.
     CancelExport,

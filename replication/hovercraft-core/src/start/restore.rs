@@ -51,8 +51,8 @@ pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
     latest
 }
 
-/// Chooses the backup that a restore takes: the latest one, if all are of one timeline. Otherwise it
-/// takes the one that was written last, if the operator has asked for that (`takes_last`).
+/// Chooses the backup that a restore takes: the latest one, if all are of one timeline. Otherwise
+/// it takes the one that was written last, if the operator has asked for that (`takes_last`).
 ///
 /// # Errors
 /// The latest backup of each timeline, among which the operator has to choose. The list is empty if

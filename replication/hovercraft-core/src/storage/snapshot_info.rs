@@ -38,8 +38,8 @@ impl SnapshotInfo {
         Self { id: word(0), index: word(1), term: word(2), len: word(3) }
     }
 
-    /// Whether this is the checkpoint in a node's [`Store`](crate::table::Store). No snapshot store has
-    /// it, and no other node can fetch it.
+    /// Whether this is the checkpoint in a node's [`Store`](crate::table::Store). No snapshot store
+    /// has it, and no other node can fetch it.
     pub fn is_checkpoint(&self) -> bool {
         self.id == 0
     }

@@ -1,8 +1,8 @@
 //! The processes that have written a node's data (protocol.md §7.5).
 //!
 //! The number of a batch alone does not name its contents. A process that continues from a stale
-//! store numbers its batches like those that the copy lacks. So the data also says which process has
-//! written each batch, and every process writes one batch when it starts.
+//! store numbers its batches like those that the copy lacks. So the data also says which process
+//! has written each batch, and every process writes one batch when it starts.
 
 use std::collections::VecDeque;
 

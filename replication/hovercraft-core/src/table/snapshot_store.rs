@@ -1,5 +1,5 @@
-//! The [`SnapshotStore`] of a durable node: snapshots without tables are files, and those with tables are
-//! [views](super::view) of its [`Store`] (protocol.md §7.18).
+//! The [`SnapshotStore`] of a durable node: snapshots without tables are files, and those with
+//! tables are [views](super::view) of its [`Store`] (protocol.md §7.18).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,8 @@ use crate::storage::StorageError;
 /// Maximum distance in chunks from the first missing chunk to one that waits in memory for it.
 pub(crate) const EARLY_CHUNKS_MAX: u64 = 1024;
 
-/// A snapshot store that also offers the tables of a [`Store`] as snapshots, and receives such snapshots into it.
+/// A snapshot store that also offers the tables of a [`Store`] as snapshots, and receives such
+/// snapshots into it.
 pub struct DurableSnapshotStore {
     files: Box<dyn SnapshotStore>,
     store: Arc<Store>,

@@ -308,8 +308,8 @@ impl Store {
 
 /// Views, for other nodes and for backups.
 impl Store {
-    /// Takes the next step towards a view of the newest checkpoint. Returns [`SnapshotStoreEvent::Taking`], or
-    /// after the last step [`SnapshotStoreEvent::Taken`].
+    /// Takes the next step towards a view of the newest checkpoint. Returns
+    /// [`SnapshotStoreEvent::Taking`], or after the last step [`SnapshotStoreEvent::Taken`].
     ///
     /// # Errors
     /// As for [`check`](Self::check).

@@ -48,8 +48,8 @@ fn cap_zero_pauses_a_replicating_peer() {
         assert_eq!((peer.state, peer.matched, peer.next_idx), (ProgressState::Replicate, index, index + 1));
         assert!(peer.is_paused());
     }
-    // Peer 3 has acknowledged nothing and received nothing. Retransmitted acknowledgements do not change
-    // that.
+    // Peer 3 has acknowledged nothing and received nothing. Retransmitted acknowledgements do not
+    // change that.
     assert_eq!(progress(&leader, 3).next_idx, 2);
     leader.step(ack(3, 1, 1)).unwrap();
     leader.raft.bcast_append();

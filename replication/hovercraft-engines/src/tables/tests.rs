@@ -1,5 +1,5 @@
-//! The trials of the engine on real files: it gives the replies of its model, or an error. The core tests
-//! the tables above it.
+//! The trials of the engine on real files: it gives the replies of its model, or an error. The core
+//! tests the tables above it.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader};

@@ -37,8 +37,8 @@ pub struct Connection {
     datapath: Protected<Box<dyn Datapath>>,
     clock: Clock,
     network_changes: NetworkChanges,
-    /// The client's key file. `None` if nothing is authenticated, or if the packet protector is not that of a
-    /// client.
+    /// The client's key file. `None` if nothing is authenticated, or if the packet protector is not
+    /// that of a client.
     key: Option<ClientKey>,
     /// Time at which the core needs its next timeout.
     timeout: Instant,
@@ -57,8 +57,8 @@ impl Connection {
         Ok(Self { key, ..Self::with_protector(options, protector)? })
     }
 
-    /// Opens a socket that `protector` protects instead of the packet protector of the client's key, and sends
-    /// nothing yet.
+    /// Opens a socket that `protector` protects instead of the packet protector of the client's
+    /// key, and sends nothing yet.
     pub(super) fn with_protector(
         options: &ClientOptions,
         protector: Option<PacketProtector>,

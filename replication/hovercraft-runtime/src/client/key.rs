@@ -29,7 +29,8 @@ pub(super) struct ClientKey {
 }
 
 impl ClientKey {
-    /// Reads the key file, and returns the first packet protector too. `None` if nothing is authenticated.
+    /// Reads the key file, and returns the first packet protector too. `None` if nothing is
+    /// authenticated.
     pub(super) fn load(options: &ClientOptions) -> Result<Option<(Self, PacketProtector)>, KeyError> {
         let Some((watch, keys)) = KeyWatch::load(&options.keys)? else { return Ok(None) };
         let (frontend, keeps_session) = (options.frontend_address(), options.keeps_session);
@@ -51,8 +52,8 @@ impl ClientKey {
         self.change.due()
     }
 
-    /// Tells the core about an expired or replaced key. Returns the packet protector of a key that takes effect
-    /// now.
+    /// Tells the core about an expired or replaced key. Returns the packet protector of a key that
+    /// takes effect now.
     pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         if now >= self.next_look {
             self.next_look = now + INTERVAL;

@@ -179,8 +179,8 @@ impl Keys {
         KeyError::WrongKind { has: self.owner.name(), is, remedy }
     }
 
-    /// Configuration of the packet protector for one thread of a node. `sockets` are the node's sockets, by
-    /// index.
+    /// Configuration of the packet protector for one thread of a node. `sockets` are the node's
+    /// sockets, by index.
     ///
     /// # Errors
     /// If the key file is not that of the cluster.
@@ -189,8 +189,8 @@ impl Keys {
         Ok(cluster.protector(ProtectorConfig { permits_plain, ..new_protector() }, sockets, AGGREGATED))
     }
 
-    /// Configuration of the packet protector of a client. `frontend` is the gateway or router to which it
-    /// sends.
+    /// Configuration of the packet protector of a client. `frontend` is the gateway or router to
+    /// which it sends.
     ///
     /// # Errors
     /// If the key file is that of a gateway, or if the key has expired.
@@ -241,8 +241,8 @@ impl Keys {
         self.warning()
     }
 
-    /// Configuration of the packet protector of an operator who asks a gateway, router or aggregator for its
-    /// status.
+    /// Configuration of the packet protector of an operator who asks a gateway, router or
+    /// aggregator for its status.
     ///
     /// # Errors
     /// If the key file is that of a client.

@@ -129,8 +129,9 @@ pub enum NodeError {
     #[error(transparent)]
     #[doc(hidden)]
     Apply(#[from] ApplyPanic),
-    /// The service cannot be restored from a snapshot. The snapshot store has verified the snapshot, so
-    /// either the service cannot read its own format, or the nodes have different configurations.
+    /// The service cannot be restored from a snapshot. The snapshot store has verified the
+    /// snapshot, so either the service cannot read its own format, or the nodes have different
+    /// configurations.
     #[error("cannot restore the service from a snapshot: {0}")]
     #[doc(hidden)]
     Restore(#[from] RestoreError),
@@ -179,7 +180,8 @@ mod tests {
 
     use super::*;
 
-    /// A supervisor does not restart a node after an incompatibility, so trouble with a disk must not be one.
+    /// A supervisor does not restart a node after an incompatibility, so trouble with a disk must
+    /// not be one.
     #[test]
     fn a_snapshot_of_a_later_program_is_an_incompatibility_and_a_damaged_one_is_not() {
         for (error, is_incompatible) in [

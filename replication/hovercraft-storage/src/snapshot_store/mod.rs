@@ -60,8 +60,8 @@ struct Receiving {
 }
 
 impl FileSnapshotStore {
-    /// Opens the snapshot store in `path`, or creates one. The caller ensures that no other process uses
-    /// it. A file with a damaged name, header or trailer is logged and left out, and the next
+    /// Opens the snapshot store in `path`, or creates one. The caller ensures that no other process
+    /// uses it. A file with a damaged name, header or trailer is logged and left out, and the next
     /// snapshot removes it. Chunks are checked only when they are read.
     ///
     /// # Errors
@@ -100,7 +100,8 @@ impl FileSnapshotStore {
     /// Opens a directory of backups, or creates one. The files in it belong to the operator, so those
     /// that [`open`](Self::open) leaves out stay.
     ///
-    /// If it `resumes`, the snapshot store continues to receive the snapshot of an interrupted process.
+    /// If it `resumes`, the snapshot store continues to receive the snapshot of an interrupted
+    /// process.
     ///
     /// # Errors
     /// As for [`open`](Self::open).

@@ -138,7 +138,8 @@ fn a_router_spreads_requests_over_changing_workers() {
         }
         assert_eq!(sum, count);
     };
-    // The first requests have no address token, and a packet protector repeats them only within three seconds.
+    // The first requests have no address token, and a packet protector repeats them only within
+    // three seconds.
     answered(&mut client, 12);
     answered(&mut client, 288);
     let counters =

@@ -186,7 +186,8 @@ impl Statements {
     /// Checks a message against the safe contents of the sender's disk.
     ///
     /// # Errors
-    /// A PeerHelloAck names a process that a restart would forget, or the node denies an entry that it has.
+    /// A PeerHelloAck names a process that a restart would forget, or the node denies an entry that
+    /// it has.
     pub fn of_disk(&self, node: &Node, stored: &Stored, to: Destination, message: &Message) -> Result {
         match (message, to) {
             (Message::PeerHelloAck(peer_hello_ack), Destination::Peer { node: to, .. }) => {

@@ -68,7 +68,8 @@ pub struct ProtectorConfig {
     pub seed: Secret,
     /// Time at which the thread has started.
     pub started: WallTime,
-    /// The sockets, by index. Only a protector that opens requests or messages of members needs them.
+    /// The sockets, by index. Only a protector that opens requests or messages of members needs
+    /// them.
     pub sockets: Vec<SocketRole>,
     /// Rules for received packets. Packets that match none are refused.
     pub accepted: Vec<Accepted>,

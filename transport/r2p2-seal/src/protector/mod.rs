@@ -37,8 +37,8 @@ pub struct PacketProtector {
     aggregation: Option<Sealer>,
     feedback: Option<Sealer>,
     announcements: Option<Sealer>,
-    /// The gateway or router of this node, and the last announcement to it. The protector sends that
-    /// announcement again after it has answered a challenge.
+    /// The gateway or router of this node, and the last announcement to it. The protector sends
+    /// that announcement again after it has answered a challenge.
     announced: Option<(Option<Address>, Bytes)>,
     requests: Option<Sealer>,
     answers: Option<Sealer>,
@@ -185,8 +185,8 @@ const RECENT_MAX: usize = 64;
 /// The same after its start and after a challenge, when more challenges are likely. A client
 /// without a session never retransmits, so it would lose most of its first burst.
 const RECENT_AT_FIRST_MAX: usize = 4096;
-/// Time after which a request is not retransmitted. A stranger can provoke a challenge with a recorded
-/// one.
+/// Time after which a request is not retransmitted. A stranger can provoke a challenge with a
+/// recorded one.
 const RETRANSMITTABLE_FOR: WallTime = 3 * SECOND;
 
 /// A request that a receiver may refuse until this client has proved itself.
@@ -341,8 +341,9 @@ fn refuse<T>(counter: &mut u64) -> Option<T> {
     None
 }
 
-/// Which packets a protector passes on. The cheap checks come first, and a packet uses up its number
-/// only after all of them. So a copy that a stranger delivers first does not displace the original.
+/// Which packets a protector passes on. The cheap checks come first, and a packet uses up its
+/// number only after all of them. So a copy that a stranger delivers first does not displace the
+/// original.
 impl PacketProtector {
     /// Opens a packet that `socket` has received, in place. Returns the range that now has the
     /// packet without its seal, or `None` if the packet has to be ignored. Any bytes are safe.
@@ -538,8 +539,8 @@ fn is_plain_request(packet: &[u8]) -> bool {
 const CONTROL_MAX: usize = 1024;
 /// Time for which a challenge can be returned. A challenge of the period before is valid too.
 const PERIOD: WallTime = 10 * SECOND;
-/// Number of times that a protector retransmits one request: for a gateway, a node, and a clock that is
-/// ahead.
+/// Number of times that a protector retransmits one request: for a gateway, a node, and a clock
+/// that is ahead.
 const RETRANSMISSIONS_MAX: u8 = 3;
 /// Header of challenges and proofs. Its type is ACK, on which no other process acts.
 const HEADER: [u8; HEADER_LEN] = [MAGIC, 8, (MessageType::Ack as u8) << 4 | 1, 0xc0, 0, 0, 0, 1];
@@ -602,16 +603,16 @@ impl Challenges {
     }
 }
 
-/// Messages between protectors: a challenge, the proof that returns it, and the retransmission of the
-/// request that it was about.
+/// Messages between protectors: a challenge, the proof that returns it, and the retransmission of
+/// the request that it was about.
 impl PacketProtector {
     /// Returns whether [`Self::poll_control`] has anything to do.
     pub fn has_control(&self) -> bool {
         !self.control.is_empty()
     }
 
-    /// Returns the next message of this protector to another: the socket that sends it, its receiver,
-    /// and the packet.
+    /// Returns the next message of this protector to another: the socket that sends it, its
+    /// receiver, and the packet.
     pub fn poll_control(&mut self, batch: Batch) -> Option<(usize, Address, Bytes)> {
         loop {
             let Control { socket, to, message } = self.control.pop_front()?;

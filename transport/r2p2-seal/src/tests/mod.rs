@@ -141,8 +141,8 @@ fn open(protector: &mut PacketProtector, now: WallTime, socket: usize, from: Add
     Some(Bytes::copy_from_slice(&bytes[range]))
 }
 
-/// Delivers everything that the protectors of a client and a node have to say to each other. Returns
-/// what the core of the node receives.
+/// Delivers everything that the protectors of a client and a node have to say to each other.
+/// Returns what the core of the node receives.
 fn settle(client: &mut PacketProtector, node: &mut PacketProtector, now: WallTime) -> Vec<Bytes> {
     let (mut received, server) = (Vec::new(), node_address(1, REQUESTS));
     for _ in 0..10 {

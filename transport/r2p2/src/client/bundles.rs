@@ -23,8 +23,8 @@ const ALONE_FOR: u8 = 32;
 /// Number of single replies within [`TARGET_DELAY`] from which they count as one shared reply.
 const BURST_MIN: usize = 4;
 
-/// Number of requests for which bundles stay smaller than one that got no reply, at first and at most.
-/// An overload leaves bundles unanswered too, and that is when the nodes need them most.
+/// Number of requests for which bundles stay smaller than one that got no reply, at first and at
+/// most. An overload leaves bundles unanswered too, and that is when the nodes need them most.
 const CAPPED_MIN: u16 = 16;
 const CAPPED_MAX: u16 = 1024;
 
@@ -168,8 +168,9 @@ impl Bundles {
         (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), self.capped_for), rid, 0);
     }
 
-    /// Records a shared reply with `rid`. If its bundle has caused the cap, the nodes were only late.
-    /// [After a few stalls a client with a small window sends its operations one by one for minutes.]
+    /// Records a shared reply with `rid`. If its bundle has caused the cap, the nodes were only
+    /// late. [After a few stalls a client with a small window sends its operations one by one for
+    /// minutes.]
     pub(super) const fn shared(&mut self, rid: u16) {
         if rid == self.capped_by {
             (self.cap.1, self.capped_for) = (0, 0);
@@ -190,11 +191,12 @@ impl Bundles {
         }
     }
 
-    /// Records that the first reply to a bundle of `sent` operations has covered `answered` of them.
+    /// Records that the first reply to a bundle of `sent` operations has covered `answered` of
+    /// them.
     pub(super) fn answered(&mut self, kind: Kind, sent: usize, answered: usize) {
         let limit = &mut self.limits[kind as usize];
-        // A node also parts replies by chance, when it looks at its network. So one of them takes only
-        // a quarter.
+        // A node also parts replies by chance, when it looks at its network. So one of them takes
+        // only a quarter.
         let kept = if answered >= sent { *limit } else { *limit * 3 / 4 };
         *limit = kept.max(2 * answered).max(LIMIT_MIN);
         if answered < LIMIT_MIN && *limit == LIMIT_MIN {

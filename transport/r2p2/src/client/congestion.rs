@@ -375,8 +375,8 @@ impl Congestion {
     /// Records that an operation from `sent` has reached its deadline. Servers that are far behind
     /// give no other signal.
     pub(super) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
-        // The pause is a multiple of the round trip. [No reply arrives any more, and the pause stays
-        // as short as the round trip before the overload.]
+        // The pause is a multiple of the round trip. [No reply arrives any more, and the pause
+        // stays as short as the round trip before the overload.]
         (self.gave_up, self.round_trip) = (Some(now), now.since(sent));
         // The first such operation causes no pause, because the next one has to fence it.
         let message = self.in_nodes(sent);

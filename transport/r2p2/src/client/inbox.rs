@@ -114,7 +114,8 @@ impl Inbox {
     pub(super) fn accept(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
         self.expect(number, first);
         let cost = cost(body.as_ref());
-        // The leader retransmits this message whatever the room is, also if earlier sessions fill it.
+        // The leader retransmits this message whatever the room is, also if earlier sessions fill
+        // it.
         let has_room = self.bytes + cost <= INBOX_BYTES || number == self.next && number == self.taken + 1;
         let gap = self.gaps.range(..=number).next_back().filter(|(_, end)| number < **end && has_room);
         let Some((&start, &end)) = gap else { return false };

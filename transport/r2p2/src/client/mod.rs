@@ -1149,7 +1149,8 @@ impl Client {
         }
     }
 
-    /// Processes the replies to several operations of a bundle. Their packet gives its signals once.
+    /// Processes the replies to several operations of a bundle. Their packet gives its signals
+    /// once.
     fn handle_shared_answer(
         &mut self,
         (now, arrived): (Instant, Instant),
@@ -1461,7 +1462,8 @@ impl Client {
             self.counters.messages_ignored += 1;
             return;
         };
-        // The rid is a label. Without it, packets of different retransmissions complete one message.
+        // The rid is a label. Without it, packets of different retransmissions complete one
+        // message.
         self.updates.note_label(now, header.rid);
         match self.reassembler.accept_parsed(now, from, &Header { rid: 0, ..*header }, payload) {
             Ok(Some(probe)) if session.seq == 0 => self.updates.receive_probe(now, session.first_unacked, &probe.body),

@@ -353,7 +353,8 @@ impl Request {
         self.copies.attempts
     }
 
-    /// Returns the retransmissions of a request that was sent with a session and in several packets.
+    /// Returns the retransmissions of a request that was sent with a session and in several
+    /// packets.
     pub(super) fn upload(&self) -> Option<&Upload> {
         self.upload.as_deref()
     }

@@ -14,10 +14,12 @@ use crate::wire::Sack;
 /// window, because it is a part of each round trip that the leader measures.
 const REORDERING: Duration = Duration::from_millis(1);
 
-/// Time after which a SACK is retransmitted for the first time, if a gap remains and nothing happens.
+/// Time after which a SACK is retransmitted for the first time, if a gap remains and nothing
+/// happens.
 const RETRANSMIT_AFTER_MIN: Duration = Duration::from_millis(5);
 
-/// Longest wait for the retransmission of a SACK. After it, the client waits for the leader's probe.
+/// Longest wait for the retransmission of a SACK. After it, the client waits for the leader's
+/// probe.
 const RETRANSMIT_AFTER_MAX: Duration = Duration::from_millis(160);
 
 /// The schedule of the SACKs of one session.

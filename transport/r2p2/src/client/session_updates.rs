@@ -146,9 +146,9 @@ impl SessionUpdates {
 
     /// Returns the longest time for which an update may wait for its retransmission.
     ///
-    /// The retransmission timeout follows the slowest recent replies, and may exceed the expiry time
-    /// of the session. One lost keep-alive would then end the session, and so would a deaf leader,
-    /// to which followers pass only retransmissions.
+    /// The retransmission timeout follows the slowest recent replies, and may exceed the expiry
+    /// time of the session. One lost keep-alive would then end the session, and so would a deaf
+    /// leader, to which followers pass only retransmissions.
     pub(super) fn wait_max(&self) -> Duration {
         self.expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
     }

@@ -1,12 +1,12 @@
 //! The packets of a long request that servers lack (protocol.md §3.2).
 //!
-//! A client never retransmits a long request blindly, because the first copy may still be in the queue
-//! of a link. After a timeout it sends an *inquiry*. Each server answers with an ACK that names the
-//! packets which it lacks, and repeats the time of the inquiry. A named packet is lost only if it
-//! was sent before that time, so it is retransmitted once for all servers.
+//! A client never retransmits a long request blindly, because the first copy may still be in the
+//! queue of a link. After a timeout it sends an *inquiry*. Each server answers with an ACK that
+//! names the packets which it lacks, and repeats the time of the inquiry. A named packet is lost
+//! only if it was sent before that time, so it is retransmitted once for all servers.
 //!
-//! Lost packets are retransmitted in *rounds* of one window. If more are wanted, an inquiry follows the
-//! round, and its ACK begins the next one. After [`SPARE_ROUNDS`] a timeout comes between them.
+//! Lost packets are retransmitted in *rounds* of one window. If more are wanted, an inquiry follows
+//! the round, and its ACK begins the next one. After [`SPARE_ROUNDS`] a timeout comes between them.
 //!
 //! A server forgets a request when it is complete. So if no server has a part of it, the reply may
 //! be under way, and the client waits a little longer before it retransmits everything.
@@ -15,8 +15,9 @@ use std::collections::BTreeSet;
 
 use crate::Instant;
 
-/// Number of rounds beyond one for each packet, after which some server evidently loses the retransmissions
-/// too. Further rounds at the speed of the network would only take the link from others.
+/// Number of rounds beyond one for each packet, after which some server evidently loses the
+/// retransmissions too. Further rounds at the speed of the network would only take the link from
+/// others.
 const SPARE_ROUNDS: usize = 24;
 
 /// The retransmissions of a request that has a session and several packets.

@@ -26,9 +26,9 @@ pub use reject::{Reject, Rejects};
 pub(crate) use slot::Arrived;
 use slot::{Key, Piece, SLOT_COST, Slot};
 
-/// Time within which a retransmitted first packet of a message without a session counts as a copy made
-/// by the network. After this time the sender has retransmitted the message, or reused the rid for
-/// another message. Packets received before that are then discarded.
+/// Time within which a retransmitted first packet of a message without a session counts as a copy
+/// made by the network. After this time the sender has retransmitted the message, or reused the rid
+/// for another message. Packets received before that are then discarded.
 pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
 
 /// Incomplete messages by source, type, rid, session, seq and entry index.

@@ -53,8 +53,8 @@ impl SharedResponse {
         is_added
     }
 
-    /// Adds a reply that the caller knows to be like the last one that it has pushed. Returns `false`
-    /// if that one has left, or if this one cannot join it.
+    /// Adds a reply that the caller knows to be like the last one that it has pushed. Returns
+    /// `false` if that one has left, or if this one cannot join it.
     #[inline]
     pub fn push_alike(&mut self, (rid, seq): (u16, u64), status: Option<ReplyStatus>, body: &[u8]) -> bool {
         self.first.is_some() && self.items.push((rid, seq), status, body, self.room())

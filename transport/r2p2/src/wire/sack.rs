@@ -1,4 +1,5 @@
-//! The selective acknowledgement (SACK), in which a client states which messages of the service it lacks (protocol.md §5.10).
+//! The selective acknowledgement (SACK), in which a client states which messages of the service it
+//! lacks (protocol.md §5.10).
 
 use std::ops::Range;
 
@@ -25,7 +26,8 @@ pub struct Sack {
     pub newest: u64,
     /// Free room of the client in bytes, at most [`INBOX_BYTES`].
     pub room: u64,
-    /// Label of the latest packet that had one, or 0. The leader labels its retransmissions and probes.
+    /// Label of the latest packet that had one, or 0. The leader labels its retransmissions and
+    /// probes.
     pub label: u16,
     /// Numbers of the missing messages, in ascending order, after `taken` and up to `newest`.
     pub gaps: Vec<Range<u64>>,

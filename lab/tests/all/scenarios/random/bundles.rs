@@ -27,8 +27,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The first register of the bursts. Each write has one of its own, which so shows its effect.
 const FIRST: u64 = 1_000;
 
-/// Writes have different deadlines and are cancelled, while their requests or their replies are lost.
-/// In some clusters a bundle is longer than the nodes accept, although each of its writes fits.
+/// Writes have different deadlines and are cancelled, while their requests or their replies are
+/// lost. In some clusters a bundle is longer than the nodes accept, although each of its writes
+/// fits.
 pub(super) fn own_fates(site: &mut Site) {
     let mut config = site.config(&[1, 3]);
     let limit = site.pick(&[40, 100, PACKET, PACKET]);

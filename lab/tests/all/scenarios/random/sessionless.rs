@@ -23,8 +23,8 @@ const COUNTER: u64 = 2;
 /// Length of a request that waits for an ACK after its first packet.
 const LONG: usize = 2_000;
 /// Time after which a request that went another way than to the group has no effect any more. Its
-/// ForwardIds takes up to 50 ms, and 40 ms more if the leader ignores the first one. Followers then expect
-/// its copy for 100 ms.
+/// ForwardIds takes up to 50 ms, and 40 ms more if the leader ignores the first one. Followers then
+/// expect its copy for 100 ms.
 const FORGOTTEN_AFTER: Duration = Duration::from_millis(200);
 
 /// Returns the numbers in the replies that have arrived at an address.

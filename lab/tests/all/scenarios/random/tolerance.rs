@@ -71,11 +71,11 @@ pub(super) fn lost_multicast(site: &mut Site) {
     assert!(is_total || copies.hits() == 0, "the leader sends {} copies of Appends", copies.hits());
 }
 
-/// The leader's link drops one packet of each long request. The leader gets them all by ForwardIds messages, but
-/// is not deaf.
+/// The leader's link drops one packet of each long request. The leader gets them all by ForwardIds
+/// messages, but is not deaf.
 ///
-/// The leader counts packets from the first ForwardIds message of a window on. So the requests are so far apart
-/// that a ForwardIds message names at most three of the 16 that make a verdict.
+/// The leader counts packets from the first ForwardIds message of a window on. So the requests are
+/// so far apart that a ForwardIds message names at most three of the 16 that make a verdict.
 pub(super) fn torn_requests(site: &mut Site) {
     let (mut config, window) = (site.patient_config(&[3]), site.between(280 * MS..=300 * MS));
     (config.node.timing.deaf_window, config.node.durable) = (window, false);

@@ -104,8 +104,8 @@ impl Job {
         self.panic.is_some()
     }
 
-    /// Adds the version, the seed, the time of day and the timeline to the context of a new job. The
-    /// scheduler knows only its index, its log time and its caller.
+    /// Adds the version, the seed, the time of day and the timeline to the context of a new job.
+    /// The scheduler knows only its index, its log time and its caller.
     pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated) {
         let QueryContext { index, now, caller, .. } = self.task.context;
         self.task.context = replicated.context(index, now, caller);

@@ -101,8 +101,8 @@ impl Bodies {
                 self.unordered.note_copy(head);
                 return Known::Copy;
             }
-            // The earlier copy can no longer be ordered, but the client still wants the operation. The
-            // new copy replaces it.
+            // The earlier copy can no longer be ordered, but the client still wants the operation.
+            // The new copy replaces it.
             self.unordered.take(&head.identity);
         }
         // While a sessionless write is remembered, the same bytes are a copy of it. After that they

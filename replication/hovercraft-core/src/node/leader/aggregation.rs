@@ -4,10 +4,10 @@
 //! # The leader
 //! The leader arms the aggregator after its election, and again whenever it may and the aggregator
 //! is not armed. It never does so while the membership changes. While the aggregator is armed,
-//! *new* entries go out with the arm id. Retransmitted entries go out without it and are acknowledged
-//! directly, so nothing ever depends on the aggregator. If no [`AggCommit`] covers an armed Append
-//! in time, new entries go out without an arm id too. The leader then arms again later, and more
-//! and more rarely while that fails.
+//! *new* entries go out with the arm id. Retransmitted entries go out without it and are
+//! acknowledged directly, so nothing ever depends on the aggregator. If no [`AggCommit`] covers an
+//! armed Append in time, new entries go out without an arm id too. The leader then arms again
+//! later, and more and more rarely while that fails.
 //!
 //! The leader accepts an AggCommit only with its own arm id, term and epoch. Of each member it uses
 //! only numbers that are new and within its own log. It never adopts the commit index of the

@@ -15,8 +15,8 @@ use crate::message::Message;
 use crate::node::context::Context;
 use crate::node::election::Election;
 
-/// Minimum number of requests ordered by ForwardIds that makes a leader deaf. A few lost datagrams must
-/// not cause a leader transfer.
+/// Minimum number of requests ordered by ForwardIds that makes a leader deaf. A few lost datagrams
+/// must not cause a leader transfer.
 const DEAF_MIN: u64 = 16;
 /// Time for which the longest wait of a follower for its disk counts at least. It counts twice as
 /// long at most.
@@ -29,15 +29,16 @@ pub(super) struct Health {
     since: Option<Instant>,
     /// Number of requests ordered in the window.
     ordered: u64,
-    /// Ordered requests that the leader knew only because a follower had sent a ForwardIds message, by client
-    /// key.
+    /// Ordered requests that the leader knew only because a follower had sent a ForwardIds message,
+    /// by client key.
     by_forward_ids: BTreeMap<u32, u64>,
     losses: Losses,
     /// Windows in which only one client made this leader seem deaf.
     doubted: Recurring,
     /// Windows in which this leader was deaf, but had to wait for the pause between transfers.
     postponed: Recurring,
-    /// The last follower that has forwarded the id of a request or retransmission that this leader missed.
+    /// The last follower that has forwarded the id of a request or retransmission that this leader
+    /// missed.
     id_sender: Option<MemberId>,
     /// The applied index, and the time from which committed entries have waited behind it.
     executed: Option<(LogIndex, Instant)>,
@@ -235,9 +236,9 @@ impl Health {
         id_sender.filter(|_| is_deaf)
     }
 
-    /// Number of requests by ForwardIds that prove nothing, because one client may have withheld them
-    /// from the leader. These are all requests without a key, and those of the key that has the
-    /// most. The key of the cluster's owner is believed, because the owner could transfer
+    /// Number of requests by ForwardIds that prove nothing, because one client may have withheld
+    /// them from the leader. These are all requests without a key, and those of the key that has
+    /// the most. The key of the cluster's owner is believed, because the owner could transfer
     /// leadership anyway.
     fn of_one_client(&self) -> u64 {
         let limited = self.by_forward_ids.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));

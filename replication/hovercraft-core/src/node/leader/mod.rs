@@ -314,9 +314,9 @@ impl Leader {
             let is_copy = bodies.was_ordered(now, &record.entry.request);
             return !is_copy && (has_applied || !record.entry.read_only);
         }
-        // The entry has left the follower's log, and its client still retransmits. A ForwardIds message about a
-        // young entry does not show that: the follower may have sent it just before the Append
-        // arrived.
+        // The entry has left the follower's log, and its client still retransmits. A ForwardIds
+        // message about a young entry does not show that: the follower may have sent it just before
+        // the Append arrived.
         has_applied && now.since(record.at) >= self.config.timing.order_age_max
     }
 
@@ -390,8 +390,8 @@ impl Leader {
         }
     }
 
-    /// Whether this leader has committed an entry of its term, keeps leading, and owes no reply of a
-    /// failed member.
+    /// Whether this leader has committed an entry of its term, keeps leading, and owes no reply of
+    /// a failed member.
     pub(super) fn is_steady(&self, raft: &Consensus) -> bool {
         raft.commit_is_current() && !raft.is_transferring() && self.inherited.is_empty()
     }

@@ -56,8 +56,8 @@ pub(super) struct Need {
     writer: Option<Address>,
     operations: u8,
     reads: u8,
-    /// Whether the leader knows the request only by a ForwardIds message. It might not hear the client pull a long
-    /// reply either, so it answers only when no follower can.
+    /// Whether the leader knows the request only by a ForwardIds message. It might not hear the
+    /// client pull a long reply either, so it answers only when no follower can.
     is_unheard: bool,
     is_link_full: bool,
 }
@@ -143,8 +143,8 @@ impl Orderer {
         self.time_needed = backlog.time_needed(unapplied);
     }
 
-    /// Queues a request. A ForwardIds message is remembered only with its request, and forgotten when that is
-    /// ordered or dropped.
+    /// Queues a request. A ForwardIds message is remembered only with its request, and forgotten
+    /// when that is ordered or dropped.
     pub(crate) fn push(&mut self, Queued { key, identity, stay, size }: Queued, is_by_forward_ids: bool) {
         self.pending.push_sized(key, size, (identity, stay));
         if is_by_forward_ids {
@@ -156,7 +156,8 @@ impl Orderer {
     /// [`Unorderable`].
     ///
     /// A client that still waits gets a refusal. A late request gets none, and stays in the
-    /// unordered set. [A ForwardIds message that was under way brings the request back, without its deadline.]
+    /// unordered set. [A ForwardIds message that was under way brings the request back, without its
+    /// deadline.]
     pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
@@ -253,8 +254,8 @@ impl Orderer {
         }
     }
 
-    /// Chooses the replier of the next entry, which then owes its replies (§5.3). `None` if no node has
-    /// room.
+    /// Chooses the replier of the next entry, which then owes its replies (§5.3). `None` if no node
+    /// has room.
     pub(super) fn announce(
         &mut self,
         now: Instant,

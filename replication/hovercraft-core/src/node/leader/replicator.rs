@@ -352,8 +352,8 @@ impl Replicator {
             follower.program = Some(Offer { version: ack.version, format: ack.format, fingerprint: ack.fingerprint });
         }
         // Once a follower's log is known to match up to some index, a rejection only means that
-        // entries behind that index are missing. The leader retransmits them from there. If Raft saw
-        // the rejection, it would probe again, with one datagram per round trip.
+        // entries behind that index are missing. The leader retransmits them from there. If Raft
+        // saw the rejection, it would probe again, with one datagram per round trip.
         let is_replicating = raft.peer(from).is_some_and(|(_, replicating)| replicating);
         let is_gap = is_replicating && ack.reject.is_some();
         Some(AppendAck { reject: ack.reject.filter(|_| !is_gap), ..*ack })
@@ -566,9 +566,9 @@ impl Replicator {
             return;
         }
         cx.counters().heartbeats_sent += 1;
-        // Under load, every second heartbeat needs no reply of a follower that acknowledges entries.
-        // A lost reply must not make that follower look silent. After a lost Append, multicast may have
-        // failed, and only unanswered heartbeats show that.
+        // Under load, every second heartbeat needs no reply of a follower that acknowledges
+        // entries. A lost reply must not make that follower look silent. After a lost Append,
+        // multicast may have failed, and only unanswered heartbeats show that.
         let is_prompt = |of: &Progress| {
             of.reach.has_answered() && of.timed.is_none_or(|(.., was_retransmitted)| !was_retransmitted)
         };
@@ -665,8 +665,8 @@ impl Replicator {
         }
     }
 
-    /// Retransmits the entries of a gap that a follower reports. If they exceed its window, the follower
-    /// catches up from its last acknowledgement instead.
+    /// Retransmits the entries of a gap that a follower reports. If they exceed its window, the
+    /// follower catches up from its last acknowledgement instead.
     fn repair(&mut self, to: MemberId, gap: Reject, cx: &mut Context<'_>) {
         let now = cx.now;
         let Some(at) = self.followers.iter().position(|follower| follower.member == to) else { return };
@@ -710,7 +710,8 @@ impl Replicator {
             if follower.retransmit_at.is_none_or(|at| now < at) {
                 continue;
             }
-            // A timeout retransmits only entries that are in memory, and catching up reads the others.
+            // A timeout retransmits only entries that are in memory, and catching up reads the
+            // others.
             let needs_journal = follower.in_step && raft.log().is_only_in_journal(follower.matched + 1);
             if !follower.is_fresh(now, fresh) || follower.matched + 1 < first || needs_journal {
                 // A silent follower catches up after it is heard again.
@@ -940,7 +941,8 @@ pub(crate) struct Progress {
     wait: Duration,
     /// Time from an Append to its acknowledgement, which includes the follower's disk.
     round_trip: RoundTrip,
-    /// The index whose acknowledgement is being timed, when it was sent, and whether it was retransmitted.
+    /// The index whose acknowledgement is being timed, when it was sent, and whether it was
+    /// retransmitted.
     timed: Option<(LogIndex, Instant, bool)>,
     /// Time for which entries wait for the follower's service, as it has stated last.
     service_wait: Duration,

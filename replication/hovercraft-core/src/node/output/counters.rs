@@ -164,7 +164,8 @@ r2p2::counters! {
     forward_ids_sent,
     /// ForwardIds messages received as leader.
     forward_ids_received,
-    /// ForwardIds messages that the leader has ignored, because requests were waiting in its own socket.
+    /// ForwardIds messages that the leader has ignored, because requests were waiting in its own
+    /// socket.
     forward_ids_ignored,
     /// Batches given to the driver to be persisted.
     batches_persisted,

@@ -40,7 +40,8 @@ pub enum Output {
     Persist(Persist),
     /// Execute a piece of work, after all earlier ones.
     Apply(Work),
-    /// Let the snapshot store do a piece of work, after all earlier ones; see [`SnapshotStoreWork`].
+    /// Let the snapshot store do a piece of work, after all earlier ones; see
+    /// [`SnapshotStoreWork`].
     SnapshotStore(SnapshotStoreWork),
     /// The membership of the group has changed. If the network does not make copies of a datagram
     /// for [`Destination::Group`], the driver sends one to each of these members.

@@ -580,8 +580,8 @@ impl Peers {
                 }
                 return;
             }
-            // The question that a stranger gets would cause the next PeerHelloAck. Aggregators do not
-            // know the membership.
+            // The question that a stranger gets would cause the next PeerHelloAck. Aggregators do
+            // not know the membership.
             Message::PeerHelloAck(_) | Message::Armed(_) | Message::AggCommit(_) => return,
             _ => {}
         }
@@ -756,8 +756,8 @@ impl Peers {
         }
     }
 
-    /// Handles a member's PeerHelloAck. One for an earlier process of this node says nothing about this
-    /// process.
+    /// Handles a member's PeerHelloAck. One for an earlier process of this node says nothing about
+    /// this process.
     fn handle_peer_hello_ack(&mut self, from: MemberId, peer_hello_ack: PeerHelloAck, out: &mut Outbox) -> Received {
         let is_mine = (peer_hello_ack.boot_id, peer_hello_ack.process) == (self.config.boot_id, self.config.process());
         if !is_mine {

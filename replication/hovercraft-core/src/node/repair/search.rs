@@ -123,8 +123,8 @@ impl Search {
         RepairFetch { offset: self.partial.len() as u32, ..self.fetch }
     }
 
-    /// Takes a reply; `None` if it belongs to another request. `membership` is that of the log before
-    /// the entry.
+    /// Takes a reply; `None` if it belongs to another request. `membership` is that of the log
+    /// before the entry.
     pub(super) fn handle_reply(
         &mut self,
         now: Instant,

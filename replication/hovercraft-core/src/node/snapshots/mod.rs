@@ -2,10 +2,10 @@
 //! are kept, how one is received, and how a node continues from one. [`crate::snapshot`] describes
 //! their format and the snapshot store.
 //!
-//! A snapshot is taken at one index of the log, and nothing waits for it. When the snapshot store has it,
-//! the journal may drop the entries that it covers. A durable node takes a snapshot when its
-//! journal has grown by a limit, and when the version of the service has changed. Every node takes
-//! one when another node needs a newer one than it has.
+//! A snapshot is taken at one index of the log, and nothing waits for it. When the snapshot store
+//! has it, the journal may drop the entries that it covers. A durable node takes a snapshot when
+//! its journal has grown by a limit, and when the version of the service has changed. Every node
+//! takes one when another node needs a newer one than it has.
 //!
 //! If the disk has no room for a snapshot, nothing is lost: the node counts that, goes on, and
 //! tries again later. The group should not lose a member while its journal still has room. When the
@@ -15,16 +15,16 @@
 //! A damaged snapshot is no longer offered, and stays on the disk until its successor is safe.
 //!
 //! A received snapshot replaces the log, the state of the service, and the remembered sessionless
-//! requests. The snapshot store has it safely before that. So a crash at any moment leaves either the old
-//! state or the snapshot, and a restart continues from the newer one.
+//! requests. The snapshot store has it safely before that. So a crash at any moment leaves either
+//! the old state or the snapshot, and a restart continues from the newer one.
 //!
 //! A durable node whose service has tables takes [checkpoints](checkpoints) instead. It *exports*
 //! the newest one as a view when another node or an operator wants a snapshot. The [`Budget`] decides
 //! how much of its disk a node lends for that.
 //!
 //! [`Snapshots`] takes and keeps snapshots, and gives their chunks to other nodes and to operators.
-//! The snapshot store reads those, so nothing here waits for a disk. The number of chunks that it reads at
-//! a time is limited, because replication has priority. [`Transfer`] receives a snapshot.
+//! The snapshot store reads those, so nothing here waits for a disk. The number of chunks that it
+//! reads at a time is limited, because replication has priority. [`Transfer`] receives a snapshot.
 
 mod budget;
 mod checkpoints;
@@ -470,7 +470,8 @@ impl Snapshots {
         }
     }
 
-    /// Handles the report that the snapshot store has no room for the snapshot that was being taken.
+    /// Handles the report that the snapshot store has no room for the snapshot that was being
+    /// taken.
     pub(super) fn handle_not_taken(&mut self, now: Instant, index: LogIndex, out: &mut Outbox) {
         let len = self.progress.1.max(self.kept.last().map_or(0, |kept| kept.info.len));
         let missing_bytes = self.budget.missing_for(len);
@@ -760,8 +761,8 @@ impl Snapshots {
         fetch.id == 0 && fetch.min == raft.log().last() + 1 && self.find(fetch, execution).is_none()
     }
 
-    /// Lets the snapshot store read the chunks that another node asks for, or tells it that the snapshot
-    /// is missing.
+    /// Lets the snapshot store read the chunks that another node asks for, or tells it that the
+    /// snapshot is missing.
     pub(super) fn handle_fetch(
         &mut self,
         from: MemberId,
@@ -846,8 +847,8 @@ impl Snapshots {
         }
     }
 
-    /// Tells a reader that the snapshot was removed before the snapshot store could read its chunk, or that
-    /// it is damaged.
+    /// Tells a reader that the snapshot was removed before the snapshot store could read its chunk,
+    /// or that it is damaged.
     pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, cx: &mut Context<'_>) {
         self.reads = self.reads.saturating_sub(1);
         match to {

@@ -2,11 +2,11 @@
 //! a window of chunks at a time.
 //!
 //! A [`ChunkWindow`] limits the chunks on the network, and a fixed limit also counts those that the
-//! snapshot store is writing. A chunk is asked for again when later ones overtake it, or after a timeout. A
-//! source that stays silent or does not have the snapshot is replaced. The transfer of the same
-//! snapshot goes on with the next source; another one begins only if no source has the snapshot any
-//! longer, or if the one that has it stays silent for long. The snapshot store checks the contents when the
-//! snapshot is complete.
+//! snapshot store is writing. A chunk is asked for again when later ones overtake it, or after a
+//! timeout. A source that stays silent or does not have the snapshot is replaced. The transfer of
+//! the same snapshot goes on with the next source; another one begins only if no source has the
+//! snapshot any longer, or if the one that has it stays silent for long. The snapshot store checks
+//! the contents when the snapshot is complete.
 //!
 //! A snapshot is received only if the disk has room for it. While the transfer and the catching up after
 //! it make progress, all members keep the log behind it, so a change of the leader loses nothing.
@@ -107,8 +107,8 @@ impl Transfer {
             return;
         }
         // The next transfer waits until the last snapshot is installed. Otherwise the applier would
-        // have to install one after the other and would never execute an entry. The leader retransmits
-        // its message.
+        // have to install one after the other and would never execute an entry. The leader
+        // retransmits its message.
         let Some(leader) = cx.raft.other_leader().filter(|_| execution.installing().is_none()) else { return };
         let is_useless = |receiver: &Receiver| receiver.chunks.as_ref().is_some_and(|chunks| chunks.info.index < min);
         if self.receiver.as_ref().is_some_and(is_useless) {
@@ -158,8 +158,8 @@ impl Transfer {
         self.receiver.as_ref()?.next_due()
     }
 
-    /// Asks for missing chunks as far as the window allows, and lets the snapshot store check a complete
-    /// snapshot.
+    /// Asks for missing chunks as far as the window allows, and lets the snapshot store check a
+    /// complete snapshot.
     pub(crate) fn advance(&mut self, execution: &Execution, cx: &mut Context<'_>) {
         let (now, raft) = (cx.now, cx.raft);
         if self.is_needless(raft, execution) {
@@ -376,7 +376,8 @@ impl Transfer {
         out.counters_mut().snapshots_received += 1;
     }
 
-    /// The chunks that were asked for and that the snapshot store does not have yet, and their limit.
+    /// The chunks that were asked for and that the snapshot store does not have yet, and their
+    /// limit.
     pub(crate) fn queue(&self) -> Queue {
         let chunks = self.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref()).map_or(0, Chunks::in_flight);
         Queue::new("snapshot chunks in flight to this node", chunks, self.config.limits.snapshots.chunks_in_flight_max)
@@ -449,8 +450,8 @@ impl Transfer {
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
     }
 
-    /// Asks the source for as many chunks as the window has room for, or lets the snapshot store check a
-    /// complete snapshot.
+    /// Asks the source for as many chunks as the window has room for, or lets the snapshot store
+    /// check a complete snapshot.
     fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else { return };
         if receiver.is_resting && now >= receiver.ask_at {

@@ -6,9 +6,9 @@
 //! | [`Versions`] | the versions that a program can execute | the configuration of a node |
 //! | [`ClientHello`] | the service that a client expects | the request that opens its session |
 //!
-//! [`Versions::check`] decides whether a program may execute a log, and [`ClientHello::fit`] whether
-//! a client's requests are executed. The second decision is replicated state, so it depends only on
-//! bytes of the log and never on the program.
+//! [`Versions::check`] decides whether a program may execute a log, and [`ClientHello::fit`]
+//! whether a client's requests are executed. The second decision is replicated state, so it depends
+//! only on bytes of the log and never on the program.
 
 mod client_hello;
 mod descriptor;

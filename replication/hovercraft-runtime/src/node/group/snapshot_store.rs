@@ -52,8 +52,8 @@ pub(super) struct SnapshotThread {
     saver: Option<JoinHandle<()>>,
 }
 
-/// A sender of jobs to the snapshot thread. The network thread and the thread that executes requests
-/// each have one.
+/// A sender of jobs to the snapshot thread. The network thread and the thread that executes
+/// requests each have one.
 #[derive(Clone)]
 pub(super) struct SnapshotStoreHandle {
     jobs: Sender<Job>,

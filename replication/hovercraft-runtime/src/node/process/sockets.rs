@@ -195,8 +195,8 @@ impl Sockets {
         self.queues.inner_mut().inner_mut().wait(deadline)
     }
 
-    /// Tells the protector at which addresses other processes reach this node: at `advertised`, and at
-    /// all of `ips` if the sockets are bound to a wildcard. Also chooses the source addresses of
+    /// Tells the protector at which addresses other processes reach this node: at `advertised`, and
+    /// at all of `ips` if the sockets are bound to a wildcard. Also chooses the source addresses of
     /// such sockets.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
         // A NAT drops replies from another address than the one to which its client has sent.

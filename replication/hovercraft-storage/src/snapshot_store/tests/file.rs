@@ -118,8 +118,8 @@ fn the_file_format_does_not_change() {
     assert_eq!(directory.file(&info).read(), VERSION_1);
 }
 
-/// An operation on a snapshot store that has a snapshot of index 1, and the indexes that the snapshot store may
-/// have if the process dies at any point of it.
+/// An operation on a snapshot store that has a snapshot of index 1, and the indexes that the
+/// snapshot store may have if the process dies at any point of it.
 type Operation = (&'static str, fn(&mut FileSnapshotStore) -> Result<(), StorageError>, &'static [&'static [LogIndex]]);
 
 const OPERATIONS: &[Operation] = &[
@@ -157,8 +157,8 @@ fn receive(snapshot_store: &mut FileSnapshotStore) -> Result<(), StorageError> {
     snapshot_store.seal().map(|_| ())
 }
 
-/// Lets each change of each operation fail, and calls `check` with the snapshot store and the operation
-/// after each failure.
+/// Lets each change of each operation fail, and calls `check` with the snapshot store and the
+/// operation after each failure.
 fn fail_everywhere(trap: Trap, check: fn(&TestSnapshotStore, FileSnapshotStore, Operation)) {
     for operation @ (name, run, _) in OPERATIONS.iter().copied() {
         let mut failed = 0;

@@ -77,8 +77,8 @@ impl Inline {
                 Ok(applier) => {
                     (self.applier, self.is_waiting) = (Slot::Ready(Box::new(applier?)), false);
                 }
-                // If the snapshot store has failed, the applier never returns. The snapshot thread reports
-                // that error.
+                // If the snapshot store has failed, the applier never returns. The snapshot thread
+                // reports that error.
                 Err(TryRecvError::Empty | TryRecvError::Disconnected) => {}
             }
         }

@@ -38,8 +38,8 @@ fn split_first(jobs: &mut VecDeque<Job>) {
     }
 }
 
-/// Executes work that needs no snapshot store. Within a bundle it pauses when the [slice](Work::slice) that has
-/// `begun` then is over, and returns the rest.
+/// Executes work that needs no snapshot store. Within a bundle it pauses when the
+/// [slice](Work::slice) that has `begun` then is over, and returns the rest.
 fn execute(
     applier: &mut Applier,
     work: Work,
@@ -78,8 +78,8 @@ pub(super) trait Execution: Send {
 
     /// Executes queued work, or hands it to the apply thread, whose replies will state this `load`.
     ///
-    /// Returns whether this thread has executed any. It must then send the replies in `replies`, and
-    /// call [`Execution::answered`].
+    /// Returns whether this thread has executed any. It must then send the replies in `replies`,
+    /// and call [`Execution::answered`].
     fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, NodeError>;
 
     /// Notes that the network thread has sent the replies that [`Execution::advance`] added.

@@ -245,8 +245,8 @@ impl ApplyThread {
             Work::Snapshot(wanted) => self.snapshot_store.take(wanted, self.applier.freeze()),
             Work::Checkpoint(wanted) => self.snapshot_store.save(wanted, self.applier.freeze()),
             Work::Install(info) => {
-                // The channel stays empty if the snapshot store has failed, which it reports itself, or if
-                // the node stops.
+                // The channel stays empty if the snapshot store has failed, which it reports
+                // itself, or if the node stops.
                 let Ok(opened) = self.snapshot_store.open(info).recv() else { return Ok(false) };
                 if !self.snapshot_store.restore(opened, &mut self.applier)? {
                     return Ok(false);
