@@ -69,7 +69,7 @@ fn every_feature_changes_some_run() {
 /// before the slow applier had opened it.
 #[test]
 fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
-    let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without bundles,catch-up,steady-state check,\
+    let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without bundles,catch-up,steady-state,\
                 timelines,idle,kills,logs,overload,rekeying,restarts,seals,small-limits,starts,upgrades";
     assert_eq!(registers().run(&Case::parse(&registers(), case).unwrap()).verdict, Verdict::Clean);
 }

@@ -1,4 +1,4 @@
-//! The files of a durable node: its journal, its snapshots, and backups.
+//! The files of a durable node: its journal (a write-ahead log), its snapshots, and backups.
 //!
 //! This crate decides what is written, in which order, and when it is synced. It performs no I/O,
 //! reads no clock, starts no thread and draws no random number. Its caller provides a
