@@ -27,7 +27,7 @@ const STEP: Duration = Duration::from_micros(50);
 const TIME_OF_DAY: UnixTime = UnixTime::from_nanos(1_800_000_000_000_000_000);
 const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 9);
 /// Maximum number of rounds, each ending at the next timeout, before the group counts as stuck.
-const TIMEOUT: usize = 10_000;
+const TIMEOUTS_MAX: usize = 10_000;
 
 /// A group and its client.
 pub(super) struct Group {
@@ -184,7 +184,7 @@ impl Group {
                 self.client.submit(self.now, Kind::Write, body).expect("the client's window has room");
             }
         });
-        for _ in 0..TIMEOUT {
+        for _ in 0..TIMEOUTS_MAX {
             self.settle();
             if self.answered >= goal {
                 return;
@@ -192,7 +192,7 @@ impl Group {
             let timeouts = self.nodes.iter().map(|member| member.timeout).chain([self.client_timeout]);
             self.now = self.now.max(timeouts.min().unwrap_or(self.now));
         }
-        panic!("the group did not answer after {TIMEOUT} timeouts");
+        panic!("the group did not answer after {TIMEOUTS_MAX} timeouts");
     }
 
     /// Lets all nodes and the client run until no datagram is in flight.

@@ -77,7 +77,7 @@ fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
 }
 
 /// §3.3: a client gives up SET 1 while SET 2 waits to be ordered. The next copy of SET 2 says so,
-/// and the entry of SET 2 must retransmit it.
+/// and the entry of SET 2 must state that too.
 ///
 /// 1. An increment of client 1 fills the leader's window, because its Appends are lost.
 /// 2. Client 0 sends SET 1, which the network delays, and SET 2, which waits at the leader.

@@ -70,7 +70,7 @@ impl Origin {
     }
 }
 
-/// The contents of a reply to a request.
+/// The contents of a response to a request.
 pub(super) struct Response<'a> {
     /// Index of the entry that executed or refused the request; `None` if unknown.
     index: Option<LogIndex>,

@@ -52,7 +52,9 @@ impl Numbering {
         };
     }
 
-    /// By how much the tokens exceed those that `of_settings` gives for indices, at `applied`.
+    /// Returns by how much the last token exceeds the token that the timeline `of_settings` gives
+    /// to the log index `applied`. A bundle causes a surplus: it has one index, but takes a token
+    /// for each of its operations.
     pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
         self.timeline.token(self.last).saturating_sub(of_settings.token(applied))
     }

@@ -65,7 +65,8 @@ pub struct DiskReport {
     pub asks: bool,
     /// Whether the sender takes no new entries for lack of room.
     pub is_full: bool,
-    /// Whether the sender will soon give up what it keeps for others, unless clients slow down.
+    /// Whether the sender is running out of disk space for the data that it keeps for other
+    /// members. It will soon drop that data, unless the leader slows clients down.
     pub is_pressed: bool,
 }
 

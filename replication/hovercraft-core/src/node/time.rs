@@ -552,7 +552,8 @@ impl Timekeeper {
         TickEntry { clock, goes_back, updates: self.waiting.take(now) }
     }
 
-    /// Time after which a durable cluster, whose last entry is `age` old, has to record log time.
+    /// Returns the time until the leader must order a tick entry to store the log time, if the last
+    /// entry is `age` old. `None` if the cluster is not durable, or no timer or session can expire.
     fn records_in(&self, age: Duration) -> Option<Duration> {
         let age_max = if self.apply_report.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
         (self.config.durable && self.apply_report.due != Instant::FAR_FUTURE).then(|| age_max.saturating_sub(age))

@@ -1,7 +1,7 @@
 //! Idempotency keys: a write that several clients send with the same key is executed once.
 //!
 //! A session recognises the retransmissions of one client. If that client ends without a reply,
-//! another one may retransmit the request, and only a key tells the group that the two are the
+//! another client may repeat the request, and only a key tells the group that the two are the
 //! same. The keys and the replies to their writes are part of the replicated state.
 //!
 //! An idempotency key belongs to the client key that has used it, its *owner*. So no other owner

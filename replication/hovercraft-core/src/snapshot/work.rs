@@ -105,7 +105,8 @@ pub enum SnapshotStoreEvent {
     Saved {
         /// The checkpoint.
         info: SnapshotInfo,
-        /// The [growth](crate::applier::ApplyReport::table_growth) of the tables that it contains.
+        /// Bytes of changes to the tables, from the start of this node up to the checkpoint; see
+        /// [`table_growth`](crate::applier::ApplyReport::table_growth).
         growth: u64,
     },
     /// No checkpoint was written: for this reason, or because a snapshot has replaced its state.

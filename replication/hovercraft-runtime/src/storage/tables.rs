@@ -18,7 +18,7 @@ const SLOW_READ: Duration = Duration::from_micros(40);
 /// Time after a slow read during which reading ahead is worth its cost.
 const COLD_FOR: Duration = Duration::from_millis(20);
 
-/// The store of a node, and what its files do.
+/// The database that holds a node's tables, and the statistics of the reads from its files.
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
     store: Arc<Store>,

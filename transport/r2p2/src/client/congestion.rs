@@ -136,7 +136,8 @@ struct Ahead {
 struct Path {
     node: Address,
     delay: PathDelay,
-    /// Whether a round trip has confirmed the base. At first it is that of the nearest other node.
+    /// Whether a round trip has confirmed the base delay of this path. Until then, the path uses
+    /// the base delay of the nearest other node.
     is_measured: bool,
 }
 

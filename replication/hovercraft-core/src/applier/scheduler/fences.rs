@@ -37,7 +37,8 @@ impl Fences {
         }
     }
 
-    /// Whether an entry can make the session refuse this request.
+    /// Whether an earlier entry in the window can make the session table refuse `request`. Such an
+    /// entry is of the same client, and has the same seq or acknowledges that seq.
     pub(super) fn exclude(&self, request: Session) -> bool {
         self.highest(request.client).is_some_and(|highest| request.seq <= highest)
             && self.entries.iter().any(|(_, earlier)| excludes(earlier, &request))

@@ -50,7 +50,7 @@ pub(crate) struct Divergence {
     digests: StateDigests,
     /// Log time at which the next period begins.
     period_end: Instant,
-    /// The last index at which the applier was asked for a hash.
+    /// The last index at which the applier was asked for a hash of the replicated state.
     requested: LogIndex,
     /// The lowest index that is still to be judged.
     open_from: LogIndex,

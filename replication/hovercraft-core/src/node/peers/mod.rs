@@ -7,8 +7,8 @@
 //!
 //! All other senders are *strangers*. A node that was away for long may know none of the present
 //! members. It then asks strangers for the membership, and listens to the members that they name,
-//! but never counts by a reply. Nodes tell each other only *committed* memberships, so an epoch
-//! that a node was told always means the same members.
+//! but never counts a quorum by such a membership. Nodes tell each other only *committed*
+//! memberships, so an epoch that a node was told always means the same members.
 
 mod cluster_id;
 mod inquiries;

@@ -29,7 +29,7 @@ const REPORT_EVERY: u64 = 600;
 /// leader could pass the entry to a member that has answered, and lose it before it answers itself.
 const POLLS: u32 = 2;
 
-/// The result of a reply.
+/// The state of the search for a lost entry, after a member's reply.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
     /// The search goes on.

@@ -138,7 +138,8 @@ impl Mapping {
         self.steps[step].parts[position].default = Some((bytes, SAME));
     }
 
-    /// Names a new field whose default only a program knows.
+    /// Returns the name of the first new field for which this mapping has no default value. Only
+    /// a program can supply that value.
     pub(crate) fn field_without_default(&self) -> Option<&str> {
         let mut parts = self.steps.iter().flat_map(|step| &step.parts);
         parts.find(|part| part.is_new_field() && part.default.is_none()).map(|part| part.name.as_str())

@@ -84,7 +84,7 @@ impl Stamp {
         Ok(Some(Self { path: config.node_dir(node)?.join(STAMP), text }))
     }
 
-    /// Whether the file names this program.
+    /// Whether the stamp file exists, and has the fingerprint and the build id of this program.
     fn is_present(&self) -> bool {
         let has_len = fs::metadata(&self.path).is_ok_and(|file| file.len() == self.text.len() as u64);
         has_len && fs::read(&self.path).is_ok_and(|text| text == self.text.as_bytes())

@@ -27,7 +27,7 @@ pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
 /// Budget for the messages of all sessions, in bytes.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The limits that fit into a limit of open files.
+/// Limits of the HTTP server, chosen so that the process stays within its limit of open files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Limits {
     /// Maximum number of connections that carry no event stream.
