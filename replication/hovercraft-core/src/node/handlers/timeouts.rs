@@ -102,7 +102,7 @@ fn tick(parts: &mut Parts) {
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
         snapshot_store::repair_state(parts);
     }
-    if parts.snapshots.watch_room(now, parts.replica.raft().log().last(), &mut parts.out) {
+    if parts.snapshots.watch_room(now, parts.replica.raft().log().last(), &parts.execution, &mut parts.out) {
         parts.replica.start_journal_afresh();
     }
     snapshot_store::report_disk(parts);

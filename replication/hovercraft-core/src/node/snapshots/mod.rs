@@ -86,8 +86,9 @@ pub(super) struct Snapshots {
     journal_bytes: u64,
     /// The least room that was missing since the journal has last started afresh.
     missing_min: u64,
-    /// The last tick at which no entries had to wait for a snapshot to begin.
-    unpaused_at: Instant,
+    /// The last tick at which the snapshot that frees the journal was not due or made progress, and the last
+    /// entry that the applier had got then.
+    unstalled: (Instant, LogIndex),
     /// Whether a checkpoint was saved since the last batch.
     has_new_checkpoint: bool,
     /// Whether the start has found the tables lost.
@@ -186,7 +187,7 @@ impl Snapshots {
             has_new_checkpoint: false,
             has_lost_tables: kept.is_none() && compacted > 0,
             lost_bytes: 0,
-            unpaused_at: Instant::ZERO,
+            unstalled: Default::default(),
             budget: Budget::new(config),
             taking: None,
             wanted: None,
@@ -687,14 +688,14 @@ impl Snapshots {
 
     /// Gives up what this node keeps for others if it is short of room, at every tick. Returns whether
     /// the journal must start afresh, so that the entries up to `last` can leave the disk.
-    pub(super) fn watch_room(&mut self, now: Instant, last: LogIndex, out: &mut Outbox) -> bool {
+    pub(super) fn watch_room(&mut self, now: Instant, last: LogIndex, execution: &Execution, out: &mut Outbox) -> bool {
         let is_read = self.is_read(now, &self.config.limits.snapshots);
         let is_lent = |kept: &Kept| kept.is_export || kept.info.index < self.newest();
         let lends_snapshot = self.kept.iter().any(is_lent) || self.taking.is_some() && self.progress.0;
         self.budget.tick(now, is_read && lends_snapshot);
         let missing_bytes = self.budget.missing_for(0);
         self.missing_min = self.missing_min.min(missing_bytes);
-        let lacks_room_for_snapshot = self.keep_room_for_snapshot(now);
+        let lacks_room_for_snapshot = self.keep_room_for_snapshot(now, execution.dispatched());
         if missing_bytes == 0 && !lacks_room_for_snapshot {
             return false;
         }
@@ -720,19 +721,21 @@ impl Snapshots {
 
     /// Makes entries wait before they take the room of the snapshot that frees the journal. The node would
     /// then stay full for ever. Returns whether that snapshot is due, which is a little earlier.
-    fn keep_room_for_snapshot(&mut self, now: Instant) -> bool {
-        /// Time after which entries no longer wait, because the snapshot may need some of them to begin.
+    fn keep_room_for_snapshot(&mut self, now: Instant, dispatched: LogIndex) -> bool {
+        /// Time without progress after which entries no longer wait. The snapshot may need some to begin.
         const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
         let can_take = !self.checkpoints.are_used() && self.retry_at.is_none();
-        // The measurements of the room include a snapshot that is being written.
-        let len = if self.taking.is_some() { Some(0) } else { self.kept.last().map(|kept| kept.info.len) };
+        // The measurements of the room include the part of a snapshot that is written.
+        let written = self.taking.map_or(0, |_| self.progress.1);
+        let len = self.kept.last().map(|kept| kept.info.len.saturating_sub(written));
         let is_short = self.budget.missing_for(len.unwrap_or(0)) > 0;
         let frees = self.journal_bytes >= self.budget.worth_freeing() || self.journal_obsolete > self.newest();
-        if !(is_short && frees) || self.taking.is_some() {
-            self.unpaused_at = now;
+        let approaches = (self.unstalled.1 + 1..=self.journal_obsolete).contains(&dispatched);
+        if !(is_short && frees) || self.taking.is_some() || approaches {
+            self.unstalled = (now, dispatched);
         }
         // A node that catches up can fill its disk before the next tick, so the limit is set in advance.
-        let keeps = can_take && (frees || !is_short) && now.since(self.unpaused_at) < BEGIN_TIMEOUT;
+        let keeps = can_take && (frees || !is_short) && now.since(self.unstalled.0) < BEGIN_TIMEOUT;
         self.budget.keep_for_snapshot(keeps.then(|| len.unwrap_or(self.budget.headroom())));
         can_take && is_short && frees
     }
