@@ -221,10 +221,11 @@ impl AnyApp {
     }
 
     /// Returns the form of this request. With a [`JsonForm`], a request is JSON if it is empty, or
-    /// if its first byte after any white space is printable. Otherwise it is already encoded.
+    /// if its first byte after any white space is printable, or begins a byte order mark. Otherwise
+    /// it is already encoded.
     pub fn codec_for(&self, request: &[u8]) -> &Codec {
         let is_text = request.trim_ascii_start().first().map_or(request.is_empty(), u8::is_ascii_graphic);
-        if is_text { self.codec() } else { &self.codec }
+        if is_text || request.starts_with("\u{feff}".as_bytes()) { self.codec() } else { &self.codec }
     }
 
     /// Makes a client state the name and the types of this service, so that a cluster of another

@@ -346,8 +346,8 @@ impl Turn<'_> {
             let plain =
                 commands.iter().take(step_max).take_while(|command| self.state.is_plain_command(command)).count();
             let mut now = &commands[..plain.max(1)];
-            self.load_scripts(now);
-            output.extend(self.refuse_long_reply(mode, first).unwrap_or_else(|| {
+            let refusal = self.load_scripts(now).or_else(|| self.refuse_long_reply(mode, first));
+            output.extend(refusal.unwrap_or_else(|| {
                 let visible = self.state.scripts.hide_evicted(now);
                 let (positions, replies) = self.run(|batch| batch.commands(mode, &visible));
                 let positions = replies.answered(positions);
@@ -394,7 +394,9 @@ impl Turn<'_> {
         if let Some(error) = commands.iter().find_map(|command| self.refuse_long_reply(mode, command)) {
             return error;
         }
-        self.load_scripts(commands);
+        if let Some(error) = self.load_scripts(commands) {
+            return error;
+        }
         let visible = self.state.scripts.hide_evicted(commands);
         let (at, replies) = self.run(|batch| batch.transaction(mode, &visible));
         self.count(&replies);
@@ -404,8 +406,9 @@ impl Turn<'_> {
         replies.get(at).to_vec()
     }
 
-    /// Adds new scripts to the [cache](super::scripts) before they run.
-    fn load_scripts(&mut self, commands: &[Command]) {
+    /// Adds new scripts to the [cache](super::scripts) before they run. Returns the error for the
+    /// client as soon as one has crashed the server, because each crash costs a recovery.
+    fn load_scripts(&mut self, commands: &[Command]) -> Option<Vec<u8>> {
         if self.state.scripts.purge() {
             let mut batch = self.batch();
             batch.push(&[b"script", b"flush"]);
@@ -419,11 +422,14 @@ impl Turn<'_> {
                 // The text is a client's, and can crash the compiler.
                 let load = [Command::of(&[b"script", b"load", script])];
                 let (at, replies) = self.run(|batch| batch.commands(Mode::default(), &load).start);
-                if replies.get(at).starts_with(b"$") {
-                    self.state.scripts.add(command);
+                match replies.get(at) {
+                    [b'$', ..] => self.state.scripts.add(command),
+                    error if replies.is_cut() => return Some(error.to_vec()),
+                    _ => {}
                 }
             }
         }
+        None
     }
 
     /// Repeats an executed `SCRIPT FLUSH`, and loads the scripts that came behind it.
@@ -431,7 +437,8 @@ impl Turn<'_> {
         for (at, command) in commands.iter().enumerate().rev() {
             if command.name == "script|flush" && self.repeat(command) == write::OK {
                 self.state.scripts = Scripts::default();
-                return self.load_scripts(&commands[at..]);
+                self.load_scripts(&commands[at..]);
+                return;
             }
         }
     }
