@@ -281,7 +281,10 @@ fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     let is_full = is_full(&parts.follower, &parts.snapshots, parts.raft(), &parts.execution);
     let prepared = parts.follower.prepare(append, is_full, &mut parts.bodies, context!(parts));
     let Some((prefix, prepared_append)) = prepared else { return false };
+    let before = parts.raft().log().bytes();
     parts.step(|raft| raft.step_append(from, raft.term(), prefix));
+    // One late body can release many pending Appends before any of them reaches the journal.
+    parts.snapshots.spend_ahead(parts.replica.raft().log().bytes().saturating_sub(before));
     parts.follower.appended(prepared_append, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
     true
 }

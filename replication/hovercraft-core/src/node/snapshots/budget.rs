@@ -34,6 +34,8 @@ pub(crate) struct Budget {
     config: Arc<NodeConfig>,
     /// The last measurement, less the entries that the journal has got since.
     room: Option<Room>,
+    /// The bytes of entries that `room` already lacks, and that the journal has yet to get.
+    spent_ahead: usize,
     /// The bytes that a node without tables keeps free for new ones. Its journal cannot shrink until then.
     promised: u64,
     /// The bytes that the node keeps free above two floors for a snapshot that will free its journal.
@@ -56,6 +58,7 @@ impl Budget {
         Self {
             config,
             room: None,
+            spent_ahead: 0,
             promised: 0,
             for_snapshot: None,
             reports,
@@ -69,7 +72,7 @@ impl Budget {
     /// Takes a measurement. Returns whether the node was full or short, and no longer is.
     pub(super) fn set_room(&mut self, room: Room) -> bool {
         let (was_full, was_short) = (self.is_full(), self.missing_for(0) > 0);
-        self.room = Some(room);
+        (self.room, self.spent_ahead) = (Some(room), 0);
         was_full && !self.is_full() || was_short && self.missing_for(0) == 0
     }
 
@@ -77,7 +80,17 @@ impl Budget {
     #[inline]
     pub(super) fn spend(&mut self, bytes: usize) {
         if let Some(room) = &mut self.room {
+            room.available = room.available.saturating_sub(bytes.saturating_sub(self.spent_ahead) as u64);
+            self.spent_ahead = self.spent_ahead.saturating_sub(bytes);
+        }
+    }
+
+    /// Counts bytes at once that will reach [`spend`](Self::spend) later.
+    #[inline]
+    pub(super) fn spend_ahead(&mut self, bytes: usize) {
+        if let Some(room) = &mut self.room {
             room.available = room.available.saturating_sub(bytes as u64);
+            self.spent_ahead += bytes;
         }
     }
 
@@ -244,8 +257,11 @@ mod tests {
         budget.set_room(Room { available: 116 * MIB, size: 4096 * MIB });
         budget.keep_for_snapshot(Some(100 * MIB));
         assert!(!budget.is_full());
-        budget.spend(1);
+        budget.spend_ahead(1);
         assert!(budget.is_full());
+        budget.spend(1);
+        budget.keep_for_snapshot(Some(100 * MIB - 1));
+        assert!(!budget.is_full(), "the byte counts once");
         budget.keep_for_snapshot(None);
         assert!(!budget.is_full());
     }

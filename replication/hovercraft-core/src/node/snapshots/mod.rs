@@ -636,6 +636,12 @@ impl Snapshots {
         &self.budget
     }
 
+    /// Notes that the log has grown by so many bytes, which the journal will get.
+    #[inline]
+    pub(super) fn spend_ahead(&mut self, bytes: usize) {
+        self.budget.spend_ahead(bytes);
+    }
+
     pub(super) fn set_room(&mut self, room: Room) {
         if self.budget.set_room(room) {
             self.checkpoints.retry_now();
