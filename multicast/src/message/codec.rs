@@ -40,12 +40,6 @@ impl Writer {
         Self(bytes)
     }
 
-    /// Makes space for `len` more bytes.
-    #[inline]
-    pub fn reserve(&mut self, len: usize) {
-        self.0.reserve(len);
-    }
-
     /// Writes one byte.
     #[inline]
     pub fn u8(&mut self, value: u8) {

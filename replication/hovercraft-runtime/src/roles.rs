@@ -271,8 +271,9 @@ fn start<R: Role>(
     let _keys = watch.map(follow).transpose().map_err(shell::RoleStartError::Thread)?;
     let subject = Subject::Role(at.internal());
     let _names = at.follow(running.relocator()).map_err(shell::RoleStartError::Thread)?;
-    let metrics = metrics.map(|address| MetricsServer::start(address, subject, config.client_options())).transpose()?;
-    Ok(StartedRole { running, metrics, interfaces: None, _names, _keys })
+    let _metrics =
+        metrics.map(|address| MetricsServer::start(address, subject, config.client_options())).transpose()?;
+    Ok(StartedRole { running, _metrics, interfaces: None, _names, _keys })
 }
 
 /// A network role that runs on threads of this process. Dropping it stops the role and waits for
@@ -280,7 +281,7 @@ fn start<R: Role>(
 #[derive(Debug)]
 pub struct StartedRole {
     running: RunningRole,
-    metrics: Option<MetricsServer>,
+    _metrics: Option<MetricsServer>,
     interfaces: Option<Periodic>,
     _names: Option<Periodic>,
     _keys: Option<Periodic>,
@@ -307,11 +308,6 @@ impl StartedRole {
     /// Address of the role.
     pub fn address(&self) -> Address {
         self.running.address()
-    }
-
-    /// Address at which the role serves its metrics, if the configuration has one.
-    pub fn metrics(&self) -> Option<Address> {
-        self.metrics.as_ref().map(MetricsServer::address)
     }
 
     /// Asks the role to stop, and returns at once.

@@ -77,14 +77,6 @@ impl Operator {
         finish(self.core.members(timeout))
     }
 
-    /// Returns the membership that the node at `address` reports.
-    ///
-    /// # Errors
-    /// See [`operator::Operator::members_of`].
-    pub fn members_of(&mut self, address: Address, timeout: Duration) -> Result<MembersReport, OperatorError> {
-        finish(self.core.members_of(address, timeout))
-    }
-
     /// Returns the membership that the leader reports.
     ///
     /// # Errors

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::client::{LastError, SearchCounters};
+use hovercraft_core::client::LastError;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::Interface;
 use r2p2::client::{ClientCounters, Completion, Event, Kind, SubmitError, Ticket};
@@ -173,12 +173,6 @@ impl<S: Interface> PipelinedClient<S> {
     /// Counters of operations.
     pub fn counters(&self) -> &ClientCounters {
         self.connection.core().counters()
-    }
-
-    /// Counters of the search for the group's members.
-    #[doc(hidden)]
-    pub fn search_counters(&self) -> &SearchCounters {
-        self.connection.core().search_counters()
     }
 
     /// Epoch of the membership that the client uses, or 0 while it uses the initial addresses.

@@ -41,8 +41,6 @@ pub(super) struct Connections {
     last_token: Token,
     /// Time at which the server accepts connections again, after the system has refused one.
     accept_at: Option<Instant>,
-    /// Number of connections closed because there were too many.
-    closed_full: u64,
 }
 
 struct Connection {
@@ -70,13 +68,11 @@ impl Connections {
             open: BTreeMap::new(),
             last_token: STOP,
             accept_at: None,
-            closed_full: 0,
         })
     }
 
-    /// Answers requests until the waker for [`STOP`] is used. `reply` also receives the number of
-    /// connections that were closed because there were too many.
-    pub(super) fn serve(mut self, mut reply: impl FnMut(Request, u64) -> Response) {
+    /// Answers requests until the waker for [`STOP`] is used.
+    pub(super) fn serve(mut self, mut reply: impl FnMut(Request) -> Response) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
             let due = self.open.values().map(|connection| connection.closes_at).chain(self.accept_at).min();
@@ -104,7 +100,7 @@ impl Connections {
         }
     }
 
-    fn accept(&mut self, reply: &mut impl FnMut(Request, u64) -> Response) {
+    fn accept(&mut self, reply: &mut impl FnMut(Request) -> Response) {
         self.accept_at = None;
         // A file without a token must not open the metrics to all.
         if let Some((_, Some(token))) =
@@ -128,7 +124,7 @@ impl Connections {
         }
     }
 
-    fn add(&mut self, mut stream: TcpStream, answer: &mut impl FnMut(Request, u64) -> Response) {
+    fn add(&mut self, mut stream: TcpStream, answer: &mut impl FnMut(Request) -> Response) {
         if self.open.len() >= CONNECTIONS_MAX {
             self.close_oldest();
         }
@@ -148,17 +144,16 @@ impl Connections {
     fn close_oldest(&mut self) {
         let idle = self.open.iter().find(|(_, connection)| connection.answer.is_none());
         let oldest = idle.or_else(|| self.open.first_key_value()).map(|(token, _)| *token);
-        if oldest.and_then(|token| self.open.remove(&token)).is_some() {
-            self.closed_full += 1;
+        if let Some(token) = oldest {
+            self.open.remove(&token);
         }
     }
 
     /// Reads the request of a connection and writes the reply, as far as possible without waiting.
-    fn advance(&mut self, token: Token, answer: &mut impl FnMut(Request, u64) -> Response) {
+    fn advance(&mut self, token: Token, answer: &mut impl FnMut(Request) -> Response) {
         let Some(connection) = self.open.get_mut(&token) else { return };
-        let closed_full = self.closed_full;
         // An error means that the client has closed the connection.
-        if connection.advance(self.bearer.as_deref(), |request| answer(request, closed_full)).unwrap_or(true) {
+        if connection.advance(self.bearer.as_deref(), answer).unwrap_or(true) {
             self.open.remove(&token);
         }
     }

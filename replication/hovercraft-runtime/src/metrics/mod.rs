@@ -32,7 +32,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use hovercraft_core::id::NodeId;
-use hovercraft_core::node::{CounterValue, StatusReport};
+use hovercraft_core::node::StatusReport;
 use hovercraft_multicast::RoleStatus;
 use mio::{Poll, Waker};
 use r2p2::{Address, Instant};
@@ -127,7 +127,7 @@ impl MetricsListener {
         let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
         let options = ClientOptions { give_up: TIMEOUT, ..options };
         let mut reporter = Reporter { subject, options, clock: Clock::new(), last: None };
-        let serve = move || connections.serve(|request, closed_full| reporter.answer(request, closed_full));
+        let serve = move || connections.serve(|request| reporter.answer(request));
         let thread = thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(MetricsError::Thread)?;
         tracing::info!(%address, ?subject, "serving metrics");
         Ok(MetricsServer { address, stop, thread: Some(thread) })
@@ -176,9 +176,8 @@ struct Reporter {
 }
 
 impl Reporter {
-    /// Returns the reply to an HTTP request. `closed_full` is the number of connections closed
-    /// because there were too many.
-    fn answer(&mut self, request: Request, closed_full: u64) -> Response {
+    /// Returns the reply to an HTTP request.
+    fn answer(&mut self, request: Request) -> Response {
         match request {
             Request::Metrics | Request::Live | Request::Ready => {}
             Request::OtherPath => {
@@ -192,25 +191,16 @@ impl Reporter {
             Request::TooLong => return Response::new("431 Request Header Fields Too Large", ""),
             Request::Invalid => return Response::new("400 Bad Request", ""),
         }
-        let mut report = match self.report() {
+        let report = match self.report() {
             Ok(report) => report,
             Err(error) => return Response::new("503 Service Unavailable", error + "\n"),
         };
         if request == Request::Metrics {
-            let (name, value) = ("metrics.connections_closed_full".to_owned(), closed_full);
-            return Response::new(
-                "200 OK",
-                match &mut report {
-                    Report::Node(report) => {
-                        report.counters.push(CounterValue { name, value });
-                        text::of_node(report)
-                    }
-                    Report::Role(status) => {
-                        status.counters.push(CounterValue { name, value });
-                        text::of_role(status)
-                    }
-                },
-            );
+            let text = match &report {
+                Report::Node(report) => text::of_node(report),
+                Report::Role(status) => text::of_role(status),
+            };
+            return Response::new("200 OK", text);
         }
         let unready = match &report {
             Report::Node(report) if request == Request::Ready => report.unready(),

@@ -94,11 +94,6 @@ pub fn flush(timeout: Duration) {
     }
 }
 
-/// Returns a writer for one line. It hands the line over when it is dropped.
-pub fn line() -> Line {
-    Line(Vec::new())
-}
-
 r2p2::counters! {
     /// Counters of the log output of this process.
     pub struct LogCounters;
@@ -112,29 +107,6 @@ r2p2::counters! {
 /// Number of lines written and dropped by this process.
 pub fn counters() -> LogCounters {
     LogCounters { lines_written: WRITTEN.load(Ordering::Relaxed), lines_dropped: DROPPED.load(Ordering::Relaxed) }
-}
-
-/// A line that is being composed; see [`line()`]. Writing to it never fails.
-#[derive(Debug)]
-pub struct Line(Vec<u8>);
-
-impl Write for Line {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Drop for Line {
-    fn drop(&mut self) {
-        if !self.0.is_empty() {
-            write(std::mem::take(&mut self.0));
-        }
-    }
 }
 
 fn write_all<W: Write + AsRawFd>(lines: &Receiver<Item>, mut output: Output<W>) {
