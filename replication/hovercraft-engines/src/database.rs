@@ -36,10 +36,10 @@ pub(super) struct Sled {
 impl Sled {
     /// Opens the database in `path`, or creates an empty one.
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
-        fs::create_dir_all(path).map_err(|error| io_error(&error))?;
-        remove_unfinished(path).map_err(|error| io_error(&error))?;
+        fs::create_dir_all(path).map_err(io_error)?;
+        remove_unfinished(path).map_err(io_error)?;
         let db = open_database(path)?;
-        let log = File::open(path.join(LOG_FILE)).map_err(|error| io_error(&error))?;
+        let log = File::open(path.join(LOG_FILE)).map_err(io_error)?;
         Ok(Self { db, log, _scratch: None })
     }
 
@@ -68,7 +68,7 @@ impl Database for Sled {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        self.log.sync_data().map_err(|error| io_error(&error))
+        self.log.sync_data().map_err(io_error)
     }
 }
 
@@ -153,7 +153,7 @@ fn sled_error(error: sled::Error) -> StorageError {
         sled::Error::Io(error)
             if !matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) =>
         {
-            io_error(&error)
+            io_error(error)
         }
         sled::Error::Corruption { .. } => damaged("a checksum does not match"),
         // The options never change, so sled calls them unsupported only if its file of them is

@@ -78,7 +78,7 @@ impl Backup {
             file.sync_all()?;
             files.rename(&part, &path)
         };
-        write().map_err(|error| io_error(&error))?;
+        write().map_err(io_error)?;
         files.sync_directory(parent(&path))?;
         self.label = Some(label);
         Ok(())
@@ -109,7 +109,7 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
     });
     match read {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(|error| io_error(&error))?,
+        read => read.map_err(io_error)?,
     };
     let label = std::str::from_utf8(&bytes).ok().and_then(|text| toml::from_str(text).ok());
     label.map(Some).ok_or_else(|| StorageError::Damaged(format!("the label {} cannot be parsed", path.display())))

@@ -34,9 +34,9 @@ impl Cursor {
     pub(super) fn open(files: &Files, path: &Path, number: u64, offsets: Range<u64>) -> Result<Self, StorageError> {
         let file = files.open(&segment_path(path, number), Access::Read).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StorageError::Damaged(format!("segment {number} is missing")),
-            _ => io_error(&error),
+            _ => io_error(error),
         })?;
-        let len = file.size().map_err(|error| io_error(&error))?;
+        let len = file.size().map_err(io_error)?;
         Ok(Self {
             file,
             rest: offsets.start..offsets.end.min(len),
@@ -153,10 +153,10 @@ impl Cursor {
             if let Err(error) = self.file.read_exact_at(&mut self.buffer[from..to], at) {
                 let count = self.unreadable.as_ref().map_or(0, |(_, count, _)| *count) + 1;
                 if count > UNREADABLE_MAX {
-                    return Err(io_error(&error));
+                    return Err(io_error(error));
                 }
                 self.buffer[from..to].fill(0);
-                self.unreadable = Some((end, count, io_error(&error)));
+                self.unreadable = Some((end, count, io_error(error)));
             }
             from = to;
         }

@@ -47,7 +47,7 @@ pub(crate) fn remove_segment(files: &Files, path: &Path, number: u64) -> Result<
 /// Removes a file, unless it is missing already.
 pub(crate) fn remove_file(files: &Files, path: &Path) -> Result<(), StorageError> {
     let removed = files.remove(path);
-    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(io_error(&error)) })
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(io_error(error)) })
 }
 
 /// Files and directories that file systems, storage appliances and tools create at the top of a
@@ -77,7 +77,7 @@ pub fn is_of_volume(name: &str) -> bool {
 pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = match files.list(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        names => names.map_err(|error| io_error(&error))?,
+        names => names.map_err(io_error)?,
     };
     names.retain(|name| !is_of_volume(name));
     Ok(names)

@@ -48,5 +48,5 @@ pub(crate) fn replenish(files: &Files, path: &Path) {
 pub(crate) fn check_growth(files: &Files, directory: &Path, len: u64) -> Result<(), StorageError> {
     let left = |room: Room| room.floor() / 2 + if len > room.floor() / 4 { room.floor() } else { 0 };
     let is_full = files.room(directory).is_some_and(|room| room.available < left(room));
-    if is_full { Err(io_error(&std::io::ErrorKind::StorageFull.into())) } else { Ok(()) }
+    if is_full { Err(io_error(std::io::ErrorKind::StorageFull.into())) } else { Ok(()) }
 }

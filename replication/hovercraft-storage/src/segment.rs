@@ -67,7 +67,7 @@ impl Segment {
         header: &SegmentHeader,
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
-        let begun = Self::at(file, header.salt, 0, config).map_err(|error| io_error(&error))?;
+        let begun = Self::at(file, header.salt, 0, config).map_err(io_error)?;
         Ok(Self { buffer: header.emit().to_vec(), ..begun })
     }
 
@@ -88,7 +88,7 @@ impl Segment {
             }
             Ok(segment)
         };
-        resume().map_err(|error| io_error(&error))
+        resume().map_err(io_error)
     }
 
     /// Returns a segment that continues at the offset `end`. All bytes before that offset must be
@@ -220,7 +220,7 @@ impl Segment {
     /// Opens a window, however little is being written.
     #[cfg(test)]
     pub(super) fn open_window(&mut self) -> Result<(), StorageError> {
-        self.window = Some(self.file.open_window(self.end).map_err(|error| io_error(&error))?);
+        self.window = Some(self.file.open_window(self.end).map_err(io_error)?);
         self.is_spent = false;
         Ok(())
     }
@@ -229,7 +229,7 @@ impl Segment {
     pub(super) fn make_safe(&mut self) -> Result<(), StorageError> {
         self.write()?;
         if self.safety == Safety::Synced {
-            self.file.sync_data().map_err(|error| io_error(&error))?;
+            self.file.sync_data().map_err(io_error)?;
             self.high_water.iter_mut().for_each(HighWater::synced);
         }
         self.has_unsafe = false;
@@ -253,7 +253,7 @@ impl Segment {
             }
             self.file.write_all_at(&self.buffer, self.end)
         };
-        write().map_err(|error| io_error(&error))?;
+        write().map_err(io_error)?;
         self.end = end;
         self.buffer.clear();
         self.buffer.shrink_to(2 * self.stride as usize);
@@ -297,7 +297,7 @@ pub(super) fn prepare(
         }
         Ok(file)
     };
-    prepare().map_err(|error| io_error(&error))
+    prepare().map_err(io_error)
 }
 
 fn put_zeros(file: &dyn File, mut from: u64, to: u64) -> io::Result<()> {

@@ -83,11 +83,11 @@ impl EngineFiles for TableFiles {
 
     fn set_aside(&self, number: u64) -> Result<String, StorageError> {
         if self.is_read_only {
-            return Err(io_error(&ErrorKind::ReadOnlyFilesystem.into()));
+            return Err(io_error(ErrorKind::ReadOnlyFilesystem.into()));
         }
         let path = self.directory.join(DAMAGED);
         self.remove_set_aside()?;
-        self.files.rename(&self.path(number), &path).map_err(|error| io_error(&error))?;
+        self.files.rename(&self.path(number), &path).map_err(io_error)?;
         self.files.sync_directory(&self.directory).map(|()| path.display().to_string())
     }
 
@@ -103,7 +103,7 @@ impl EngineFiles for TableFiles {
             file.write_all_at(&[label, &checksum(label).to_be_bytes()].concat(), 0)?;
             file.sync_all().and_then(|()| self.files.rename(part, &path))
         };
-        write(&path.with_extension("part")).map_err(|error| io_error(&error))?;
+        write(&path.with_extension("part")).map_err(io_error)?;
         self.sync_names()
     }
 

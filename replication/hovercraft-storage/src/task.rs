@@ -19,7 +19,7 @@ impl<T: Send + 'static> Task<T> {
         job: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
     ) -> Result<Self, StorageError> {
         let (give, result) = sync_channel(1);
-        let background = files.spawn(Box::new(move || _ = give.send(job()))).map_err(|error| io_error(&error))?;
+        let background = files.spawn(Box::new(move || _ = give.send(job()))).map_err(io_error)?;
         Ok(Self { background, result })
     }
 

@@ -70,7 +70,7 @@ impl SimulatedEngine {
             let mut bytes = vec![0; file.size()? as usize];
             file.read_exact_at(&mut bytes, 0).map(|()| (file, bytes))
         };
-        let (file, mut bytes) = read().map_err(|error| io_error(&error))?;
+        let (file, mut bytes) = read().map_err(io_error)?;
         bytes.resize(bytes.len().max(HEADER_LEN), 0);
         let mut rest = Bytes::from(bytes);
         let (len, sum) = (rest.get_u64(), rest.get_u64());
@@ -118,7 +118,7 @@ impl Engine for SimulatedEngine {
             file.sync_data()?;
             file.write_all_at([next.0, next.1.into()].map(u64::to_be_bytes).as_flattened(), 0)
         };
-        append().map_err(|error| io_error(&error))?;
+        append().map_err(io_error)?;
         // The header is visible by now, so the commit must not be repeated.
         file.sync_data().map_err(|error| StorageError::Io(error.to_string()))?;
         (*len, *sum) = next;
@@ -131,7 +131,7 @@ impl Engine for SimulatedEngine {
         let (file, len, sum) = &*self.file.lock().expect("no panic holds the lock");
         let mut bytes = vec![0; HEADER_LEN + *len as usize];
         file.bypass_cache(0..bytes.len() as u64);
-        file.read_exact_at(&mut bytes, 0).map_err(|error| io_error(&error))?;
+        file.read_exact_at(&mut bytes, 0).map_err(io_error)?;
         let (header, changes) = bytes.split_at(HEADER_LEN);
         let is_intact =
             header == [*len, (*sum).into()].map(u64::to_be_bytes).as_flattened() && crc32fast::hash(changes) == *sum;

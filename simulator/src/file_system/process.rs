@@ -61,7 +61,7 @@ impl Process {
 }
 
 fn converted<T>(result: io::Result<T>) -> Result<T, StorageError> {
-    result.map_err(|error| io_error(&error))
+    result.map_err(io_error)
 }
 
 impl FileSystem for Process {

@@ -94,8 +94,8 @@ impl StorageError {
 }
 
 /// Converts an error of the operating system.
-pub fn io_error(error: &io::Error) -> StorageError {
-    io_error_with(error, error.to_string())
+pub fn io_error(error: io::Error) -> StorageError {
+    io_error_with(&error, error.to_string())
 }
 
 /// Converts an error of the operating system about this `path`.

@@ -71,7 +71,7 @@ impl Directory {
             }
             let error = io::Error::last_os_error();
             if error.kind() != ErrorKind::WouldBlock {
-                return Err(io_error(&error));
+                return Err(io_error(error));
             }
             thread::park_timeout(LOCK_PAUSE);
         }
@@ -135,7 +135,7 @@ impl Directory {
     /// Calls the library to write a file.
     pub(super) fn writing<T>(&self, write: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
         #[cfg(test)]
-        super::tests::fault(&self.path).map_err(|error| io_error(&error))?;
+        super::tests::fault(&self.path).map_err(io_error)?;
         write().map_err(|error| match error {
             lsm_tree::Error::Io(error) => io_error_at(&self.path, &error),
             other => StorageError::Io(other.to_string()),
@@ -170,7 +170,7 @@ pub(super) fn guarded<T>(read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T
         lsm_tree::Error::Io(error)
             if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EACCES)) =>
         {
-            io_error(&error)
+            io_error(error)
         }
         lsm_tree::Error::Io(error) => damaged(&error.to_string()),
         lsm_tree::Error::ChecksumMismatch { .. } => damaged("a block does not match its checksum"),

@@ -128,7 +128,7 @@ impl Lsm {
         });
         let own = Arc::clone(&tree);
         let spawn = || thread::Builder::new().name("compaction".to_owned()).spawn(move || own.compact());
-        let compactor = (!is_read_only).then(spawn).transpose().map_err(|error| io_error(&error))?;
+        let compactor = (!is_read_only).then(spawn).transpose().map_err(io_error)?;
         Ok(Self { tree, compactor, scrub: Mutex::default(), readers: OnceLock::new() })
     }
 }

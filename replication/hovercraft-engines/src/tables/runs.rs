@@ -98,7 +98,7 @@ impl Runs {
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) if error.raw_os_error() == Some(libc::EIO) => return Err(damaged("cannot be read")),
-            read => read.map_err(|error| io_error(&error))?,
+            read => read.map_err(io_error)?,
         };
         let intact = bytes.split_last_chunk().filter(|(bytes, sum)| crc32fast::hash(bytes).to_be_bytes() == **sum);
         let (bytes, _) = intact.ok_or_else(|| damaged("does not match its checksum"))?;

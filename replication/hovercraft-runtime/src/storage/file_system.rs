@@ -73,7 +73,7 @@ impl FileSystem for OsFileSystem {
     /// changes safe by themselves or not at all.
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
         match fs::File::open(path).and_then(|directory| directory.sync_all()) {
-            Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(io_error(&error)),
+            Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(io_error(error)),
             _ => Ok(()),
         }
     }
@@ -84,7 +84,7 @@ impl FileSystem for OsFileSystem {
 
     /// The lock is on the directory itself, so there is no lock file that could remain.
     fn lock(&self, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
-        let directory = fs::File::open(path).map_err(|error| io_error(&error))?;
+        let directory = fs::File::open(path).map_err(io_error)?;
         // SAFETY: the descriptor is open.
         if unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
             Ok(Box::new(Locked(directory)))
@@ -107,7 +107,7 @@ impl FileSystem for OsFileSystem {
 }
 
 fn path_error(error: io::Error) -> StorageError {
-    error.downcast::<Untrusted>().map_or_else(|error| io_error(&error), |why| StorageError::Untrusted(why.to_string()))
+    error.downcast::<Untrusted>().map_or_else(io_error, |why| StorageError::Untrusted(why.to_string()))
 }
 
 #[derive(Debug)]

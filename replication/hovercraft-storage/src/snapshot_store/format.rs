@@ -64,8 +64,8 @@ pub(super) fn trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
 /// Identifies the snapshot in a file by its header, trailer and length. Does not check the chunks.
 pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, StorageError> {
     let damaged = |what: &str| StorageError::Damaged(format!("the snapshot {} {what}", path.display()));
-    let file = files.open(path, Access::Read).map_err(|error| io_error(&error))?;
-    let len = file.size().map_err(|error| io_error(&error))?;
+    let file = files.open(path, Access::Read).map_err(io_error)?;
+    let len = file.size().map_err(io_error)?;
     if len < (HEADER_LEN + TRAILER_LEN) as u64 {
         return Err(damaged("is too short"));
     }
@@ -109,7 +109,7 @@ pub(super) fn read_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> i
 
 /// Converts an error from reading a snapshot. Missing or invalid data means that the file is
 /// damaged.
-pub(super) fn read_error(info: &SnapshotInfo, error: &io::Error) -> StorageError {
+pub(super) fn read_error(info: &SnapshotInfo, error: io::Error) -> StorageError {
     match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
             StorageError::Damaged(format!("the snapshot {}: {error}", file_name(info)))

@@ -76,10 +76,10 @@ impl FileSnapshotStore {
         create_directory(files, path, safety)?;
         files.check_trusted(path)?;
         let (mut kept, mut damaged) = (Vec::new(), Vec::new());
-        for name in files.list(path).map_err(|error| io_error(&error))? {
+        for name in files.list(path).map_err(io_error)? {
             let file = path.join(&name);
             if unfinished.contains(&&*name) {
-                files.remove(&file).map_err(|error| io_error(&error))?;
+                files.remove(&file).map_err(io_error)?;
             } else if name.ends_with(SUFFIX) && !is_of_volume(&name) {
                 match identify_named(files, &file) {
                     Err(StorageError::Damaged(reason)) => {
@@ -184,9 +184,9 @@ impl FileSnapshotStore {
     /// may be damaged.
     fn keep(&mut self, path: &Path, file: &dyn File, info: SnapshotInfo) -> Result<(), StorageError> {
         if self.safety == Safety::Synced && !mutated!(SnapshotRenamedUnsynced) {
-            file.sync_all().map_err(|error| io_error(&error))?;
+            file.sync_all().map_err(io_error)?;
         }
-        self.files.rename(path, &self.path_of(&info)).map_err(|error| io_error(&error))?;
+        self.files.rename(path, &self.path_of(&info)).map_err(io_error)?;
         if self.find(info.id).is_some() {
             self.close(&info);
             return self.sync_directory();
@@ -209,7 +209,7 @@ impl FileSnapshotStore {
 
     /// Creates an empty file that only this user can access.
     fn create(&self, name: &str) -> Result<Box<dyn File>, StorageError> {
-        self.files.open(&self.path.join(name), Access::Replace).map_err(|error| io_error(&error))
+        self.files.open(&self.path.join(name), Access::Replace).map_err(io_error)
     }
 
     fn find(&self, id: u64) -> Option<SnapshotInfo> {
@@ -232,7 +232,7 @@ impl FileSnapshotStore {
         let path = self.path.join(file_name(info));
         self.files.open(&path, Access::Read).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StorageError::Damaged(format!("the snapshot {} is missing", path.display())),
-            _ => io_error(&error),
+            _ => io_error(error),
         })
     }
 
@@ -241,7 +241,7 @@ impl FileSnapshotStore {
         let info = receiving.reception.info();
         let mut identity = SnapshotHasher::new(info.index, info.term);
         for number in 0..info.chunks() {
-            let chunk = read_chunk(&*receiving.file, &info, number).map_err(|error| io_error(&error))?;
+            let chunk = read_chunk(&*receiving.file, &info, number).map_err(io_error)?;
             if chunk_checksum(number, &chunk.bytes) != chunk.checksum {
                 return Err(StorageError::Damaged(format!(
                     "chunk {number} of a received snapshot does not match its checksum"
@@ -257,11 +257,11 @@ impl FileSnapshotStore {
         let mut bytes = Vec::with_capacity(chunk.bytes.len() + 8);
         bytes.put_slice(&chunk.bytes);
         bytes.put_u64(chunk.checksum);
-        receiving.file.write_all_at(&bytes, offset).map_err(|error| io_error(&error))?;
+        receiving.file.write_all_at(&bytes, offset).map_err(io_error)?;
         receiving.unsynced += bytes.len();
         if receiving.unsynced >= SYNC_EVERY {
             receiving.unsynced = 0;
-            receiving.file.sync_data().map_err(|error| io_error(&error))?;
+            receiving.file.sync_data().map_err(io_error)?;
         }
         Ok(())
     }
@@ -272,14 +272,14 @@ impl FileSnapshotStore {
             return Ok(Sealed::Another);
         }
         let info = receiving.reception.info();
-        write_trailer(&*receiving.file, &info).map_err(|error| io_error(&error))?;
+        write_trailer(&*receiving.file, &info).map_err(io_error)?;
         self.keep(&self.path.join(RECEIVING), &*receiving.file, info)?;
         Ok(Sealed::Whole(info))
     }
 
     fn discard(&self, name: &str) -> Result<(), StorageError> {
         match self.files.remove(&self.path.join(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(error)),
             _ => Ok(()),
         }
     }
@@ -302,7 +302,7 @@ fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageErr
 
 /// Reads a chunk and compares it with its checksum.
 fn checked_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> Result<Chunk, StorageError> {
-    let chunk = read_chunk(file, info, number).map_err(|error| read_error(info, &error))?;
+    let chunk = read_chunk(file, info, number).map_err(|error| read_error(info, error))?;
     if chunk_checksum(number, &chunk.bytes) == chunk.checksum || mutated!(ChunkUnchecked) {
         return Ok(chunk);
     }
@@ -357,7 +357,7 @@ impl SnapshotStore for FileSnapshotStore {
         let Some(info) = self.find(id) else { return Ok(None) };
         let file = self.file(&info)?;
         let mut state = Joined::new(info, move |number| read_chunk(&*file, &info, number));
-        let meta = state.meta().map_err(|error| read_error(&info, &error))?;
+        let meta = state.meta().map_err(|error| read_error(&info, error))?;
         Ok(Some(Opened { info, meta, state: Box::new(state) }))
     }
 
@@ -371,7 +371,7 @@ impl SnapshotStore for FileSnapshotStore {
         // The trailer tells a later process which snapshot this is.
         if let Err(error) = begun.and_then(|()| if self.keeps_part { write_trailer(&*file, &info) } else { Ok(()) }) {
             _ = self.discard(RECEIVING);
-            return Err(io_error(&error));
+            return Err(io_error(error));
         }
         self.receiving = Some(Receiving { reception: Reception::new(info), file, unsynced: 0 });
         Ok(())

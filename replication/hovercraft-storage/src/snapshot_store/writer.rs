@@ -48,13 +48,13 @@ impl<'a> GradualWriter<'a> {
 
     pub(super) fn flush(&mut self) -> Result<(), StorageError> {
         check_growth(self.files, self.directory, self.written)?;
-        self.file.write_all_at(&self.buffer, self.written).map_err(|error| io_error(&error))?;
+        self.file.write_all_at(&self.buffer, self.written).map_err(io_error)?;
         self.written += self.buffer.len() as u64;
         self.unsynced += self.buffer.len();
         self.buffer.clear();
         if self.unsynced >= SYNC_EVERY {
             self.unsynced = 0;
-            self.file.sync_data().map_err(|error| io_error(&error))?;
+            self.file.sync_data().map_err(io_error)?;
         }
         Ok(())
     }

@@ -384,11 +384,11 @@ impl DiskStorage {
         if self.safety() == Safety::Synced && !mutated!(LoadedJournalUnsynced) {
             // The batches of a killed process may be only in the memory of the operating
             // system, but from now on the node relies on them.
-            cursor.file().sync_all().map_err(|error| io_error(&error))?;
+            cursor.file().sync_all().map_err(io_error)?;
             if is_last {
                 // After a failed sync the system may still show batches that it will never
                 // write. Only the disk shows what is safe. It keeps a page that a range covers in part.
-                cursor.file().bypass_cache(0..cursor.file().size().map_err(|error| io_error(&error))?);
+                cursor.file().bypass_cache(0..cursor.file().size().map_err(io_error)?);
             }
         }
         let header = marked.map_or_else(|| self.read_header(number, &mut cursor), |marked| Ok(marked.header))?;
@@ -701,7 +701,7 @@ impl DiskStorage {
         let write = move || {
             _ = earlier.map(Task::join);
             // A failure only makes the next start slower.
-            bookmark.write(&files, &path, boot_id).map_err(|error| io_error(&error))
+            bookmark.write(&files, &path, boot_id).map_err(io_error)
         };
         self.bookmarking = Some(Task::spawn(self.files(), write)?);
         Ok(())
@@ -907,7 +907,7 @@ fn remove(path: &Path, manifest: &Manifest, numbers: &[u64], config: &StoreConfi
     if size.is_ok_and(|size| size / 2 <= segment::file_len(config))
         && room::can_spare(files, path, config.segment_bytes())
     {
-        files.rename(&file, &spare_path(path)).map_err(|error| io_error(&error))
+        files.rename(&file, &spare_path(path)).map_err(io_error)
     } else {
         remove_segment(files, path, *last)
     }

@@ -89,7 +89,7 @@ impl Unidentified {
         let (data, store) = match find() {
             // sled cannot open a database whose creation was interrupted. No journal had been begun.
             (Data::Damaged { .. }, _) if has_only_manifest(&path) => {
-                std::fs::remove_dir_all(path.join(MANIFEST)).map_err(|error| io_error(&error))?;
+                std::fs::remove_dir_all(path.join(MANIFEST)).map_err(io_error)?;
                 find()
             }
             found => found,
@@ -190,7 +190,7 @@ impl Files {
                 let stored = store.load()?;
                 self.store = Ok(Some((store, stored)));
             }
-            Write::RemoveMark => stale_store::remove(path).map_err(|error| io_error(&error))?,
+            Write::RemoveMark => stale_store::remove(path).map_err(io_error)?,
         }
         Ok(())
     }

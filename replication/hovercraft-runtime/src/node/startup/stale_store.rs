@@ -70,7 +70,7 @@ fn set(directory: &Path, me: MemberId, StaleStore { by, stored }: &StaleStore) -
 /// Marks the data of this incarnation and of all earlier ones as damaged.
 pub(super) fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
     let text = format!("{of} {DAMAGED}\nThe data in this directory is damaged. The node is setting it aside.");
-    write(directory, &text).map_err(|error| io_error(&error))
+    write(directory, &text).map_err(io_error)
 }
 
 fn write(directory: &Path, text: &str) -> io::Result<()> {
@@ -87,7 +87,7 @@ fn write(directory: &Path, text: &str) -> io::Result<()> {
 pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)>, StorageError> {
     let bytes = match fs::read(directory.join(MARK)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        bytes => bytes.map_err(|error| io_error(&error))?,
+        bytes => bytes.map_err(io_error)?,
     };
     let text = String::from_utf8_lossy(&bytes);
     let parse = || {
@@ -119,7 +119,7 @@ pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Re
     let aside = (0..).map(aside).find(|path| !path.exists()).expect("there is always another name");
     create_directory(&aside, safety)?;
     for name in names {
-        fs::rename(directory.join(&name), aside.join(&name)).map_err(|error| io_error(&error))?;
+        fs::rename(directory.join(&name), aside.join(&name)).map_err(io_error)?;
     }
     sync_directory(&aside)?;
     sync_directory(directory)?;
