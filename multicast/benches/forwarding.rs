@@ -238,10 +238,7 @@ fn internal(node: usize, kind: u8, write: impl FnOnce(&mut Writer)) -> bytes::By
     write(&mut message);
     let extensions = Extensions::default();
     let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
-    let mut only = bytes::Bytes::new();
-    write_packets(&head, &message.finish(), 1472, &mut |packet| only = packet)
-        .expect("the message fits into one packet");
-    only
+    head.packets(&message.finish(), 1472).expect("the message fits into one packet").remove(0)
 }
 
 /// Sends requests to `through`, receives the forwarded ones, and reports them as answered.

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use hovercraft_core::message::{Envelope, Message};
 use r2p2::Instant;
-use r2p2::message::{MessageHead, write_packets};
+use r2p2::message::MessageHead;
 use r2p2::server::Via;
 use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 
@@ -156,8 +156,6 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
 pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
     let extensions = Extensions::default();
     let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
-    let mut packets = Vec::new();
     // A message that cannot be written has no datagrams.
-    _ = write_packets(&head, body, 1472, &mut |packet| packets.push(packet));
-    packets
+    head.packets(body, 1472).unwrap_or_default()
 }

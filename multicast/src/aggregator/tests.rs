@@ -384,9 +384,7 @@ pub(super) fn datagram(envelope: &Envelope, kind: u8, write: impl FnOnce(&mut Wr
     write(&mut to);
     let extensions = Extensions::default();
     let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
-    let mut only = Bytes::new();
-    write_packets(&head, &to.finish(), 1472, &mut |packet| only = packet).expect("the message fits into one packet");
-    only
+    head.packets(&to.finish(), 1472).expect("the message fits into one packet").remove(0)
 }
 
 /// An aggregator, and nodes that send the given messages.

@@ -51,9 +51,7 @@ fn session(client: u64, number: u64) -> Option<Session> {
 fn request(rid: u16, session: Option<Session>, len: usize) -> Vec<Bytes> {
     let extensions = Extensions { session, no_handshake: len > 1400, ..Extensions::default() };
     let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions };
-    let mut packets = Vec::new();
-    write_packets(&head, &vec![7; len], 1472, &mut |packet| packets.push(packet)).unwrap();
-    packets
+    head.packets(&vec![7; len], 1472).unwrap()
 }
 
 /// Effect of a packet.
@@ -273,11 +271,7 @@ fn unsuitable_packets_are_counted_and_ignored() {
         rid: 1,
         extensions: Extensions::default(),
     };
-    let packet = |head: &MessageHead| {
-        let mut packets = Vec::new();
-        write_packets(head, b"", 1472, &mut |packet| packets.push(packet)).unwrap();
-        packets.remove(0)
-    };
+    let packet = |head: &MessageHead| head.packets(b"", 1472).unwrap().remove(0);
     assert_eq!(hand_in(&mut gateway, at(0), client(1), &packet(&head)), Fate::Ignored);
     head.policy = Policy::Replicated;
     let nowhere = Address::new(client(1).ip(), 0);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use r2p2::feedback::Outbox;
-use r2p2::message::{MessageHead, write_packets};
+use r2p2::message::MessageHead;
 use r2p2::wire::{Extensions, Feedback, Forwarded, write_feedback};
 
 use super::*;
@@ -26,9 +26,7 @@ fn at(ms: u64) -> Instant {
 fn request(rid: u16, len: usize) -> Vec<Bytes> {
     let extensions = Extensions { no_handshake: len > 1400, ..Extensions::default() };
     let head = MessageHead { kind: MessageType::Request, policy: Policy::LoadBalanced, rid, extensions };
-    let mut packets = Vec::new();
-    write_packets(&head, &vec![7; len], 1472, &mut |packet| packets.push(packet)).unwrap();
-    packets
+    head.packets(&vec![7; len], 1472).unwrap()
 }
 
 /// Returns a router with `workers` workers, numbered from 0.

@@ -291,9 +291,7 @@ mod tests {
         let extensions = Extensions { session, no_handshake: len > 1400, ..Extensions::default() };
         let rid = seq as u16;
         let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions };
-        let mut packets = Vec::new();
-        write_packets(&head, &vec![1; len], 1472, &mut |packet| packets.push(packet)).unwrap();
-        packets
+        head.packets(&vec![1; len], 1472).unwrap()
     }
 
     fn pass(records: &mut Admission, now: Instant, packet: &Bytes) -> Result {

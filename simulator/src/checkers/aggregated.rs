@@ -153,11 +153,10 @@ impl Aggregated {
 mod tests {
     use hovercraft_core::message::{AggCommit, AppendAck, ArmMember, Armed, Figures, Message};
     use hovercraft_core::{GroupId, Incarnation};
-    use r2p2::message::{MessageHead, write_packets};
-    use r2p2::wire::{Extensions, MessageType, Policy};
 
     use super::super::samples::{M1, M2, M3, N1, group, with_joining};
     use super::*;
+    use crate::flight::internal_packets;
     use crate::world::peer_address;
 
     const TERM: Term = 3;
@@ -165,11 +164,7 @@ mod tests {
 
     fn datagram(from: MemberId, term: Term, message: &Message) -> Bytes {
         let envelope = Envelope::new(GroupId(1), from, 1, term);
-        let extensions = Extensions::default();
-        let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
-        let mut only = Bytes::new();
-        write_packets(&head, &message.emit(&envelope), 1472, &mut |packet| only = packet).unwrap();
-        only
+        internal_packets(&message.emit(&envelope)).remove(0)
     }
 
     fn aggregator(message: &Message) -> Bytes {

@@ -172,7 +172,7 @@ mod tests {
     use hovercraft_multicast::Role;
     use r2p2::Forwarder;
     use r2p2::feedback::Outbox;
-    use r2p2::message::{MessageHead, write_packets};
+    use r2p2::message::MessageHead;
     use r2p2::wire::{Extensions, Policy, write_drop, write_feedback};
 
     use super::*;
@@ -190,9 +190,7 @@ mod tests {
     fn request(rid: u16) -> Bytes {
         let extensions = Extensions::default();
         let head = MessageHead { kind: MessageType::Request, policy: Policy::LoadBalanced, rid, extensions };
-        let mut only = Bytes::new();
-        write_packets(&head, b"x", 1472, &mut |packet| only = packet).unwrap();
-        only
+        head.packets(b"x", 1472).unwrap().remove(0)
     }
 
     fn forwarded(rid: u16) -> Bytes {

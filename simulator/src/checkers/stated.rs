@@ -136,7 +136,7 @@ impl Stated {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use r2p2::message::{MessageHead, write_packets};
+    use r2p2::message::MessageHead;
     use r2p2::wire::{Extensions, Policy, Session};
 
     use super::super::samples::write;
@@ -148,9 +148,7 @@ mod tests {
         let session = Some(Session { client: 5, seq, first_unacked });
         let extensions = Extensions { session, ..Extensions::default() };
         let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 7, extensions };
-        let mut only = Bytes::new();
-        write_packets(&head, b"body", 1472, &mut |packet| only = packet).unwrap();
-        only
+        head.packets(b"body", 1472).unwrap().remove(0)
     }
 
     fn entry(seq: u64, first_unacked: u64) -> Entry {

@@ -44,6 +44,17 @@ pub struct TooLong {
 }
 
 impl MessageHead {
+    /// Returns the packets that [`write_packets`] writes for this head.
+    ///
+    /// # Errors
+    ///
+    /// [`TooLong`] if the body does not fit.
+    pub fn packets(&self, body: &[u8], packet_max: usize) -> Result<Vec<Bytes>, TooLong> {
+        let mut packets = Vec::new();
+        write_packets(self, body, packet_max, &mut |packet| packets.push(packet))?;
+        Ok(packets)
+    }
+
     /// Returns the head with the digest of `body`, if the message has extensions and needs several
     /// packets of `packet_max` bytes (protocol.md §3.2).
     ///
@@ -370,9 +381,7 @@ mod tests {
     }
 
     fn cut(head: &MessageHead, body: &[u8], packet_max: usize) -> Vec<Bytes> {
-        let mut packets = Vec::new();
-        write_packets(head, body, packet_max, &mut |packet| packets.push(packet)).unwrap();
-        packets
+        head.packets(body, packet_max).unwrap()
     }
 
     fn parse(packet: &[u8]) -> Header {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::message::{MessageHead, write_packets};
+use r2p2::message::MessageHead;
 use r2p2::wire::{Extensions, HEADER_LEN, MessageType, Policy, Session};
 use r2p2::{Address, DigestKey, Instant};
 
@@ -263,10 +263,7 @@ pub(super) fn envelope(from: u16) -> Envelope {
 
 /// The only datagram of a short R2P2 message.
 pub(super) fn packet(kind: MessageType, policy: Policy, extensions: Extensions, body: &[u8]) -> Bytes {
-    let mut packets = Vec::new();
-    write_packets(&MessageHead { kind, policy, rid: 1, extensions }, body, 1472, &mut |packet| packets.push(packet))
-        .unwrap();
-    packets.remove(0)
+    MessageHead { kind, policy, rid: 1, extensions }.packets(body, 1472).unwrap().remove(0)
 }
 
 /// A write of 5 bytes in session 7.

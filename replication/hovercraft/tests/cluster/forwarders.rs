@@ -17,7 +17,7 @@ use hovercraft_runtime::config::{
 use hovercraft_runtime::node::RunningNode;
 use hovercraft_runtime::roles::{self, RoleStartError};
 use r2p2::Address;
-use r2p2::message::{MessageHead, write_packets};
+use r2p2::message::MessageHead;
 use r2p2::wire::{Extensions, MessageType, Packet, Policy};
 use r2p2_udp::Clock;
 
@@ -78,8 +78,7 @@ fn nodes_answer_sessionless_clients_behind_the_gateway_directly() {
         rid: 7,
         extensions: Extensions::default(),
     };
-    let mut request = Vec::new();
-    write_packets(&head, b"add 5", 1472, &mut |packet| request.push(packet)).unwrap();
+    let request = head.packets(b"add 5", 1472).unwrap();
     let mut buffer = [0; 2048];
     let mut reply = None;
     // Repeat the request, because the group may not have a leader yet.

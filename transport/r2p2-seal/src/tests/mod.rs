@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 use bytes::Bytes;
 use proptest::prelude::*;
 use r2p2::Address;
-use r2p2::message::{MessageHead, write_packets};
+use r2p2::message::MessageHead;
 use r2p2::wire::{
     ClientKey, Extensions, Forwarded, HEADER_LEN, Header, MessageType, Packet, Policy, SEAL_LEN, Session,
 };
@@ -104,9 +104,7 @@ fn settled_client(number: u32, node: &mut PacketProtector) -> PacketProtector {
 
 fn packet(kind: MessageType, extensions: Extensions, body: &[u8]) -> Bytes {
     let head = MessageHead { kind, policy: Policy::Replicated, rid: 7, extensions };
-    let mut packets = Vec::new();
-    write_packets(&head, body, 1472, &mut |packet| packets.push(packet)).unwrap();
-    packets.remove(0)
+    head.packets(body, 1472).unwrap().remove(0)
 }
 
 fn request(session: Option<u64>, body: &[u8]) -> Bytes {

@@ -1,6 +1,7 @@
 //! Forged and changed packets, and senders that overstep their keys.
 
 use super::*;
+use r2p2::message::write_packets;
 
 #[test]
 fn the_core_receives_the_packet_with_the_proved_key() {

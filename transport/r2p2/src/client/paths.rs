@@ -165,7 +165,6 @@ mod tests {
 
     use super::super::config::Probing;
     use super::*;
-    use crate::message::write_packets;
     use crate::wire::{Extensions, MessageType, Packet, Policy};
 
     const NODES: [Address; 2] = [Address::v4(Ipv4Addr::LOCALHOST, 1), Address::v4(Ipv4Addr::LOCALHOST, 2)];
@@ -189,8 +188,7 @@ mod tests {
             rid: 3,
             extensions: Extensions::default(),
         };
-        let mut packets = Vec::new();
-        write_packets(&head, b"", config.packet_max, &mut |packet| packets.push(packet)).unwrap();
+        let packets = head.packets(b"", config.packet_max).unwrap();
         let reply = Header::parse(&Packet::new_checked(&packets[0][..]).unwrap()).unwrap();
         assert!(!paths.probe_answered(&reply, NODES[0]), "no probe has this rid");
         paths.group_probed(Some(head));

@@ -527,9 +527,7 @@ fn without_handshake(rid: u16, body: Vec<u8>) -> (Vec<u8>, Vec<Bytes>) {
 }
 
 fn cut(head: &MessageHead, body: &[u8]) -> Vec<Bytes> {
-    let mut packets = Vec::new();
-    write_packets(head, body, C_PACKET_MAX, &mut |packet| packets.push(packet)).unwrap();
-    packets
+    head.packets(body, C_PACKET_MAX).unwrap()
 }
 
 /// Returns `len` bytes, each different from its neighbours.

@@ -85,9 +85,7 @@ fn open_reply(request: &Sent, client: u64) -> MessageHead {
 }
 
 fn packets_of(head: &MessageHead, body: &[u8]) -> Vec<Bytes> {
-    let mut packets = Vec::new();
-    write_packets(head, body, config().packet_max, &mut |packet| packets.push(packet)).unwrap();
-    packets
+    head.packets(body, config().packet_max).unwrap()
 }
 
 fn control_packet(kind: MessageType, rid: u16, body: &[u8]) -> Bytes {

@@ -9,7 +9,6 @@ use bytes::Bytes;
 
 use super::*;
 use crate::Digest;
-use crate::message::write_packets;
 use crate::wire::{Extensions, MessageType, ParseError, Policy, Session};
 
 /// With this packet size each packet of a [`plain`] message carries 10 bytes of body.
@@ -357,9 +356,7 @@ fn whole(head: &MessageHead, body: &[u8]) -> Message {
 }
 
 fn cut(head: &MessageHead, body: &[u8], packet_max: usize) -> Vec<Bytes> {
-    let mut packets = Vec::new();
-    write_packets(head, body, packet_max, &mut |packet| packets.push(packet)).unwrap();
-    packets
+    head.packets(body, packet_max).unwrap()
 }
 
 /// Returns the first of two packets with 10 bytes of body each.
