@@ -57,6 +57,7 @@ use rand::rngs::SmallRng;
 pub use actor::{ClientHandle, Operation};
 pub use rule::Rule;
 
+use simulator::registers::Request;
 use simulator::streams::stream;
 use simulator::world::{DiskConfig, Program};
 use simulator::{Registers, World, WorldConfig};
@@ -107,6 +108,11 @@ impl Setup {
             config.client.give_up = 4 * hour;
             config.client.session_idle = 4 * hour;
         })
+    }
+
+    /// Gives the nodes disks.
+    pub fn durable(self) -> Self {
+        self.with(|config| config.node.durable = true)
     }
 
     /// Changes any other part of the configuration.
@@ -229,6 +235,18 @@ impl Scenario {
     /// Returns a handle for a client.
     pub fn client(&mut self, number: usize) -> ClientHandle<'_> {
         ClientHandle::new(&mut self.world, number)
+    }
+
+    /// Lets client 0 add to a register, and returns the new value. See [`ClientHandle::value`].
+    #[track_caller]
+    pub fn add(&mut self, register: u64, amount: u64) -> u64 {
+        self.client(0).value(Request::Add(register, amount))
+    }
+
+    /// Lets client 0 read a register. See [`ClientHandle::value`].
+    #[track_caller]
+    pub fn get(&mut self, register: u64) -> u64 {
+        self.client(0).value(Request::Get(register))
     }
 
     /// Drops every datagram of these kinds, named as in [`simulator::Flight::what`]. `|` separates
@@ -385,7 +403,7 @@ fn give_up(world: &World, what: &str) -> ! {
 mod tests {
     use super::*;
     use simulator::Party;
-    use simulator::registers::Request::{Add, Get};
+    use simulator::registers::Request::Add;
 
     #[test]
     fn cast_returns_the_leader_first_and_every_node_once() {
@@ -426,7 +444,7 @@ mod tests {
     fn held_datagrams_arrive_when_they_are_released() {
         let mut s = Scenario::cluster(3).patient_clients().registers();
         s.cast::<3>();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         let held = s.hold("request").from(Party::Client(0));
         s.client(0).begin(Add(1, 1));
         s.run_for(Duration::from_secs(1));
@@ -436,10 +454,10 @@ mod tests {
         assert_eq!(s.world.client(0).outstanding(), 1);
         s.release(&held);
         assert_eq!(s.client(0).end(1).len(), 1);
-        assert_eq!(s.client(0).value(Get(1)), 2);
+        assert_eq!(s.get(1), 2);
         s.release(&held);
         s.run_for(Duration::from_millis(1));
-        assert_eq!(s.client(0).value(Get(1)), 2, "nothing is released twice");
+        assert_eq!(s.get(1), 2, "nothing is released twice");
     }
 
     #[test]

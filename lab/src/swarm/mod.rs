@@ -19,7 +19,8 @@ mod timelines;
 mod typed;
 mod witness;
 
-use simulator::swarm::{Case, Report};
+use simulator::World;
+use simulator::swarm::{Case, Report, Verdict};
 
 pub use catch_up::{CatchUp, Missed};
 pub use overload::{Bottleneck, Overload};
@@ -31,4 +32,13 @@ pub use timelines::Timelines;
 /// Executes the run of a seed.
 pub fn run(seed: u64) -> Report {
     registers().run(&Case::of(seed))
+}
+
+/// Returns the verdict on a phase that has ended in `world`. `stall` says what did not finish.
+fn verdict_on(world: &World, stall: Option<String>) -> Verdict {
+    match (world.violation(), stall) {
+        (Some(violation), _) => Verdict::Safety(violation.clone()),
+        (None, Some(what)) => Verdict::Liveness(what),
+        (None, None) => Verdict::Clean,
+    }
 }

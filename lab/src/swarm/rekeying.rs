@@ -97,12 +97,8 @@ impl Rekeying {
         let (operator, renewed, values) = Default::default();
         let mut phase =
             Phase { options: *self, world, rng, operator, renewed, values, unknown: 0, pending: [0; CLIENTS] };
-        let stall = phase.run().err();
-        match (phase.world.violation(), stall) {
-            (Some(violation), _) => Verdict::Safety(violation.clone()),
-            (None, Some(what)) => Verdict::Liveness(format!("in the replacement of keys, {what}")),
-            (None, None) => Verdict::Clean,
-        }
+        let stall = phase.run().err().map(|what| format!("in the replacement of keys, {what}"));
+        super::verdict_on(phase.world, stall)
     }
 }
 

@@ -122,11 +122,7 @@ impl Starts {
             phase.repair().err().map(|what| format!("in the phase of starts, {what}"))
         };
         let stall = (0..=EPISODES + u32::from(self.loses_votes)).find_map(&mut episode);
-        match (phase.world.violation(), stall) {
-            (Some(violation), _) => Verdict::Safety(violation.clone()),
-            (None, Some(what)) => Verdict::Liveness(what),
-            (None, None) => Verdict::Clean,
-        }
+        super::verdict_on(phase.world, stall)
     }
 }
 

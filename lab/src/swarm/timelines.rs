@@ -114,14 +114,8 @@ impl Timelines {
         // No node runs before the clocks are set.
         config.launch = Launch::default();
         let mut phase = Phase::new(*self, slot.insert(World::new(config, Ledger::default)), rng);
-        let stall = phase.run().err();
-        match (phase.world.violation(), stall) {
-            (Some(violation), _) => Verdict::Safety(violation.clone()),
-            (None, Some(what)) => {
-                Verdict::Liveness(format!("in timeline {} of its phase, {what}", phase.audit.present()))
-            }
-            (None, None) => Verdict::Clean,
-        }
+        let stall = phase.run().err().map(|what| format!("in timeline {} of its phase, {what}", phase.audit.present()));
+        super::verdict_on(phase.world, stall)
     }
 }
 

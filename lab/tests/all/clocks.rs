@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, call, cluster, cluster_of, converge, drain, value};
-use r2p2::client::{Kind, Outcome};
-use simulator::registers::Request;
+use crate::common::{Cluster, MS, SECOND, US, begin, call, cluster, cluster_of, converge, drain, term_of, value};
+use r2p2::client::Outcome;
+use simulator::registers::Request::{Add, Get};
 use simulator::world::ClockConfig;
 use simulator::{Party, WorldConfig};
 
@@ -18,7 +18,7 @@ fn others(world: &Cluster, id: u16) -> Vec<u16> {
 /// Kills the leader and returns its successor.
 fn depose(world: &mut Cluster, leader: u16) -> u16 {
     world.kill(leader);
-    let elected = world.run_until(Duration::from_secs(10), |world| world.leader().is_some());
+    let elected = world.run_until(10 * SECOND, |world| world.leader().is_some());
     assert!(elected);
     world.elect()
 }
@@ -28,8 +28,8 @@ fn depose(world: &mut Cluster, leader: u16) -> u16 {
 fn patient(config: &mut WorldConfig) {
     config.clients = 2;
     config.client.give_up = HOUR;
-    config.node.timing.tick = Duration::from_millis(50);
-    config.node.timing.fresh = Duration::from_millis(500);
+    config.node.timing.tick = 50 * MS;
+    config.node.timing.fresh = 500 * MS;
 }
 
 /// Log time of the last entry in a node's log.
@@ -47,18 +47,18 @@ fn log_time(world: &Cluster, id: u16) -> Duration {
 fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 1);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
     for id in others(&world, leader) {
         world.jump_clock(Party::Node(id), HOUR);
     }
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
     let before = log_time(&world, leader);
     let new = depose(&mut world, leader);
     assert!(world.local_now(Party::Node(new)).since(world.now()) >= HOUR);
-    world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+    begin(&mut world, 0, Add(1, 1));
     assert_eq!(drain(&mut world, 0, 1)[0].outcome, Outcome::Ok(3u64.to_be_bytes().to_vec().into()));
     let passed = log_time(&world, new) - before;
-    assert!(passed < Duration::from_secs(10), "log time has advanced by {passed:?}");
+    assert!(passed < 10 * SECOND, "log time has advanced by {passed:?}");
     assert_eq!(world.faults().clock_jumps, 2);
     converge(&mut world);
 }
@@ -73,24 +73,24 @@ fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
 fn sessions_expire_under_a_leader_whose_clock_is_behind() {
     let mut world = cluster(3, |config| {
         patient(config);
-        config.client.retransmit_min = Duration::from_secs(700);
-        config.client.retransmit_initial = Duration::from_secs(700);
-        config.client.retransmit_max = Duration::from_secs(800);
+        config.client.retransmit_min = 700 * SECOND;
+        config.client.retransmit_initial = 700 * SECOND;
+        config.client.retransmit_max = 800 * SECOND;
     });
     let leader = world.elect();
     // The leader's clock jumps ahead before any entry is ordered, and stays ahead of all others.
     world.jump_clock(Party::Node(leader), HOUR);
     let leader = world.elect();
-    assert_eq!(call(&mut world, 1, Request::Add(1, 1)), 1);
+    assert_eq!(call(&mut world, 1, Add(1, 1)), 1);
     let new = depose(&mut world, leader);
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
     let rule = world.lose_when(|flight| flight.what == "response" && flight.to == Party::Client(0));
-    world.submit(0, Kind::Write, Request::Add(1, 1).encode());
-    world.run_for(Duration::from_secs(650));
-    assert_eq!(call(&mut world, 1, Request::Get(1)), 3);
+    begin(&mut world, 0, Add(1, 1));
+    world.run_for(650 * SECOND);
+    assert_eq!(call(&mut world, 1, Get(1)), 3);
     world.remove_rule(rule);
     assert_eq!(drain(&mut world, 0, 1)[0].outcome, Outcome::Expired);
-    assert_eq!(call(&mut world, 1, Request::Get(1)), 3, "the retransmitted write was not executed again");
+    assert_eq!(call(&mut world, 1, Get(1)), 3, "the retransmitted write was not executed again");
     assert!(world.node(new).is_some());
     converge(&mut world);
 }
@@ -101,19 +101,19 @@ fn sessions_expire_under_a_leader_whose_clock_is_behind() {
 fn log_time_never_goes_back_when_clocks_restart_at_zero() {
     let mut world = cluster(3, |config| config.node.durable = true);
     world.elect();
-    world.run_for(Duration::from_secs(60));
+    world.run_for(60 * SECOND);
     let mut expected = 0;
     for _ in 0..6 {
         let leader = world.elect();
         expected += 1;
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), expected);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), expected);
         let before = log_time(&world, leader);
         world.kill(leader);
         world.start(leader);
-        assert!(world.local_now(Party::Node(leader)).since(r2p2::Instant::ZERO) < Duration::from_millis(1));
+        assert!(world.local_now(Party::Node(leader)).since(r2p2::Instant::ZERO) < MS);
         let new = world.elect();
         expected += 1;
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), expected);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), expected);
         assert!(log_time(&world, new) >= before, "log time never goes back");
     }
     converge(&mut world);
@@ -129,18 +129,18 @@ fn a_leader_keeps_its_role_although_clocks_drift() {
             config.clocks = ClockConfig { drift_ppm_max: 100_000, start_min: Duration::ZERO, start_max: 24 * HOUR };
         });
         let leader = world.elect();
-        let term = world.node(leader).unwrap().consensus().term();
+        let term = term_of(&world, leader);
         for _ in 0..20 {
             for client in 0..3 {
-                world.submit(client, Kind::Write, Request::Add(1, 1).encode());
+                begin(&mut world, client, Add(1, 1));
             }
             for client in 0..3 {
                 drain(&mut world, client, 1);
             }
-            world.run_for(Duration::from_millis(30));
+            world.run_for(30 * MS);
         }
-        assert_eq!(world.node(leader).unwrap().consensus().term(), term, "seed {seed}");
-        assert_eq!(call(&mut world, 0, Request::Get(1)), 60);
+        assert_eq!(term_of(&world, leader), term, "seed {seed}");
+        assert_eq!(call(&mut world, 0, Get(1)), 60);
         converge(&mut world);
     }
 }
@@ -149,19 +149,19 @@ fn a_leader_keeps_its_role_although_clocks_drift() {
 /// operation must end and take effect once.
 #[test]
 fn every_operation_ends_once_although_clocks_jump() {
-    for by in [Duration::from_millis(7), Duration::from_millis(300), Duration::from_secs(20)] {
+    for by in [7 * MS, 300 * MS, 20 * SECOND] {
         let mut world = cluster(3, |config| config.client.give_up = HOUR);
         world.elect();
         let jumping = [Party::Node(1), Party::Node(2), Party::Node(3), Party::Client(0)];
         for party in jumping {
             for _ in 0..20 {
-                world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+                begin(&mut world, 0, Add(1, 1));
             }
-            world.run_for(Duration::from_micros(25));
+            world.run_for(25 * US);
             world.jump_clock(party, by);
             drain(&mut world, 0, 20);
         }
-        assert_eq!(call(&mut world, 0, Request::Get(1)), 80, "{by:?}");
+        assert_eq!(call(&mut world, 0, Get(1)), 80, "{by:?}");
         world.elect();
         converge(&mut world);
     }
@@ -173,18 +173,18 @@ fn every_operation_ends_once_although_clocks_jump() {
 fn a_leader_whose_clock_stands_still_is_replaced() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
-    world.set_clock_back(Party::Node(leader), Duration::from_secs(60));
+    world.set_clock_back(Party::Node(leader), 60 * SECOND);
     let shown = world.local_now(Party::Node(leader));
-    let replaced = world.run_until(Duration::from_secs(5), |world| world.leader() != Some(leader));
+    let replaced = world.run_until(5 * SECOND, |world| world.leader() != Some(leader));
     assert!(replaced, "a leader that sends no heartbeats must be replaced");
     for _ in 0..10 {
-        world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+        begin(&mut world, 0, Add(1, 1));
     }
     let replies: u64 = drain(&mut world, 0, 10).iter().map(value).max().unwrap();
     assert_eq!(replies, 10);
     assert_eq!(world.local_now(Party::Node(leader)), shown);
     assert_eq!(world.faults().clock_stalls, 1);
-    world.run_for(Duration::from_secs(61));
+    world.run_for(61 * SECOND);
     assert!(world.local_now(Party::Node(leader)) > shown);
     converge(&mut world);
 }
@@ -196,12 +196,12 @@ fn a_client_with_a_slow_clock_retransmits_less_often() {
     let copies = |ppm: i64| {
         let mut world = cluster(3, |_| {});
         world.elect();
-        call(&mut world, 0, Request::Add(1, 1));
+        call(&mut world, 0, Add(1, 1));
         world.set_drift(Party::Client(0), ppm);
         world.lose_when(|flight| flight.what == "response");
-        world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+        begin(&mut world, 0, Add(1, 1));
         let sent = world.faults().cut;
-        world.run_for(Duration::from_secs(2));
+        world.run_for(2 * SECOND);
         (world.faults().cut - sent, world.client(0).outstanding())
     };
     let ((even, _), (slow, outstanding)) = (copies(0), copies(-500_000));

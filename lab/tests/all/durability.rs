@@ -3,20 +3,13 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, call, cluster_of, converge, drain, value};
+use crate::common::{Cluster, MS, SECOND, US, begin, call, converge, counters, drain, durable, term_of, value};
 use hovercraft_core::Mode;
 use hovercraft_core::node::StopReason;
 use r2p2::client::Kind;
-use simulator::registers::Request;
+use simulator::Party;
+use simulator::registers::Request::{Add, Get};
 use simulator::world::{DiskConfig, DiskFault};
-use simulator::{Party, WorldConfig};
-
-fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Cluster {
-    cluster_of(seed, nodes, |config| {
-        config.node.durable = true;
-        change(config);
-    })
-}
 
 fn restart_all(world: &mut Cluster, nodes: u16) {
     for id in 1..=nodes {
@@ -33,13 +26,13 @@ fn state_survives_a_restart_of_all_nodes_in_every_size_and_mode() {
             let mut world = durable(1, nodes, |config| config.node.mode = mode);
             world.elect();
             for n in 1..=10 {
-                assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
+                assert_eq!(call(&mut world, 0, Add(1, 1)), n);
             }
             for id in 1..=nodes {
                 world.kill(id);
             }
             restart_all(&mut world, nodes);
-            assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 11, "{nodes} nodes, {mode:?}");
+            assert_eq!(call(&mut world, 0, Add(1, 1)), 11, "{nodes} nodes, {mode:?}");
             converge(&mut world);
         }
     }
@@ -52,21 +45,21 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
     for seed in 0..12 {
         let mut world = durable(seed, 3, |config| {
             config.clients = 3;
-            config.disk = DiskConfig { latency: Duration::from_micros(300), jitter: Duration::from_micros(600) };
-            config.client.give_up = Duration::from_secs(1000);
+            config.disk = DiskConfig { latency: 300 * US, jitter: 600 * US };
+            config.client.give_up = 1000 * SECOND;
         });
         world.elect();
         for round in 0..4 {
             for _ in 0..10 {
                 for client in 0..3 {
-                    world.submit(client, Kind::Write, Request::Add(1, 1).encode());
+                    begin(&mut world, client, Add(1, 1));
                 }
                 world.run_for(Duration::from_micros(200 + 37 * round));
             }
             for id in 1..=3 {
                 world.kill(id);
             }
-            world.run_for(Duration::from_millis(3));
+            world.run_for(3 * MS);
             restart_all(&mut world, 3);
         }
         let mut replies: Vec<u64> =
@@ -85,19 +78,19 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
         for leads in [true, false] {
             let mut world = durable(u64::from(step), 3, |config| {
                 config.clients = 2;
-                config.client.give_up = Duration::from_secs(1000);
+                config.client.give_up = 1000 * SECOND;
             });
             let leader = world.elect();
             let victim = if leads { leader } else { leader % 3 + 1 };
-            call(&mut world, 0, Request::Add(1, 1));
-            call(&mut world, 1, Request::Add(1, 1));
+            call(&mut world, 0, Add(1, 1));
+            call(&mut world, 1, Add(1, 1));
             world.host_mut(victim).crash_after(step);
             for _ in 0..14 {
-                world.submit(0, Kind::Write, Request::Add(1, 1).encode());
-                world.submit(1, Kind::Write, Request::Add(1, 1).encode());
-                world.run_for(Duration::from_micros(150));
+                begin(&mut world, 0, Add(1, 1));
+                begin(&mut world, 1, Add(1, 1));
+                world.run_for(150 * US);
             }
-            world.run_for(Duration::from_millis(20));
+            world.run_for(20 * MS);
             assert!(world.node(victim).is_none(), "the node reached step {step} and died");
             restart_all(&mut world, 3);
             let mut replies: Vec<u64> =
@@ -119,15 +112,15 @@ fn a_vote_survives_a_crash() {
         // during them.
         world.lose_when(|flight| matches!(flight.what, "append" | "heartbeat"));
         for round in 0..20u16 {
-            world.run_for(Duration::from_millis(17));
+            world.run_for(17 * MS);
             let victim = round % 5 + 1;
             world.kill(victim);
-            world.run_for(Duration::from_millis(1));
+            world.run_for(MS);
             world.start(victim);
         }
         world.heal();
         world.elect();
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 1);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
         converge(&mut world);
     }
 }
@@ -138,15 +131,15 @@ fn a_node_with_a_full_disk_stops_with_the_reason_and_the_group_continues() {
         let mut world = durable(1, 3, |_| {});
         let leader = world.elect();
         let victim = if victim_leads { leader } else { leader % 3 + 1 };
-        call(&mut world, 0, Request::Add(1, 1));
+        call(&mut world, 0, Add(1, 1));
         world.set_disk_fault(victim, Some(DiskFault::Full));
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 3);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), 3);
         let reason = world.host(victim).stopped().expect("a node with a full disk stops");
         assert!(matches!(reason, StopReason::Storage(_)) && reason.to_string().contains("full"), "{reason}");
         world.set_disk_fault(victim, None);
         world.start(victim);
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 4);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), 4);
         converge(&mut world);
         assert_eq!(world.running().len(), 3);
     }
@@ -154,14 +147,14 @@ fn a_node_with_a_full_disk_stops_with_the_reason_and_the_group_continues() {
 
 #[test]
 fn a_majority_with_broken_disks_stops_the_group_without_losing_writes() {
-    let mut world = durable(1, 3, |config| config.client.give_up = Duration::from_secs(1000));
+    let mut world = durable(1, 3, |config| config.client.give_up = 1000 * SECOND);
     world.elect();
-    call(&mut world, 0, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
     for id in 1..=2 {
         world.set_disk_fault(id, Some(DiskFault::Broken));
     }
-    world.submit(0, Kind::Write, Request::Add(1, 1).encode());
-    world.run_for(Duration::from_millis(500));
+    begin(&mut world, 0, Add(1, 1));
+    world.run_for(500 * MS);
     assert!(world.completions(0).is_empty(), "one node of three cannot commit");
     for id in 1..=2 {
         world.set_disk_fault(id, None);
@@ -178,13 +171,13 @@ fn a_replaced_disk_is_refused() {
     let mut world = durable(1, 3, |_| {});
     let leader = world.elect();
     let victim = leader % 3 + 1;
-    call(&mut world, 0, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
     world.kill(victim);
     world.replace_disk(victim);
     world.start(victim);
-    assert!(world.run_until(Duration::from_secs(2), |world| world.host(victim).stopped().is_some()));
+    assert!(world.run_until(2 * SECOND, |world| world.host(victim).stopped().is_some()));
     assert!(matches!(world.host(victim).stopped(), Some(StopReason::OtherProcess { .. })));
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
 }
 
 /// A restarted node executes its log again without answering. A sessionless client may already use
@@ -194,8 +187,8 @@ fn a_restarted_node_executes_its_log_without_answering() {
     let mut world = durable(1, 3, |_| {});
     world.elect();
     for _ in 0..30 {
-        call(&mut world, 0, Request::Add(1, 1));
-        call(&mut world, 0, Request::Get(1));
+        call(&mut world, 0, Add(1, 1));
+        call(&mut world, 0, Get(1));
     }
     converge(&mut world);
     for id in 1..=3 {
@@ -214,21 +207,21 @@ fn a_restarted_node_executes_its_log_without_answering() {
     converge(&mut world);
     assert!(world.running().iter().all(|id| world.node(*id).unwrap().applied() >= 60));
     assert_eq!(replies.get(), 0);
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 31);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 31);
 }
 
 /// Heartbeats never wait for a disk. So a leader keeps its role even if a sync takes longer than an
 /// election timeout.
 #[test]
 fn slow_disks_cause_no_elections() {
-    let mut world = durable(1, 3, |config| config.client.give_up = Duration::from_secs(1000));
+    let mut world = durable(1, 3, |config| config.client.give_up = 1000 * SECOND);
     let leader = world.elect();
-    world.set_disks(DiskConfig { latency: Duration::from_millis(60), jitter: Duration::from_millis(40) });
-    let term = world.node(leader).unwrap().consensus().term();
+    world.set_disks(DiskConfig { latency: 60 * MS, jitter: 40 * MS });
+    let term = term_of(&world, leader);
     for n in 1..=10 {
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), n);
     }
-    assert_eq!(world.node(leader).unwrap().consensus().term(), term);
+    assert_eq!(term_of(&world, leader), term);
     converge(&mut world);
 }
 
@@ -238,21 +231,18 @@ fn slow_disks_cause_no_elections() {
 fn a_leader_whose_disk_hangs_transfers_leadership() {
     let mut world = durable(1, 3, |config| {
         config.node.limits.window_entries_max = 4;
-        config.client.give_up = Duration::from_secs(1000);
+        config.client.give_up = 1000 * SECOND;
     });
     let leader = world.elect();
-    call(&mut world, 0, Request::Add(1, 1));
-    world
-        .host_mut(leader)
-        .volume_mut()
-        .set_speed(DiskConfig { latency: Duration::from_secs(10_000), jitter: Duration::ZERO });
+    call(&mut world, 0, Add(1, 1));
+    world.host_mut(leader).volume_mut().set_speed(DiskConfig { latency: 10_000 * SECOND, jitter: Duration::ZERO });
     for n in 2..=20 {
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), n);
     }
     assert_ne!(world.leader(), Some(leader));
-    assert_eq!(world.node(leader).unwrap().counters().leadership_transferred_hang, 1);
+    assert_eq!(counters(&world, leader).leadership_transferred_hang, 1);
     assert!(
-        world.now() < r2p2::Instant::ZERO + Duration::from_secs(5),
+        world.now() < r2p2::Instant::ZERO + 5 * SECOND,
         "the transfer must succeed soon, not after many attempts: {:?}",
         world.now()
     );
@@ -262,13 +252,13 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
 /// other node would do better.
 #[test]
 fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
-    let slow = DiskConfig { latency: Duration::from_millis(200), jitter: Duration::ZERO };
+    let slow = DiskConfig { latency: 200 * MS, jitter: Duration::ZERO };
     for is_alone in [true, false] {
         let mut world = durable(1, 3, |config| config.node.limits.window_entries_max = 1);
         let leader = world.elect();
         (1..=3).filter(|id| *id == leader || !is_alone).for_each(|id| world.host_mut(id).volume_mut().set_speed(slow));
         for n in 1..=10 {
-            assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
+            assert_eq!(call(&mut world, 0, Add(1, 1)), n);
         }
         assert_eq!(world.leader() != Some(leader), is_alone);
         assert_eq!(world.counter_totals()["leadership_transferred_hang"], u64::from(is_alone));
@@ -283,12 +273,12 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
     let mut world = durable(1, 3, |config| {
         config.node.limits.retention.bytes_max = BYTES;
         config.node.limits.window_bytes_max = BYTES;
-        config.client.give_up = Duration::from_secs(1000);
+        config.client.give_up = 1000 * SECOND;
     });
     let leader = world.elect();
     let hangs = leader % 3 + 1;
     let large = |n: u64| {
-        let mut body = Request::Add(1, n).encode().to_vec();
+        let mut body = Add(1, n).encode().to_vec();
         body.resize(1_000, 0);
         body
     };
@@ -296,10 +286,7 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
         world.submit(0, Kind::Write, large(1));
         drain(&mut world, 0, 1);
     }
-    world
-        .host_mut(hangs)
-        .volume_mut()
-        .set_speed(DiskConfig { latency: Duration::from_secs(10_000), jitter: Duration::ZERO });
+    world.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: 10_000 * SECOND, jitter: Duration::ZERO });
     let mut most = 0;
     for _ in 0..200 {
         world.submit(0, Kind::Write, large(1));
@@ -307,5 +294,5 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
         most = most.max(world.node(hangs).unwrap().consensus().log().bytes());
     }
     assert!(most <= BYTES + 2_000, "{most} bytes");
-    assert!(world.node(hangs).unwrap().counters().appends_dropped_log_full > 0);
+    assert!(counters(&world, hangs).appends_dropped_log_full > 0);
 }

@@ -6,19 +6,18 @@ mod follower;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use crate::common::{call, cluster_of, converge, converged, drain, jitter};
+use crate::common::{MS, SECOND, US, begin, call, cluster_of, converge, converged, counters, drain, jitter};
 use bytes::Bytes;
 use hovercraft_core::config::Mode;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use r2p2::client::{Kind, Outcome, Ticket};
-use r2p2::message::write_packets;
 use r2p2::wire::{Extensions, Header, MessageType, Policy, Session};
 use r2p2::{Address, MessageHead};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::Registers;
-use simulator::registers::Request;
+use simulator::registers::Request::Add;
 use simulator::world::{peer_address, request_address};
 use simulator::{Party, World, WorldConfig};
 
@@ -38,7 +37,7 @@ fn fetching_continues_after_lost_replies() {
     });
     for round in 0..20 {
         for _ in 0..30 {
-            world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+            begin(&mut world, 0, Add(1, 1));
         }
         world.run_for(Duration::from_micros(if round == 0 { 2000 } else { 200 }));
     }
@@ -60,7 +59,7 @@ fn lost_bodies_do_not_block_the_fetching_of_others() {
         config.node.limits.fetch.in_flight_max = 16;
     });
     world.elect();
-    call(&mut world, 0, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
     for _ in 0..2 {
         let leader = world.elect();
         // Only the leader receives the requests, and it is cut off before a body could be fetched
@@ -69,25 +68,24 @@ fn lost_bodies_do_not_block_the_fetching_of_others() {
             (flight.what == "request" && flight.to != Party::Node(leader))
                 || (flight.what == "bodies" && flight.from == Party::Node(leader))
         });
-        let tickets: Vec<Ticket> =
-            (0..200).map(|_| world.submit(0, Kind::Write, Request::Add(2, 1).encode())).collect();
-        world.run_for(Duration::from_millis(2));
+        let tickets: Vec<Ticket> = (0..200).map(|_| begin(&mut world, 0, Add(2, 1))).collect();
+        world.run_for(2 * MS);
         world.isolate(leader, &[]);
         for ticket in tickets {
             world.cancel(0, ticket);
         }
         // After 5 s the leader has forgotten the bodies too.
-        world.run_for(Duration::from_secs(5));
+        world.run_for(5 * SECOND);
         world.heal();
         world.elect();
-        world.run_for(Duration::from_millis(200));
+        world.run_for(200 * MS);
     }
     world.completions(0);
     // From now on the followers get bodies only by fetching them.
     let leader = world.elect();
     world.lose_when(move |flight| flight.what == "request" && flight.to != Party::Node(leader));
-    world.submit(1, Kind::Write, Request::Add(1, 1).encode());
-    let done = world.run_until(Duration::from_secs(2), |world| !world.completions(1).is_empty());
+    begin(&mut world, 1, Add(1, 1));
+    let done = world.run_until(2 * SECOND, |world| !world.completions(1).is_empty());
     assert!(done, "the body of the last request is never fetched; {world:?}");
 }
 
@@ -97,7 +95,7 @@ fn lost_bodies_do_not_block_the_fetching_of_others() {
 fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
     let mut world = cluster_of(1, 3, |config| config.node.limits.unordered.count_max = 64);
     let leader = world.elect();
-    call(&mut world, 0, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
     let mut rid = 0;
     let mut junk = 0;
     let mut done = 0;
@@ -108,19 +106,19 @@ fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
             rid += 1;
             junk += 1;
             let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000 + (rid >> 12) as u16);
-            let packet = sessionless_request(rid as u16, &Request::Add(1_000 + junk, 1).encode());
+            let packet = sessionless_request(rid as u16, &Add(1_000 + junk, 1).encode());
             for _ in 0..1 {
                 world.send_raw(from, request_address(id), packet.clone());
             }
         }
         if world.client(0).outstanding() == 0 {
-            world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+            begin(&mut world, 0, Add(1, 1));
         }
-        world.run_for(Duration::from_micros(500));
+        world.run_for(500 * US);
         done +=
             world.completions(0).iter().filter(|(_, completion)| matches!(completion.outcome, Outcome::Ok(_))).count();
     }
-    let full: u64 = world.running().iter().map(|id| world.node(*id).unwrap().counters().requests_refused_full).sum();
+    let full: u64 = world.running().iter().map(|id| counters(&world, *id).requests_refused_full).sum();
     assert!(done > 100, "{done} operations in one second, {full} requests refused for lack of room; {world:?}");
 }
 
@@ -134,7 +132,7 @@ fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
 fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
     let mut world = cluster_of(1, 3, |_| {});
     world.elect();
-    call(&mut world, 0, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
     for a in 1..=3 {
         for b in 1..=3 {
             if a != b {
@@ -142,18 +140,15 @@ fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
             }
         }
     }
-    world.run_for(Duration::from_millis(200));
-    world.submit(0, Kind::Write, Request::Add(1, 1).encode());
-    world.run_for(Duration::from_millis(1100));
+    world.run_for(200 * MS);
+    begin(&mut world, 0, Add(1, 1));
+    world.run_for(1100 * MS);
     world.heal();
     world.elect();
     let healed = world.now();
     drain(&mut world, 0, 1);
     let took = world.now().since(healed);
-    assert!(
-        took < Duration::from_millis(300),
-        "there is a leader and the client retransmits every 100 ms, but the reply took {took:?}"
-    );
+    assert!(took < 300 * MS, "there is a leader and the client retransmits every 100 ms, but the reply took {took:?}");
 }
 
 /// A sessionless request was executed, but its reply is too long to be sent. The client must not be
@@ -165,7 +160,7 @@ fn an_executed_sessionless_request_is_never_reported_as_not_executed() {
     let mut world: World = World::new(config, Verbose::default);
     world.elect();
     world.submit(0, Kind::Write, &b"x"[..]);
-    world.run_for(Duration::from_secs(1));
+    world.run_for(SECOND);
     let executed = world.service::<Verbose>(1).0;
     let completions = world.completions(0);
     for (_, completion) in completions {
@@ -213,10 +208,10 @@ fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
         });
         world.elect();
         for key in 0..40 {
-            world.submit(0, Kind::Write, Request::Add(key, 1).encode());
+            begin(&mut world, 0, Add(key, 1));
         }
         let mut dropped = Vec::new();
-        world.run_until(Duration::from_secs(3), |world| {
+        world.run_until(3 * SECOND, |world| {
             for (_, completion) in world.completions(0) {
                 if matches!(completion.outcome, Outcome::NotExecuted(_)) {
                     dropped.push(completion.ticket);
@@ -247,18 +242,18 @@ fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
         config.node.limits.retention.entries_max = 8;
     });
     world.elect();
-    call(&mut world, 0, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
     world.lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
-    world.submit(1, Kind::Write, Request::Add(2, 1).encode());
-    world.run_for(Duration::from_micros(500));
+    begin(&mut world, 1, Add(2, 1));
+    world.run_for(500 * US);
     for _ in 0..30 {
-        call(&mut world, 0, Request::Add(1, 1));
+        call(&mut world, 0, Add(1, 1));
     }
     world.heal();
     let healed = world.now();
     drain(&mut world, 1, 1);
     let took = world.now().since(healed);
-    assert!(took < Duration::from_millis(500), "it took {took:?}");
+    assert!(took < 500 * MS, "it took {took:?}");
 }
 
 /// Log time must not go back when the log holds only entries without a time. An assertion in the
@@ -267,15 +262,15 @@ fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
 fn log_time_never_goes_back_after_compaction_and_elections() {
     let mut world = cluster_of(1, 5, |config| config.node.limits.retention.entries_max = 1);
     world.elect();
-    world.run_for(Duration::from_secs(5));
-    call(&mut world, 0, Request::Add(1, 1));
-    world.run_for(Duration::from_millis(100));
+    world.run_for(5 * SECOND);
+    call(&mut world, 0, Add(1, 1));
+    world.run_for(100 * MS);
     for _ in 0..2 {
         let leader = world.elect();
         world.kill(leader);
         world.elect();
     }
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
 }
 
 /// A late copy of a sessionless request must not be executed again.
@@ -291,23 +286,23 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
     });
     let leader = world.elect();
     let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000);
-    let packet = sessionless_request(7, &Request::Add(5, 1).encode());
+    let packet = sessionless_request(7, &Add(5, 1).encode());
     for id in 1..=3 {
         world.send_raw(from, request_address(id), packet.clone());
     }
-    world.run_for(Duration::from_millis(5));
+    world.run_for(5 * MS);
     assert_eq!(world.service::<Registers>(leader).value(5), 1);
     for _ in 0..30 {
-        call(&mut world, 0, Request::Add(1, 1));
+        call(&mut world, 0, Add(1, 1));
     }
     // The network delivers a late copy to all nodes.
     for id in 1..=3 {
         world.send_raw(from, request_address(id), packet.clone());
     }
-    world.run_for(Duration::from_millis(1));
+    world.run_for(MS);
     world.kill(leader);
     world.elect();
-    world.run_for(Duration::from_secs(1));
+    world.run_for(SECOND);
     let id = world.running()[0];
     assert_eq!(world.service::<Registers>(id).value(5), 1, "the late copy must not be executed");
 }
@@ -315,9 +310,7 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
 fn sessionless_request(rid: u16, body: &[u8]) -> Bytes {
     let head =
         MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions: Extensions::default() };
-    let mut packets = Vec::new();
-    write_packets(&head, body, 1472, &mut |packet| packets.push(packet)).unwrap();
-    packets.remove(0)
+    head.packets(body, 1472).unwrap().remove(0)
 }
 
 /// Arbitrary packets from clients must not make a node panic or stop the group.
@@ -353,7 +346,7 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
                 },
             };
             let body_len = [0, 1, 16, 24, 900][rng.random_range(0..5)];
-            let mut body = Request::Add(3, 1).encode().to_vec();
+            let mut body = Add(3, 1).encode().to_vec();
             body.resize(body_len, rng.random());
             let mut packet = vec![0; header.header_len()];
             header.emit(&mut packet);
@@ -378,9 +371,9 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
                 world.kill(leader);
             }
         }
-        world.run_for(Duration::from_secs(4));
+        world.run_for(4 * SECOND);
         assert!(converged(&mut world), "seed {seed}: {world:?}");
-        assert_eq!(call(&mut world, 0, Request::Add(900, 1)), 1, "seed {seed}");
+        assert_eq!(call(&mut world, 0, Add(900, 1)), 1, "seed {seed}");
     }
 }
 
@@ -394,7 +387,7 @@ fn a_follower_far_behind_catches_up_from_the_log() {
     let mut done = 0;
     while done < 20_000 {
         for _ in 0..100 {
-            world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+            begin(&mut world, 0, Add(1, 1));
         }
         done += drain(&mut world, 0, 100).len();
     }
@@ -402,5 +395,5 @@ fn a_follower_far_behind_catches_up_from_the_log() {
     let healed = world.now();
     converge(&mut world);
     let took = world.now().since(healed);
-    assert!(took < Duration::from_secs(2), "{took:?}");
+    assert!(took < 2 * SECOND, "{took:?}");
 }

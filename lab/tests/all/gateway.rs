@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, call, cluster_of, converge, kind_of};
+use crate::common::{Cluster, MS, SECOND, US, call, cluster_of, converge, kind_of};
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Outcome;
-use simulator::registers::Request;
+use simulator::registers::Request::{Add, Get};
 use simulator::swarm::{self, Case, Options, Verdict};
 use simulator::{Party, WorldConfig};
 
@@ -22,13 +22,13 @@ fn behind_a_gateway(seed: u64, in_flight_max: usize, adapt: impl FnOnce(&mut Wor
 fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
     for _ in 0..each {
         for client in 0..clients {
-            let request = Request::Add(1, 1);
+            let request = Add(1, 1);
             world.submit(client, kind_of(request), request.encode());
         }
     }
     let mut sum = 0;
     let total = each * clients as u64;
-    world.run_until(Duration::from_secs(20), |world| {
+    world.run_until(20 * SECOND, |world| {
         for client in 0..clients {
             let ended = world.completions(client);
             sum += ended.iter().filter(|(_, ended)| matches!(ended.outcome, Outcome::Ok(_))).count() as u64;
@@ -45,8 +45,8 @@ fn every_request_passes_the_gateway_and_returns_its_credit() {
         world.elect();
         assert_eq!(answered(&mut world, 4, 50), 200);
         converge(&mut world);
-        assert_eq!(call(&mut world, 0, Request::Get(1)), 200);
-        world.run_for(Duration::from_millis(100));
+        assert_eq!(call(&mut world, 0, Get(1)), 200);
+        world.run_for(100 * MS);
         let gateway = world.gateway().unwrap();
         let credits = gateway.credits();
         // 200 writes, one session for each of the 4 clients, and the last read.
@@ -60,19 +60,19 @@ fn excess_requests_are_refused_and_succeed_when_retransmitted() {
     let mut world = behind_a_gateway(2, 2, |config| config.clients = 8);
     world.elect();
     assert_eq!(answered(&mut world, 8, 20), 160);
-    assert_eq!(call(&mut world, 0, Request::Get(1)), 160);
+    assert_eq!(call(&mut world, 0, Get(1)), 160);
     assert!(world.gateway().unwrap().gateway_counters().requests_refused > 0);
 }
 
 #[test]
 fn without_feedback_credits_return_at_the_deadline() {
     let mut world = behind_a_gateway(3, 4, |config| {
-        config.gateway.as_mut().unwrap().credit_deadline = Duration::from_millis(20);
+        config.gateway.as_mut().unwrap().credit_deadline = 20 * MS;
     });
     world.elect();
     world.lose_when(|flight| flight.what == "feedback");
     assert_eq!(answered(&mut world, 1, 20), 20);
-    world.run_for(Duration::from_millis(100));
+    world.run_for(100 * MS);
     let gateway = world.gateway().unwrap();
     assert_eq!((gateway.in_flight(), gateway.credits().credits_returned), (0, 0));
     assert!(gateway.credits().credits_expired >= 20);
@@ -87,7 +87,7 @@ fn clients_bypass_a_dead_gateway() {
     assert_eq!(answered(&mut world, 1, 5), 5);
     world.start_gateway();
     assert_eq!(answered(&mut world, 1, 5), 5);
-    assert_eq!(call(&mut world, 0, Request::Get(1)), 15);
+    assert_eq!(call(&mut world, 0, Get(1)), 15);
 }
 
 #[test]
@@ -98,12 +98,12 @@ fn credits_held_by_a_dead_replier_return() {
     let victim = (1..=3).find(|id| *id != leader).unwrap();
     world.lose_when(move |flight| flight.from == Party::Node(victim) && flight.what == "feedback");
     for client in 0..4 {
-        world.submit(client, kind_of(Request::Add(1, 1)), Request::Add(1, 1).encode());
+        world.submit(client, kind_of(Add(1, 1)), Add(1, 1).encode());
     }
-    world.run_for(Duration::from_micros(50));
+    world.run_for(50 * US);
     world.kill(victim);
     assert!(answered(&mut world, 4, 20) >= 80, "operations submitted before the node died are answered too");
-    world.run_for(Duration::from_secs(2));
+    world.run_for(2 * SECOND);
     assert_eq!(world.gateway().unwrap().in_flight(), 0);
 }
 
@@ -115,7 +115,7 @@ fn swarm_runs_behind_gateways_are_clean() {
         options.gateway = Some(GatewayConfig {
             in_flight_max: [1, 3, 10, 1024][number as usize % 4],
             credit_deadline: Duration::from_millis([20, 100, 1_000][number as usize % 3]),
-            delay_target: number.is_multiple_of(5).then_some(Duration::from_millis(5)),
+            delay_target: number.is_multiple_of(5).then_some(5 * MS),
             ..GatewayConfig::default()
         });
         let report = lab::swarm::registers().run_options(&Case::of(options.seed), &options, None).0;

@@ -3,18 +3,16 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, call, cluster, converge, drain, value};
+use crate::common::{Cluster, MS, SECOND, US, begin, call, cluster, converge, drain, last, term_of, value};
 use r2p2::client::Kind;
 use simulator::registers::Request;
 use simulator::{Latency, NetworkConfig};
-
-const US: Duration = Duration::from_micros(1);
 
 /// Submits `count` increments at once. Returns the time until all are answered.
 fn burst(world: &mut Cluster, count: u64) -> Duration {
     let before = world.now();
     for _ in 0..count {
-        world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+        begin(world, 0, Request::Add(1, 1));
     }
     let mut replies: Vec<u64> = drain(world, 0, count as usize).iter().map(value).collect();
     replies.sort_unstable();
@@ -91,15 +89,15 @@ fn overload_fills_the_sockets_of_slow_nodes() {
     let mut world = cluster(3, |config| {
         config.network.processing = 50 * US;
         config.network.socket_max = 64 << 10;
-        (config.client.give_up, config.client.congestion_control) = (Duration::from_secs(60), false);
+        (config.client.give_up, config.client.congestion_control) = (60 * SECOND, false);
     });
     let leader = world.elect();
-    let term = world.node(leader).unwrap().consensus().term();
+    let term = term_of(&world, leader);
     burst(&mut world, 1);
     assert_eq!(world.faults().overflowed, 0);
     burst(&mut world, 1000);
     assert!(world.faults().overflowed > 0);
-    assert_eq!(world.node(leader).unwrap().consensus().term(), term, "overload by clients causes no election");
+    assert_eq!(term_of(&world, leader), term, "overload by clients causes no election");
     converge(&mut world);
 }
 
@@ -113,7 +111,7 @@ fn a_slow_node_does_not_slow_down_the_others() {
     world.host_mut(slow).settings_mut().processing = Some(100 * US);
     let behind = burst(&mut world, 300);
     assert!(last(&world, slow) <= last(&world, leader));
-    assert!(behind < 20 * fast + Duration::from_millis(40), "{fast:?} and {behind:?}");
+    assert!(behind < 20 * fast + 40 * MS, "{fast:?} and {behind:?}");
     world.host_mut(slow).settings_mut().processing = None;
     converge(&mut world);
 }
@@ -138,10 +136,10 @@ fn a_paused_nodes_sockets_fill_up() {
 /// No kind of latency loses requests or replies.
 #[test]
 fn every_kind_of_latency_is_survived() {
-    let max = Duration::from_millis(30);
+    let max = 30 * MS;
     let latencies = [
         Latency::Constant(500 * US),
-        Latency::jittered(10 * US, Duration::from_millis(3)),
+        Latency::jittered(10 * US, 3 * MS),
         Latency::LogNormal { median: 100 * US, sigma: 1.5, max },
         Latency::HeavyTail { min: 20 * US, max },
     ];
@@ -151,9 +149,9 @@ fn every_kind_of_latency_is_survived() {
                 latency,
                 in_order,
                 spikes: 0.01,
-                spike: Duration::from_millis(20),
+                spike: 20 * MS,
                 reorder: 0.05,
-                reorder_by: Duration::from_millis(2),
+                reorder_by: 2 * MS,
                 ..NetworkConfig::default()
             };
             let mut world = cluster(5, |config| config.network = network);
@@ -163,8 +161,4 @@ fn every_kind_of_latency_is_survived() {
             assert_eq!(world.transit().lost(), 0, "{network}");
         }
     }
-}
-
-fn last(world: &Cluster, id: u16) -> u64 {
-    world.node(id).unwrap().consensus().log().last()
 }

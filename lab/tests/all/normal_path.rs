@@ -1,14 +1,14 @@
 //! The normal case and its repair mechanisms on whole simulated clusters (protocol.md §5, §7).
 
-use std::time::Duration;
-
-use crate::common::{Cluster, call, cluster, cluster_of, converge, drain, jitter, kind_of, value};
-use hovercraft_core::node::Counters;
+use crate::common::{
+    MS, SECOND, US, begin, call, cluster, cluster_of, converge, counters, drain, jitter, kind_of, value,
+};
 use hovercraft_core::{Mode, Timing};
 use r2p2::client::{Kind, Outcome};
 use simulator::NetworkConfig;
 use simulator::Registers;
-use simulator::registers::{Request, decode_reply};
+use simulator::registers::Request::{Add, Get};
+use simulator::registers::decode_reply;
 
 #[test]
 fn clusters_of_every_size_elect_order_and_answer() {
@@ -16,8 +16,8 @@ fn clusters_of_every_size_elect_order_and_answer() {
         for mode in [Mode::Hovercraft, Mode::Raft] {
             let mut world = cluster(nodes, |config| config.node.mode = mode);
             world.elect();
-            assert_eq!(call(&mut world, 0, Request::Add(1, 5)), 5, "{nodes} nodes, {mode:?}");
-            assert_eq!(call(&mut world, 0, Request::Get(1)), 5, "{nodes} nodes, {mode:?}");
+            assert_eq!(call(&mut world, 0, Add(1, 5)), 5, "{nodes} nodes, {mode:?}");
+            assert_eq!(call(&mut world, 0, Get(1)), 5, "{nodes} nodes, {mode:?}");
             converge(&mut world);
         }
     }
@@ -26,8 +26,8 @@ fn clusters_of_every_size_elect_order_and_answer() {
 #[test]
 fn an_unreplicated_node_answers_without_a_log() {
     let mut world = cluster(1, |config| config.node.mode = Mode::Unreplicated);
-    assert_eq!(call(&mut world, 0, Request::Add(1, 5)), 5);
-    assert_eq!(call(&mut world, 0, Request::Get(1)), 5);
+    assert_eq!(call(&mut world, 0, Add(1, 5)), 5);
+    assert_eq!(call(&mut world, 0, Get(1)), 5);
 }
 
 #[test]
@@ -38,11 +38,11 @@ fn nodes_share_the_replies_evenly_and_each_read_runs_once() {
     let mut tickets = 0;
     while tickets < operations {
         for _ in 0..30 {
-            let request = if tickets % 2 == 0 { Request::Get(1) } else { Request::Add(1, 1) };
+            let request = if tickets % 2 == 0 { Get(1) } else { Add(1, 1) };
             world.submit(0, kind_of(request), request.encode());
             tickets += 1;
         }
-        world.run_for(Duration::from_millis(2));
+        world.run_for(2 * MS);
     }
     drain(&mut world, 0, operations);
     converge(&mut world);
@@ -58,10 +58,10 @@ fn one_shared_append_serves_all_followers() {
     for nodes in [3, 5, 9] {
         let mut world = cluster(nodes, |_| {});
         let leader = world.elect();
-        call(&mut world, 0, Request::Add(1, 1));
+        call(&mut world, 0, Add(1, 1));
         let before = counters(&world, leader);
         for _ in 0..50 {
-            call(&mut world, 0, Request::Add(1, 1));
+            call(&mut world, 0, Add(1, 1));
         }
         let after = counters(&world, leader);
         assert_eq!(after.appends_unicast, before.appends_unicast, "{nodes} nodes");
@@ -78,17 +78,17 @@ fn a_stopping_leader_transfers_leadership_without_an_election_timeout() {
         let mut world = cluster(nodes, |_| {});
         let leader = world.elect();
         for n in 1..=20 {
-            assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
+            assert_eq!(call(&mut world, 0, Add(1, 1)), n);
         }
-        world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+        begin(&mut world, 0, Add(1, 1));
         let began = world.now();
         assert!(world.resign(leader));
         let follower = leader % nodes + 1;
         assert!(!world.resign(follower), "only a leader can resign");
-        let over = world.run_until(Duration::from_secs(1), |world| world.leader().is_some_and(|now| now != leader));
+        let over = world.run_until(SECOND, |world| world.leader().is_some_and(|now| now != leader));
         assert!(over, "{nodes} nodes");
         assert_eq!(value(&drain(&mut world, 0, 1)[0]), 21);
-        let election_min = Timing { tick: Duration::from_millis(1), ..Timing::default() }.election_min();
+        let election_min = Timing { tick: MS, ..Timing::default() }.election_min();
         assert!(world.now().since(began) < election_min, "{:?}", world.now().since(began));
         converge(&mut world);
     }
@@ -107,9 +107,9 @@ fn lost_bodies_are_fetched_and_each_write_takes_effect_once() {
         let per_client = 50;
         for _ in 0..per_client {
             for client in 0..4 {
-                world.submit(client, Kind::Write, Request::Add(7, 1).encode());
+                begin(&mut world, client, Add(7, 1));
             }
-            world.run_for(Duration::from_micros(300));
+            world.run_for(300 * US);
         }
         let mut replies = Vec::new();
         for client in 0..4 {
@@ -132,9 +132,9 @@ fn no_write_is_lost_when_the_leader_is_killed() {
         let leader = world.elect();
         for round in 0..60 {
             for client in 0..3 {
-                world.submit(client, Kind::Write, Request::Add(1, 1).encode());
+                begin(&mut world, client, Add(1, 1));
             }
-            world.run_for(Duration::from_micros(50));
+            world.run_for(50 * US);
             if round == 30 {
                 world.kill(leader);
             }
@@ -152,14 +152,14 @@ fn no_write_is_lost_when_the_leader_is_killed() {
 
 #[test]
 fn without_a_majority_outcomes_are_unknown() {
-    let mut world = cluster(3, |config| config.client.give_up = Duration::from_secs(1));
+    let mut world = cluster(3, |config| config.client.give_up = SECOND);
     let leader = world.elect();
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 1);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
     for id in (1..=3).filter(|id| *id != leader) {
         world.kill(id);
     }
-    world.submit(0, Kind::Read, Request::Get(1).encode());
-    world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+    begin(&mut world, 0, Get(1));
+    begin(&mut world, 0, Add(1, 1));
     for completion in drain(&mut world, 0, 2) {
         assert_eq!(completion.outcome, Outcome::Unknown);
     }
@@ -169,15 +169,15 @@ fn without_a_majority_outcomes_are_unknown() {
 fn a_second_process_with_the_identity_of_a_member_is_refused_and_says_why() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
-    call(&mut world, 0, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
     let victim = (1..=3).find(|id| *id != leader).unwrap();
     world.kill(victim);
-    world.run_for(Duration::from_millis(50));
+    world.run_for(50 * MS);
     world.start(victim);
-    assert!(world.run_until(Duration::from_secs(2), |world| world.host(victim).stopped().is_some()));
+    assert!(world.run_until(2 * SECOND, |world| world.host(victim).stopped().is_some()));
     let reason = world.host(victim).stopped().unwrap().to_string();
     assert!(reason.contains("lacks the votes"), "{reason}");
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
 }
 
 #[test]
@@ -187,18 +187,18 @@ fn a_node_that_needs_a_snapshot_is_reported_and_gets_no_replies_to_send() {
     let lagging = (1..=3).find(|id| *id != leader).unwrap();
     world.isolate(lagging, &[]);
     for round in 1..=200 {
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), round);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), round);
     }
     world.heal();
     // The node never learns that it is behind, so it asks for no snapshot.
     world.lose_when(|flight| flight.what == "behind");
-    world.run_for(Duration::from_millis(500));
+    world.run_for(500 * MS);
     let leader = world.leader().unwrap();
     let status = world.node(leader).unwrap().status(world.now());
     let peer = status.peers.iter().find(|peer| peer.node == u32::from(lagging)).unwrap();
     assert!(peer.needs_snapshot, "{peer:?}");
     assert_eq!(peer.owed, 0);
-    assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 201);
+    assert_eq!(call(&mut world, 0, Add(1, 1)), 201);
 }
 
 #[test]
@@ -208,11 +208,11 @@ fn a_node_catches_up_from_the_leaders_log_under_load() {
     let lagging = (1..=3).find(|id| *id != leader).unwrap();
     world.isolate(lagging, &[]);
     for round in 1..=500 {
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), round);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), round);
     }
     world.heal();
     for round in 501..=600 {
-        assert_eq!(call(&mut world, 0, Request::Add(1, 1)), round);
+        assert_eq!(call(&mut world, 0, Add(1, 1)), round);
     }
     converge(&mut world);
 }
@@ -224,7 +224,7 @@ fn multi_packet_requests_survive_loss_and_reordering() {
     });
     world.elect();
     for round in 1..=30 {
-        let mut body = Request::Add(1, 1).encode().to_vec();
+        let mut body = Add(1, 1).encode().to_vec();
         body.resize(20_000, 0xa5);
         world.submit(0, Kind::Write, body);
         assert_eq!(value(&drain(&mut world, 0, 1)[0]), round);
@@ -240,7 +240,7 @@ fn a_request_longer_than_the_limit_is_refused() {
     });
     world.elect();
     for (len, fits) in [(3000, true), (3001, false)] {
-        let mut body = Request::Add(1, 1).encode().to_vec();
+        let mut body = Add(1, 1).encode().to_vec();
         body.resize(len, 0);
         world.submit(0, Kind::Write, body);
         let outcome = drain(&mut world, 0, 1).remove(0).outcome;
@@ -250,23 +250,23 @@ fn a_request_longer_than_the_limit_is_refused() {
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(call(&mut world, 0, Request::Get(1)), 1);
+    assert_eq!(call(&mut world, 0, Get(1)), 1);
 }
 
 #[test]
 fn a_sessionless_client_is_answered_once_in_the_c_format() {
-    for (policy, request, copies) in [(2, Request::Add(1, 7), 2), (3, Request::Get(1), 1)] {
+    for (policy, request, copies) in [(2, Add(1, 7), 2), (3, Get(1), 1)] {
         let mut world = cluster(3, |_| {});
         world.elect();
         if policy == 3 {
-            call(&mut world, 0, Request::Add(1, 7));
+            call(&mut world, 0, Add(1, 7));
         }
         let me = "10.9.9.9:777".parse().unwrap();
         let mut packet = vec![0xcc, 8, policy, 0xc0, 0xab, 0xcd, 0, 1];
         packet.extend_from_slice(&request.encode());
         // A copy of a write is not a second request. A copy of a read is (protocol.md §3.3).
         (0..copies).for_each(|_| world.send_raw_to_group(me, packet.clone().into()));
-        world.run_for(Duration::from_millis(50));
+        world.run_for(50 * MS);
         let answers = world.mailbox(me);
         assert_eq!(answers.len(), 1, "{answers:?}");
         assert_eq!(answers[0][..8], [0xcc, 8, 0x11, 0xc0, 0xab, 0xcd, 0, 1]);
@@ -279,14 +279,14 @@ fn a_sessionless_client_is_answered_once_in_the_c_format() {
 fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
-    world.run_for(Duration::from_millis(20));
+    world.run_for(20 * MS);
     let me = "10.9.9.9:777".parse().unwrap();
-    let mut body = Request::Add(1, 7).encode().to_vec();
+    let mut body = Add(1, 7).encode().to_vec();
     body.resize(2000, 0);
     let mut first = vec![0xcc, 8, 2, 0x80, 0, 9, 0, 3];
     first.extend_from_slice(&body[..14]);
     world.send_raw_to_group(me, first.into());
-    world.run_for(Duration::from_millis(1));
+    world.run_for(MS);
     let acks = world.mailbox(me);
     assert_eq!(acks.len(), 1, "a second ACK aborts the C client");
     assert_eq!(acks[0][..], [&[0xcc, 8, 0x31, 0xc0, 0, 9, 0, 1][..], b"ACK"].concat());
@@ -295,7 +295,7 @@ fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
         packet.extend_from_slice(&body[range]);
         world.send_raw(me, simulator::world::request_address(leader), packet.into());
     }
-    world.run_for(Duration::from_millis(50));
+    world.run_for(50 * MS);
     let replies = world.mailbox(me);
     assert_eq!(replies.len(), 1);
     assert_eq!(decode_reply(&replies[0][8..]), Some(7));
@@ -308,8 +308,8 @@ fn the_same_seed_gives_the_same_trace() {
         let mut world = cluster_of(seed, 3, |config| config.network.loss = 0.1);
         let leader = world.elect();
         for round in 0..50 {
-            world.submit(0, Kind::Write, Request::Add(1, 1).encode());
-            world.run_for(Duration::from_micros(200));
+            begin(&mut world, 0, Add(1, 1));
+            world.run_for(200 * US);
             if round == 25 {
                 world.kill(leader);
             }
@@ -319,8 +319,4 @@ fn the_same_seed_gives_the_same_trace() {
     };
     assert_eq!(run(1), run(1));
     assert_ne!(run(1), run(2));
-}
-
-fn counters(world: &Cluster, id: u16) -> Counters {
-    *world.node(id).unwrap().counters()
 }

@@ -10,9 +10,8 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::common::{call, config_of, drain};
+use crate::common::{MS, SECOND, begin, call, config_of, drain};
 use r2p2::Instant;
-use r2p2::client::Kind;
 use serde_json::{Value, json};
 use simulator::page::{About, page};
 use simulator::recording::{Datagram, Fate, Recording, RecordingConfig};
@@ -236,20 +235,20 @@ fn scene() -> Scene {
     let crashed = world.elect();
     call(&mut world, 0, Request::Add(1, 1));
     // Let the datagrams in flight arrive before the period in view begins.
-    world.run_for(Duration::from_millis(1));
+    world.run_for(MS);
     let from = world.now().as_nanos();
     world.set_network(NetworkConfig { loss: 0.33, ..NetworkConfig::default() });
     for client in [0, 1] {
         for _ in 0..10 {
-            world.submit(client, Kind::Write, Request::Add(1, 1).encode());
+            begin(&mut world, client, Request::Add(1, 1));
         }
     }
-    world.run_for(Duration::from_millis(4));
+    world.run_for(4 * MS);
     let killed_at = world.now().as_nanos();
     world.kill(crashed);
-    let elected = world.run_until(Duration::from_secs(2), |world| world.leader().is_some());
+    let elected = world.run_until(2 * SECOND, |world| world.leader().is_some());
     assert!(elected && world.leader() != Some(crashed));
-    world.run_for(Duration::from_millis(20));
+    world.run_for(20 * MS);
     let to = world.now().as_nanos();
     world.set_network(NetworkConfig::default());
     for client in [0, 1] {

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::common::{Cluster, call, cluster_of, converge, drain};
+use crate::common::{MS, SECOND, begin, call, converge, drain, durable, term_of};
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message, PeerHelloAck, Vote};
@@ -13,21 +13,13 @@ use hovercraft_core::storage::{HardState, MemoryJournal, Stored, StoredRecord};
 use hovercraft_core::{
     GroupId, Incarnation, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, StateMachine, Term,
 };
-use r2p2::client::Kind;
 use r2p2::message::write_packets;
 use r2p2::server::Via;
 use r2p2::wire::{Extensions, MessageType, Policy};
 use r2p2::{Instant, MessageHead};
-use simulator::registers::Request;
+use simulator::registers::Request::Add;
 use simulator::world::{DiskConfig, addresses, peer_address};
-use simulator::{Flight, Party, Registers, WorldConfig};
-
-fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Cluster {
-    cluster_of(seed, nodes, |config| {
-        config.node.durable = true;
-        change(config);
-    })
-}
+use simulator::{Flight, Party, Registers};
 
 /// A restarted node executes the entries that it finds in its log without answering. Entries that
 /// replace an uncommitted part of that log are new, and the node may be their replier.
@@ -40,8 +32,8 @@ fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Clus
 fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
     let mut world = durable(1, 3, |config| config.clients = 2);
     let old = world.elect();
-    call(&mut world, 0, Request::Add(1, 1));
-    call(&mut world, 1, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
+    call(&mut world, 1, Add(1, 1));
     // Isolate the leader with one client: the entries it orders are on its own disk only.
     let before = world.node(old).unwrap().consensus().log().last();
     for id in (1..=3).filter(|id| *id != old) {
@@ -49,8 +41,8 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
         world.block(Party::Node(id), Party::Node(old));
         world.block(Party::Client(1), Party::Node(id));
     }
-    let lost: Vec<_> = (0..30).map(|_| world.submit(1, Kind::Write, Request::Add(2, 1).encode())).collect();
-    world.run_for(Duration::from_millis(2));
+    let lost: Vec<_> = (0..30).map(|_| begin(&mut world, 1, Add(2, 1))).collect();
+    world.run_for(2 * MS);
     assert!(
         world.node(old).unwrap().consensus().persisted() >= before + 20,
         "the entries are on the old leader's disk"
@@ -70,9 +62,9 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
         false
     });
     world.start(old);
-    world.run_for(Duration::from_millis(10));
+    world.run_for(10 * MS);
     for _ in 0..20 {
-        world.submit(0, Kind::Write, Request::Add(1, 1).encode());
+        begin(&mut world, 0, Add(1, 1));
     }
     drain(&mut world, 0, 20);
     converge(&mut world);
@@ -97,16 +89,16 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
 fn a_group_of_one_orders_nothing_before_its_term_is_on_disk() {
     for seed in 0..20 {
         let mut world = durable(seed, 1, |config| {
-            config.disk = DiskConfig { latency: Duration::from_millis(5), jitter: Duration::from_millis(1) };
+            config.disk = DiskConfig { latency: 5 * MS, jitter: MS };
         });
-        let ticket = world.submit(0, Kind::Write, Request::Add(1, 1).encode());
-        assert!(world.run_until(Duration::from_secs(1), |world| world.leader().is_some()));
-        world.run_for(Duration::from_millis(4));
+        let ticket = begin(&mut world, 0, Add(1, 1));
+        assert!(world.run_until(SECOND, |world| world.leader().is_some()));
+        world.run_for(4 * MS);
         world.cancel(0, ticket);
         world.completions(0);
         world.kill(1);
         world.start(1);
-        call(&mut world, 0, Request::Add(2, 1));
+        call(&mut world, 0, Add(2, 1));
     }
 }
 
@@ -118,13 +110,13 @@ fn slow_disks_do_not_prevent_elections() {
         for nodes in [3, 5] {
             let mut world = durable(seed, nodes, |_| {});
             let leader = world.elect();
-            call(&mut world, 0, Request::Add(1, 1));
-            world.set_disks(DiskConfig { latency: Duration::from_millis(millis), jitter: Duration::from_millis(1) });
+            call(&mut world, 0, Add(1, 1));
+            world.set_disks(DiskConfig { latency: Duration::from_millis(millis), jitter: MS });
             world.kill(leader);
-            let elected = world.run_until(Duration::from_secs(20), |world| world.leader().is_some());
+            let elected = world.run_until(20 * SECOND, |world| world.leader().is_some());
             assert!(elected, "{nodes} nodes, {millis} ms: {world:?}");
             world.start(leader);
-            assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
+            assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
             converge(&mut world);
         }
     }
@@ -138,17 +130,17 @@ fn a_restarted_follower_of_an_idle_leader_executes_its_log() {
         let mut world = durable(1, nodes, |_| {});
         let leader = world.elect();
         for _ in 0..5 {
-            call(&mut world, 0, Request::Add(1, 1));
+            call(&mut world, 0, Add(1, 1));
         }
         converge(&mut world);
-        let term = world.node(leader).unwrap().consensus().term();
+        let term = term_of(&world, leader);
         let follower = leader % nodes + 1;
         world.kill(follower);
         world.start(follower);
         converge(&mut world);
         let last = world.node(leader).unwrap().consensus().log().last();
         assert_eq!(world.node(follower).unwrap().applied(), last);
-        assert_eq!(world.node(leader).unwrap().consensus().term(), term, "no election was needed");
+        assert_eq!(term_of(&world, leader), term, "no election was needed");
     }
 }
 

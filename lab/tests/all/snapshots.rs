@@ -4,15 +4,12 @@
 use std::cell::Cell;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
-use std::time::Duration;
 
-use crate::common::{Cluster, call, cluster_of, converge, drain, jitter, value};
-use r2p2::client::Kind;
-use r2p2::message::write_packets;
+use crate::common::{Cluster, MS, SECOND, begin, call, cluster_of, converge, counters, drain, jitter, value};
 use r2p2::wire::{Extensions, MessageType, Policy};
 use r2p2::{Address, MessageHead};
 use simulator::Registers;
-use simulator::registers::Request;
+use simulator::registers::Request::{Add, Get};
 use simulator::world::request_address;
 use simulator::{Party, WorldConfig};
 
@@ -31,8 +28,8 @@ fn short_log(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Cl
         limits.retention.entries_max = 20;
         limits.snapshots.after_entries = 50;
         limits.snapshots.chunks_in_flight_max = 4;
-        limits.snapshots.keep_after_use = Duration::from_millis(200);
-        limits.snapshots.retry_after = Duration::from_millis(50);
+        limits.snapshots.keep_after_use = 200 * MS;
+        limits.snapshots.retry_after = 50 * MS;
         change(config);
     })
 }
@@ -42,10 +39,10 @@ fn fill(world: &mut Cluster, client: usize, registers: u64) {
     for from in (0..registers).step_by(50) {
         let keys = from..registers.min(from + 50);
         for key in keys.clone() {
-            world.submit(client, Kind::Write, Request::Add(1000 + key, 1).encode());
+            begin(world, client, Add(1000 + key, 1));
         }
         drain(world, client, keys.count());
-        world.run_for(Duration::from_millis(3));
+        world.run_for(3 * MS);
     }
 }
 
@@ -70,7 +67,7 @@ fn a_durable_node_takes_snapshots_and_restarts_from_the_newest() {
         "the snapshot is there directly after the start: {node:?}"
     );
     converge(&mut world);
-    assert_eq!(call(&mut world, 0, Request::Add(1000, 1)), 2);
+    assert_eq!(call(&mut world, 0, Add(1000, 1)), 2);
     converge(&mut world);
 }
 
@@ -81,7 +78,7 @@ fn a_group_that_loses_power_continues_from_snapshots() {
         world.elect();
         for round in 1..=5 {
             fill(&mut world, 0, 70);
-            assert_eq!(call(&mut world, 1, Request::Add(1, 1)), round);
+            assert_eq!(call(&mut world, 1, Add(1, 1)), round);
             for id in 1..=3 {
                 world.kill(id);
             }
@@ -91,7 +88,7 @@ fn a_group_that_loses_power_continues_from_snapshots() {
             world.elect();
         }
         converge(&mut world);
-        assert_eq!(call(&mut world, 1, Request::Get(1000)), 5);
+        assert_eq!(call(&mut world, 1, Get(1000)), 5);
         assert!(
             world.applier(1).unwrap().counters().writes_applied < 200,
             "most writes come from the snapshot and are not executed again"
@@ -103,10 +100,6 @@ fn a_group_that_loses_power_continues_from_snapshots() {
 fn leave_behind(world: &mut Cluster, id: u16) {
     world.isolate(id, &[]);
     fill(world, 0, 300);
-}
-
-fn counters(world: &Cluster, id: u16) -> &hovercraft_core::node::Counters {
-    world.node(id).unwrap().counters()
 }
 
 fn chunks_given_by(world: &Cluster, ids: impl IntoIterator<Item = u16>) -> u64 {
@@ -128,11 +121,11 @@ fn a_node_far_behind_catches_up_with_a_snapshot_from_a_follower() {
             let follower = 6 - leader - behind;
             assert!(chunks_given_by(&world, [follower]) > 0, "a follower sends the snapshot");
             assert_eq!(chunks_given_by(&world, [leader]), 0, "the leader sends none of it");
-            assert_eq!(call(&mut world, 0, Request::Add(1000, 1)), 2);
+            assert_eq!(call(&mut world, 0, Add(1000, 1)), 2);
             converge(&mut world);
             // After the transfer no node reads the snapshot. Only durable nodes still need one, for
             // a restart.
-            world.run_for(Duration::from_secs(1));
+            world.run_for(SECOND);
             for id in 1..=3 {
                 assert_eq!(world.node(id).unwrap().snapshots().count(), usize::from(is_durable), "n{id}");
             }
@@ -158,10 +151,10 @@ fn a_node_catches_up_under_load_on_a_lossy_network() {
         world.heal();
         // Keep 20 operations in flight, so that the log grows while the node catches up.
         let mut outstanding = 0;
-        let caught_up = world.run_until(Duration::from_secs(20), |world| {
+        let caught_up = world.run_until(20 * SECOND, |world| {
             outstanding -= world.completions(1).len();
             while outstanding < 20 {
-                world.submit(1, Kind::Write, Request::Add(1, 1).encode());
+                begin(world, 1, Add(1, 1));
                 outstanding += 1;
             }
             let last = world.leader().and_then(|id| world.node(id)).map_or(0, |node| node.consensus().log().last());
@@ -192,12 +185,12 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
         }
         false
     });
-    assert!(world.run_until(Duration::from_secs(5), |world| counters(world, behind).snapshot_chunks_received > 2));
+    assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 2));
     let source = source.get();
     assert_eq!(counters(&world, behind).snapshots_received, 0, "the transfer is still incomplete");
     world.kill(source);
     let done = |world: &mut Cluster| counters(world, behind).snapshots_installed == 1;
-    assert!(world.run_until(Duration::from_secs(10), done), "{:?}", counters(&world, behind));
+    assert!(world.run_until(10 * SECOND, done), "{:?}", counters(&world, behind));
     assert!(counters(&world, behind).snapshot_sources_changed > 0, "{:?}", counters(&world, behind));
     world.start(source);
     converge(&mut world);
@@ -211,16 +204,16 @@ fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart
         let behind = leader % 3 + 1;
         leave_behind(&mut world, behind);
         world.heal();
-        assert!(world.run_until(Duration::from_secs(5), |world| counters(world, behind).snapshot_chunks_received > 0));
+        assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 0));
         world.host_mut(behind).crash_after(outputs);
-        world.run_for(Duration::from_millis(20));
+        world.run_for(20 * MS);
         if world.node(behind).is_some() {
             world.host_mut(behind).spare();
             world.kill(behind);
         }
         world.start(behind);
         converge(&mut world);
-        assert_eq!(call(&mut world, 0, Request::Add(1000, 1)), 2);
+        assert_eq!(call(&mut world, 0, Add(1000, 1)), 2);
         converge(&mut world);
     }
 }
@@ -234,16 +227,16 @@ fn a_snapshot_transfer_survives_changes_of_the_leader() {
         leave_behind(&mut world, behind);
         fill(&mut world, 0, 1000);
         world.heal();
-        assert!(world.run_until(Duration::from_secs(5), |world| counters(world, behind).snapshot_chunks_received > 0));
+        assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 0));
         for _ in 0..3 {
             let Some(leader) = world.leader() else { break };
             world.kill(leader);
-            world.run_for(Duration::from_millis(2));
+            world.run_for(2 * MS);
             world.start(leader);
             world.elect();
         }
         converge(&mut world);
-        assert_eq!(call(&mut world, 0, Request::Add(1000, 1)), 3);
+        assert_eq!(call(&mut world, 0, Add(1000, 1)), 3);
         converge(&mut world);
     }
 }
@@ -259,15 +252,15 @@ fn a_snapshot_transfer_survives_changes_of_the_leader() {
 fn sessions_survive_snapshots() {
     let mut world = durable(1, 3, |config| {
         config.clients = 2;
-        config.client.retransmit_min = Duration::from_millis(300);
-        config.client.retransmit_max = Duration::from_millis(300);
+        config.client.retransmit_min = 300 * MS;
+        config.client.retransmit_max = 300 * MS;
     });
     world.elect();
-    assert_eq!(call(&mut world, 1, Request::Add(7, 1)), 1);
+    assert_eq!(call(&mut world, 1, Add(7, 1)), 1);
     // The reply is lost. Afterwards only the snapshots contain the session.
     world.lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
-    let ticket = world.submit(1, Kind::Write, Request::Add(7, 1).encode());
-    world.run_for(Duration::from_millis(20));
+    let ticket = begin(&mut world, 1, Add(7, 1));
+    world.run_for(20 * MS);
     fill(&mut world, 0, 200);
     for id in 1..=3 {
         world.kill(id);
@@ -279,7 +272,7 @@ fn sessions_survive_snapshots() {
     world.heal();
     let completions = drain(&mut world, 1, 1);
     assert_eq!(value(&completions[0]), 2, "{ticket:?}");
-    assert_eq!(call(&mut world, 1, Request::Get(7)), 2);
+    assert_eq!(call(&mut world, 1, Get(7)), 2);
     converge(&mut world);
 }
 
@@ -300,13 +293,12 @@ fn sessionless_requests_are_remembered_across_snapshots() {
         rid: 7,
         extensions: Extensions::default(),
     };
-    let mut packets = Vec::new();
-    write_packets(&head, &Request::Add(5, 1).encode(), 1472, &mut |packet| packets.push(packet)).unwrap();
+    let packets = head.packets(&Add(5, 1).encode(), 1472).unwrap();
     let send = |world: &mut Cluster| {
         for id in 1..=3 {
             world.send_raw(from, request_address(id), packets[0].clone());
         }
-        world.run_for(Duration::from_millis(5));
+        world.run_for(5 * MS);
     };
     send(&mut world);
     fill(&mut world, 0, 200);
@@ -321,7 +313,7 @@ fn sessionless_requests_are_remembered_across_snapshots() {
     }
     world.elect();
     send(&mut world);
-    world.run_for(Duration::from_secs(1));
+    world.run_for(SECOND);
     converge(&mut world);
     assert_eq!(world.service::<Registers>(1).value(5), 1, "the late copy must not be executed");
 }
@@ -334,20 +326,20 @@ fn a_snapshot_that_failed_for_lack_of_room_can_be_taken_later() {
     fill(&mut world, 0, 30);
     world.host_mut(leader).volume_mut().set_snapshot_store_full(true);
     assert!(world.take_snapshot(leader));
-    world.run_for(Duration::from_millis(20));
+    world.run_for(20 * MS);
     let node = world.node(leader).unwrap();
     assert_eq!((node.counters().snapshots_out_of_space, node.snapshots().count()), (1, 0));
-    assert_eq!(call(&mut world, 0, Request::Add(1000, 1)), 2, "the node still works");
+    assert_eq!(call(&mut world, 0, Add(1000, 1)), 2, "the node still works");
     world.host_mut(leader).volume_mut().set_snapshot_store_full(false);
     assert!(world.take_snapshot(leader));
-    world.run_for(Duration::from_millis(20));
+    world.run_for(20 * MS);
     assert_eq!(world.node(leader).unwrap().snapshots().count(), 1);
     assert!(!world.take_snapshot(leader), "nothing has changed since the last snapshot");
 }
 
 /// Waits until all nodes except `excluded` have executed the whole log.
 fn converge_except(world: &mut Cluster, excluded: u16) {
-    let same = world.run_until(Duration::from_secs(5), |world| {
+    let same = world.run_until(5 * SECOND, |world| {
         let ids: Vec<u16> = world.running().into_iter().filter(|id| *id != excluded).collect();
         let applied = |id: &u16| world.node(*id).unwrap().applied();
         ids.iter().all(|id| applied(id) == world.node(ids[0]).unwrap().consensus().log().last())

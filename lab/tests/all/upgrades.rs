@@ -21,6 +21,8 @@ use simulator::{Party, Registers, WorldConfig};
 
 use self::harness::Upgrade;
 
+use crate::common::{MS, SECOND};
+
 const A_WHILE: Duration = Duration::from_millis(40);
 
 fn bad_network(config: &mut WorldConfig) {
@@ -33,7 +35,7 @@ fn short_log(config: &mut WorldConfig) {
     let limits = &mut config.node.limits;
     limits.retention.entries_max = 20;
     limits.snapshots.after_entries = 50;
-    limits.snapshots.retry_after = Duration::from_millis(50);
+    limits.snapshots.retry_after = 50 * MS;
 }
 
 /// Installs the new program on every node in turn, while messages are lost and nodes crash.
@@ -104,7 +106,7 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
     upgrade.run_for(5 * A_WHILE);
     let old = upgrade.world.leader().expect("there is a leader") % 3 + 1;
     upgrade.install(old, 1);
-    upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.host(old).stopped().is_some());
+    upgrade.run_until(5 * SECOND, |upgrade| upgrade.world.host(old).stopped().is_some());
     assert_eq!(
         upgrade.world.host(old).stopped(),
         Some(&StopReason::Incompatible(hovercraft_core::service::Incompatibility::TooOld { has: 1, needed: 2 }))
@@ -150,7 +152,7 @@ fn restart_from_snapshots(seed: u64) {
     upgrade.world.isolate(behind, &[]);
     upgrade.run_for(5 * A_WHILE);
     upgrade.world.heal();
-    upgrade.run_until(Duration::from_secs(5), |upgrade| {
+    upgrade.run_until(5 * SECOND, |upgrade| {
         upgrade.world.node(behind).is_some_and(|node| node.counters().snapshots_installed > 0)
     });
     assert_eq!(upgrade.world.node(behind).expect("the node runs").service_version(), 2);
@@ -172,12 +174,12 @@ fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
         upgrade.world.kill(3);
         for id in 1..=2 {
             upgrade.install(id, 2);
-            upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.leader().is_some());
+            upgrade.run_until(5 * SECOND, |upgrade| upgrade.world.leader().is_some());
             upgrade.run_for(A_WHILE);
         }
-        upgrade.run_for(Duration::from_secs(2));
+        upgrade.run_for(2 * SECOND);
         assert!(!upgrade.has_switched, "n3 may come back with the old program");
-        upgrade.run_until(Duration::from_secs(5), |upgrade| {
+        upgrade.run_until(5 * SECOND, |upgrade| {
             _ = upgrade.world.remove(3);
             upgrade.world.members_settled() && upgrade.world.members().is_some_and(|members| members.members.len() == 2)
         });
@@ -206,7 +208,7 @@ fn an_uncommitted_switch_has_no_effect() {
         upgrade.run_for(A_WHILE);
         upgrade.install(leader, 2);
         upgrade.run_for(A_WHILE);
-        upgrade.run_until(Duration::from_secs(5), |upgrade| {
+        upgrade.run_until(5 * SECOND, |upgrade| {
             upgrade.world.leader().is_some_and(|id| id != last) || {
                 _ = upgrade.world.request_transfer(Some(leader));
                 false
@@ -219,13 +221,13 @@ fn an_uncommitted_switch_has_no_effect() {
         };
         upgrade.world.lose_when(rule);
         upgrade.install(last, 2);
-        upgrade.run_until(Duration::from_secs(5), |upgrade| {
+        upgrade.run_until(5 * SECOND, |upgrade| {
             upgrade.world.node(leader).is_some_and(|node| node.service_version() == 2)
         });
         assert!(!upgrade.has_switched);
         upgrade.world.isolate(leader, &[]);
-        upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.leader().is_some_and(|id| id != leader));
-        upgrade.run_for(Duration::from_millis(500));
+        upgrade.run_until(5 * SECOND, |upgrade| upgrade.world.leader().is_some_and(|id| id != leader));
+        upgrade.run_for(500 * MS);
         assert!(!upgrade.has_switched, "the other nodes do not know the version of the old leader's program");
         let by = |id: u16| upgrade.world.node(id).map(Node::service_version);
         assert_eq!((by(leader), by(last)), (Some(2), Some(1)));

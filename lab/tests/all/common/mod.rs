@@ -3,12 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hovercraft_core::Timing;
+use hovercraft_core::node::Counters;
+use hovercraft_core::{LogIndex, Term, Timing};
 use r2p2::client::{Completion, Kind, Outcome, Ticket};
 use simulator::registers::{Request, decode_reply};
 use simulator::{Latency, Registers, World, WorldConfig};
 
 pub(crate) type Cluster = World;
+
+pub(crate) const US: Duration = Duration::from_micros(1);
+pub(crate) const MS: Duration = Duration::from_millis(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 /// Configuration of a cluster with a tick of 1 ms, so that elections take little of the test's
 /// virtual time.
@@ -28,6 +33,32 @@ pub(crate) fn cluster_of(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldCo
     World::new(config, Registers::default)
 }
 
+/// Like [`cluster_of`], with nodes that have disks.
+pub(crate) fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Cluster {
+    cluster_of(seed, nodes, |config| {
+        config.node.durable = true;
+        change(config);
+    })
+}
+
+/// Last index of a running node's log.
+#[track_caller]
+pub(crate) fn last(world: &Cluster, id: u16) -> LogIndex {
+    world.node(id).expect("the node runs").consensus().log().last()
+}
+
+/// Term of a running node.
+#[track_caller]
+pub(crate) fn term_of(world: &Cluster, id: u16) -> Term {
+    world.node(id).expect("the node runs").consensus().term()
+}
+
+/// Counters of a running node.
+#[track_caller]
+pub(crate) fn counters(world: &Cluster, id: u16) -> Counters {
+    *world.node(id).expect("the node runs").counters()
+}
+
 /// Latency of 10 µs plus a random delay of up to `micros` µs.
 pub(crate) fn jitter(micros: u64) -> Latency {
     Latency::jittered(Duration::from_micros(10), Duration::from_micros(micros))
@@ -37,9 +68,14 @@ pub(crate) fn kind_of(request: Request) -> Kind {
     if matches!(request, Request::Get(_)) { Kind::Read } else { Kind::Write }
 }
 
+/// Submits an operation without waiting for its result.
+pub(crate) fn begin(world: &mut Cluster, client: usize, request: Request) -> Ticket {
+    world.submit(client, kind_of(request), request.encode())
+}
+
 /// Runs one operation to its end and returns the value in the reply.
 pub(crate) fn call(world: &mut Cluster, client: usize, request: Request) -> u64 {
-    world.submit(client, kind_of(request), request.encode());
+    begin(world, client, request);
     value(&drain(world, client, 1)[0])
 }
 
@@ -53,8 +89,8 @@ pub(crate) fn read_pairs_at_once(config: &mut WorldConfig) {
 /// Submits `request` together with a write to a register that no test reads, and returns the ticket
 /// of `request`. With [`read_pairs_at_once`], their acknowledgements go through the aggregator.
 pub(crate) fn begin_pair(world: &mut Cluster, client: usize, request: Request) -> Ticket {
-    let ticket = world.submit(client, kind_of(request), request.encode());
-    world.submit(client, Kind::Write, Request::Add(u64::MAX, 1).encode());
+    let ticket = begin(world, client, request);
+    begin(world, client, Request::Add(u64::MAX, 1));
     ticket
 }
 

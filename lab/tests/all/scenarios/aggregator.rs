@@ -9,11 +9,11 @@ use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId};
 use lab::Scenario;
 use lab::scenario::Setup;
 use simulator::Party;
-use simulator::registers::Request::{Add, Get, Set};
+use simulator::registers::Request::{Add, Set};
 use simulator::world::{DiskConfig, aggregator_address, peer_address};
 
 use super::operator::{admit, lead, settle};
-use crate::common::{begin_pair, call_pair, read_pairs_at_once};
+use crate::common::{MS, US, begin_pair, call_pair, read_pairs_at_once};
 
 /// A group with one aggregator, and an address for a second one. In a group of three, followers
 /// commit early, so only larger groups depend on the aggregator's commit index.
@@ -56,7 +56,7 @@ fn under_load_the_leader_hears_little_from_its_followers() {
     let heartbeats = s.watch("heartbeat").to(follower);
     while heartbeats.hits() < 20 {
         call_pair(&mut s, 0, Add(1, 1));
-        s.client(0).value(Add(1, 1));
+        s.add(1, 1);
     }
     assert_eq!(entries.hits(), 0);
     assert!((8 * 8..=8 * 12).contains(&replies.hits()), "{} replies to 20 heartbeats", replies.hits());
@@ -105,7 +105,7 @@ fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     let took = s.now().since(began);
     // The first Append is retransmitted without an arm id after at most 1 ms, because round trips
     // are short.
-    assert!(took < Duration::from_millis(5), "{took:?}");
+    assert!(took < 5 * MS, "{took:?}");
     s.until("the leader does without the aggregator", |world| {
         world.node(leader).unwrap().counters().agg_commits_missed == 1
     });
@@ -213,7 +213,7 @@ fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     assert!(s.last(f) > commit);
     call_pair(&mut s, 1, Add(1, 10));
     call_pair(&mut s, 1, Add(1, 10));
-    s.run_for(Duration::from_millis(2));
+    s.run_for(2 * MS);
     assert!(heard.hits() > 0);
     assert_eq!(s.commit(f), commit, "F must not commit an entry that it cannot have verified");
     s.stop(&appends);
@@ -272,7 +272,7 @@ fn an_aggregator_armed_in_an_earlier_term_is_ignored() {
     assert_eq!(call_pair(&mut s, 1, Add(1, 1)), 3);
     let before = s.counters(new);
     s.resume_aggregator(0);
-    s.run_for(Duration::from_millis(5));
+    s.run_for(5 * MS);
     assert_eq!(call_pair(&mut s, 1, Add(1, 1)), 4);
     let counters = s.counters(new);
     let refused = |counters: &hovercraft_core::node::Counters| {
@@ -333,19 +333,17 @@ fn the_group_works_while_leader_and_aggregator_are_cut_off() {
 /// 3. The entry must not be committed before the leader's disk has synced it.
 #[test]
 fn the_aggregator_counts_only_what_the_leader_has_synced() {
-    let mut s = cluster(5).with(|config| config.node.durable = true).registers();
+    let mut s = cluster(5).durable().registers();
     let [leader, f, _, one, other] = s.cast::<5>();
     begin(&mut s);
     s.isolate(one, &[]);
     s.isolate(other, &[]);
-    s.host_mut(leader)
-        .volume_mut()
-        .set_speed(DiskConfig { latency: Duration::from_millis(20), jitter: Duration::ZERO });
+    s.host_mut(leader).volume_mut().set_speed(DiskConfig { latency: 20 * MS, jitter: Duration::ZERO });
     let commit = s.commit(f);
     begin_pair(&mut s, 0, Set(1, 7));
     let last = s.last(f);
     s.until("F has the entry on disk", |world| world.node(f).unwrap().consensus().persisted() > last);
-    s.run_for(Duration::from_millis(5));
+    s.run_for(5 * MS);
     assert_eq!(s.commit(f), commit, "only two of five nodes have synced the entry");
     s.client(0).values(2);
     s.heal();
@@ -414,14 +412,14 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
         let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
         packet.extend_from_slice(&said.emit(&envelope));
         s.send_raw(from, peer_address(leader), Bytes::from(packet));
-        s.run_for(Duration::from_micros(100));
+        s.run_for(100 * US);
     }
     let counters = s.counters(leader);
     assert_eq!((counters.agg_commit_indexes_ignored_beyond_log, counters.agg_commits_ignored_other_arm), (1, 1));
     assert_eq!(counters.peer_messages_ignored_unknown_sender, 1);
     assert_eq!(s.commit(leader), commit);
     s.heal();
-    assert_eq!(s.client(0).value(Get(1)), 1);
+    assert_eq!(s.get(1), 1);
 }
 
 /// §6.7: a group has four voters and one learner. Two voters and the learner are not a majority.
@@ -449,7 +447,7 @@ fn the_aggregator_does_not_count_learners() {
     s.until("the learner has the entry", |world| {
         world.node(5).expect("the process runs").consensus().log().last() > last
     });
-    s.run_for(Duration::from_millis(3));
+    s.run_for(3 * MS);
     assert_eq!((s.commit(leader), s.commit(others[2]), s.commit(5)), (commit, commit, commit));
     s.heal();
     s.client(0).end(2);
@@ -460,10 +458,10 @@ fn the_aggregator_does_not_count_learners() {
 /// the majority holds only entries of an earlier term. The aggregator must not announce them.
 #[test]
 fn the_aggregator_announces_no_index_of_an_earlier_term() {
-    let mut s = cluster(5).with(|config| config.node.durable = true).registers();
+    let mut s = cluster(5).durable().registers();
     let [_, next, ..] = s.cast::<5>();
     begin(&mut s);
-    s.host_mut(next).volume_mut().set_speed(DiskConfig { latency: Duration::from_millis(8), jitter: Duration::ZERO });
+    s.host_mut(next).volume_mut().set_speed(DiskConfig { latency: 8 * MS, jitter: Duration::ZERO });
     lead(&mut s, next);
     let arm =
         |world: &simulator::World| world.node(next).expect("the process runs").counters().aggregator_arms_confirmed > 0;
@@ -510,7 +508,7 @@ fn an_agg_commit_of_an_unknown_term_commits_nothing() {
     for _ in 0..3 {
         call_pair(&mut s, 1, Add(1, 10));
     }
-    s.run_for(Duration::from_millis(2));
+    s.run_for(2 * MS);
     assert!(heard.hits() > 0 && s.term(f) == term, "F receives AggCommits and does not know their term");
     assert!(s.commit(f) <= last, "F must not commit entries that were replaced");
     s.stop(&quiet);

@@ -1,9 +1,9 @@
 //! Request bodies that are missing where they are needed (protocol.md §7.1, §7.3).
 
-use std::time::Duration;
-
 use lab::Scenario;
 use simulator::registers::Request::Add;
+
+use crate::common::{MS, SECOND};
 
 /// §7.1: a request reaches only the leader. The followers must fetch its body, without a
 /// retransmission by the client.
@@ -11,9 +11,9 @@ use simulator::registers::Request::Add;
 fn followers_fetch_a_body_that_only_the_leader_received() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [leader, n2, n3] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let requests = s.lose("request").not_to(leader);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     assert_eq!(requests.hits(), 2);
     s.converge();
     assert_eq!([n2, n3].map(|id| s.counters(id).bodies_fetched), [1, 1]);
@@ -25,7 +25,7 @@ fn followers_fetch_a_body_that_only_the_leader_received() {
 fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.in_step_entries_max = 16).registers();
     let [_, _, away] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("request").to(away);
     let appends = s.lose("append").to(away);
     s.client(0).begin_many(100, Add(1, 1));
@@ -44,21 +44,21 @@ fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
 #[test]
 fn the_leader_orders_no_request_whose_body_followers_have_dropped() {
     let setup = Scenario::cluster(3).with(|config| {
-        config.client.retransmit_initial = Duration::from_millis(250);
-        config.client.retransmit_min = Duration::from_millis(250);
-        config.client.retransmit_max = Duration::from_millis(250);
-        config.node.timing.tick = Duration::from_millis(20);
-        config.node.timing.fresh = Duration::from_millis(100);
-        config.node.timing.order_age_max = Duration::from_millis(60);
-        config.node.limits.unordered.age_max = Duration::from_millis(120);
+        config.client.retransmit_initial = 250 * MS;
+        config.client.retransmit_min = 250 * MS;
+        config.client.retransmit_max = 250 * MS;
+        config.node.timing.tick = 20 * MS;
+        config.node.timing.fresh = 100 * MS;
+        config.node.timing.order_age_max = 60 * MS;
+        config.node.limits.unordered.age_max = 120 * MS;
         config.node.limits.window_entries_max = 16;
     });
     let mut s = setup.registers();
     let [leader, n2, n3] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let acks = s.lose("append_ack");
     s.client(0).begin_many(100, Add(1, 1));
-    s.run_for(Duration::from_millis(180));
+    s.run_for(180 * MS);
     s.stop(&acks);
     assert_eq!(s.client(0).values(100), (2..=101).collect::<Vec<u64>>());
     assert_eq!(s.leader(), Some(leader));
@@ -77,7 +77,7 @@ fn the_leader_orders_no_request_whose_body_followers_have_dropped() {
 fn the_request_of_a_replaced_entry_is_ordered_again() {
     let mut s = Scenario::cluster(5).patient_clients().registers();
     let [old, f, _, _, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("request").not_to(old).not_to(f);
     s.lose("append").from(old).not_to(f);
     let last = s.last(f);
@@ -102,7 +102,7 @@ fn a_follower_that_is_behind_sends_no_forward_ids_for_old_requests() {
     const MANY: u64 = 10_000;
     let mut s = Scenario::cluster(3).registers();
     let [leader, f, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let before = s.counters(leader).requests_ordered;
     let appends = s.lose("append").to(f);
     for _ in 0..MANY / 50 {
@@ -110,7 +110,7 @@ fn a_follower_that_is_behind_sends_no_forward_ids_for_old_requests() {
         s.client(0).end(50);
     }
     // Longer than the time after which a follower sends ForwardIds messages.
-    s.run_for(Duration::from_millis(200));
+    s.run_for(200 * MS);
     assert_eq!(s.leader(), Some(leader));
     assert_eq!(s.counters(leader).requests_ordered - before, MANY);
     s.stop(&appends);
@@ -130,7 +130,7 @@ fn a_follower_behind_a_short_log_sends_no_forward_ids() {
     });
     let mut s = setup.registers();
     let [leader, f, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     // The other follower may forward the id of a retransmission that arrives after its entry has
     // left the log.
     s.lose("forward_ids").not_from(f);
@@ -140,7 +140,7 @@ fn a_follower_behind_a_short_log_sends_no_forward_ids() {
     let ordered = s.counters(leader).requests_ordered;
     s.stop(&appends);
     let chunks = s.lose("snapshot_chunk");
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     s.stop(&chunks);
     s.converge();
     assert_eq!((s.counters(f).snapshots_installed, s.counters(leader).requests_ordered), (1, ordered));
@@ -152,7 +152,7 @@ fn a_follower_behind_a_short_log_sends_no_forward_ids() {
 fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.fetch.in_flight_max = 1).registers();
     let leader = s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("request").to(leader);
     let forward_ids = s.hold("forward_ids");
     for _ in 0..10 {
@@ -160,13 +160,13 @@ fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
         s.cancel(0, ticket);
     }
     // Longer than requests stay in an unordered set.
-    s.run_for(Duration::from_secs(4));
+    s.run_for(4 * SECOND);
     s.completions(0);
     s.release(&forward_ids);
     let released = s.now();
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     assert!(s.counters(leader).bodies_missing > 10);
-    assert!(s.now().since(released) < Duration::from_millis(100), "{:?}", s.now().since(released));
+    assert!(s.now().since(released) < 100 * MS, "{:?}", s.now().since(released));
 }
 
 /// §7.1 [each ForwardIds message moves the whole body]
@@ -181,21 +181,21 @@ fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
     });
     let mut s = setup.registers();
     let [leader, f, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let (entries, requests) = (s.lose("append|behind").to(f), s.lose("request").to(f));
     s.client(0).begin_many(40, Add(1, 1));
     s.client(0).end(40);
     s.stop(&requests);
     let copy = s.hold("request").to(f);
-    assert_eq!(s.client(0).value(Add(1, 1)), 42);
+    assert_eq!(s.add(1, 1), 42);
     s.stop(&entries);
     s.converge();
     // Longer than `order_age_max`.
-    s.run_for(Duration::from_millis(1100));
+    s.run_for(1100 * MS);
     let answered = s.counters(leader).requests_answered_from_cache;
     let bodies = s.watch("bodies").from(f);
     s.release(&copy);
-    s.run_for(Duration::from_secs(3));
+    s.run_for(3 * SECOND);
     assert_eq!((bodies.hits(), s.counters(leader).requests_answered_from_cache - answered), (2, 2));
 }
 
@@ -204,15 +204,15 @@ fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
 fn forward_ids_begin_again_after_a_retransmission() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, f, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("request").not_to(f);
     // The leader gives the body up when both its fetches and the ForwardIds messages have ended.
     let bodies = s.lose("bodies").to(leader);
     s.client(0).begin(Add(1, 1));
-    s.run_for(Duration::from_millis(400));
+    s.run_for(400 * MS);
     s.stop(&bodies);
     // After a second, a retransmission would replace the request in the unordered set.
-    s.run_for(Duration::from_millis(550));
+    s.run_for(550 * MS);
     assert_eq!(s.client(0).outstanding(), 0);
 }
 
@@ -221,12 +221,12 @@ fn forward_ids_begin_again_after_a_retransmission() {
 fn forward_ids_begin_again_for_a_new_leader() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [leader, f, successor] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("request").not_to(f);
     s.lose("bodies").to(leader);
     s.lose("vote").from(f);
     s.client(0).begin(Add(1, 1));
-    s.run_for(Duration::from_millis(400));
+    s.run_for(400 * MS);
     s.kill(leader);
     assert_eq!(s.until_another_leads(leader), successor);
     assert_eq!(s.client(0).values(1), [2]);
@@ -244,18 +244,18 @@ fn a_leader_that_gives_up_one_forwarded_id_after_the_other_is_in_no_endless_exch
     let setup = Scenario::cluster(3).patient_clients().with(|config| {
         (config.client.congestion_control, config.node.limits.fetch.in_flight_max) = (false, 1);
         (config.node.limits.request_max, config.node.limits.reply_max) = (3_000, 3_000);
-        config.node.timing.order_age_max = Duration::from_millis(200);
-        config.node.limits.unordered.age_max = Duration::from_millis(600);
+        config.node.timing.order_age_max = 200 * MS;
+        config.node.limits.unordered.age_max = 600 * MS;
     });
     let mut s = setup.registers();
     let [leader, follower, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("request").not_to(follower);
     let forward_ids = s.hold("forward_ids");
     s.client(0).begin_many(200, Add(1, 1));
-    s.run_for(Duration::from_secs(1));
+    s.run_for(SECOND);
     s.release(&forward_ids);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     let given_up = s.counters(leader).bodies_of_forward_ids_given_up;
     assert!(given_up >= 40, "{given_up} bodies are too few for a long exchange");
 }

@@ -17,7 +17,8 @@ use simulator::registers::Request::Add;
 use simulator::world::DiskConfig;
 use simulator::{Latency, Party};
 
-const MS: Duration = Duration::from_millis(1);
+use crate::common::MS;
+
 const CLIENTS: usize = 16;
 /// Length of a request that needs one datagram.
 const SHORT: usize = 24;
@@ -75,7 +76,7 @@ fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: 
 
 #[track_caller]
 fn is_limited_by(mut s: Scenario, len: usize, bottleneck: Bottleneck) {
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.run_for(100 * MS);
     assert_eq!(offer(&mut s, (1, 1), len, 10), [None; 10], "one request at a time");
     let heavy = offer(&mut s, (CLIENTS, 16), len, 40);
@@ -112,7 +113,7 @@ fn a_leader_that_cannot_read_its_socket_is_limited_by_its_processor_and_not_by_i
 /// The disk of the leader is fast, so it sees only late acknowledgements.
 #[test]
 fn slow_disks_of_the_followers_are_a_limit_of_the_disk() {
-    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    let mut s = cluster(3).durable().registers();
     let [_, followers @ ..] = s.cast::<3>();
     for id in followers {
         s.host_mut(id).volume_mut().set_speed(DiskConfig { latency: 10 * MS, jitter: MS });
@@ -171,7 +172,7 @@ fn set_disk(s: &mut Scenario, id: u16, latency: Duration) {
 /// §7.7 [equally slow disks pass the leadership around]
 #[test]
 fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
-    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    let mut s = cluster(3).durable().registers();
     let [first, a, b] = s.cast();
     for id in [a, b, first] {
         set_disk(&mut s, id, 1300 * MS);
@@ -191,7 +192,7 @@ fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
 /// The disks work for 300 ms between their stalls, as when a journal grows on a throttled device.
 #[test]
 fn disks_that_stall_for_seconds_are_a_limit_of_the_disk() {
-    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    let mut s = cluster(3).durable().registers();
     s.elect();
     let mut verdicts = Vec::new();
     for _ in 0..4 {

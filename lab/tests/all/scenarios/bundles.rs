@@ -13,7 +13,7 @@ use simulator::registers::Request::{self, Add, Get};
 use simulator::registers::decode_reply;
 use simulator::{Flight, Party, Registers, WorldConfig, bundles};
 
-const MS: Duration = Duration::from_millis(1);
+use crate::common::MS;
 
 /// The register whose writes panic.
 const FATAL: u64 = 13;
@@ -132,9 +132,9 @@ fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
 fn a_panic_of_the_state_hash_ends_no_node() {
     // The checkers call the service too, and report its panics.
     let mut s = bundling(|config| config.checks = false);
-    s.client(0).value(Add(UNHASHED, 1));
+    s.add(UNHASHED, 1);
     s.run_for(1000 * MS);
-    assert_eq!((s.client(0).value(Add(UNHASHED, 1)), s.running().len()), (2, 3));
+    assert_eq!((s.add(UNHASHED, 1), s.running().len()), (2, 3));
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn one_operation_times_out_and_the_others_are_answered() {
     assert_eq!(s.client(0).end_within(601 * MS, 1)[0].outcome, Outcome::Unknown);
     s.stop(&lost);
     s.client(0).values(3);
-    assert_eq!(s.client(0).value(Get(1)), 1110);
+    assert_eq!(s.get(1), 1110);
 }
 
 #[test]
@@ -159,11 +159,11 @@ fn a_cancelled_operation_is_not_repeated_and_a_late_bundle_cannot_execute_it() {
     s.client(0).cancel(tickets[1]);
     assert_eq!(replies(&mut s, 4).iter().map(Option::is_some).collect::<Vec<_>>(), [true, false, true, true]);
     // This write fences the cancelled one.
-    assert_eq!(s.client(0).value(Add(1, 0)), 1101);
+    assert_eq!(s.add(1, 0), 1101);
     assert_eq!(held.hits(), 3, "each node has got the bundle once");
     s.release(&held);
     s.run_for(10 * MS);
-    assert_eq!(s.client(0).value(Get(1)), 1101);
+    assert_eq!(s.get(1), 1101);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn a_lost_shared_answer_costs_one_repetition_and_no_second_effect() {
     s.client(0).begin_together(WRITES);
     assert_eq!(replies(&mut s, 4), [1, 11, 111, 1111].map(Some));
     assert_eq!((lost.hits(), (*s).client(0).counters().retransmissions), (1, 1));
-    assert_eq!(s.client(0).value(Get(1)), 1111);
+    assert_eq!(s.get(1), 1111);
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_bundle_takes_effect_once_whenever_its_leader_dies() {
         s.run_for(Duration::from_micros(micros));
         s.kill(leader);
         s.client(0).values(4);
-        assert_eq!(s.client(0).value(Get(1)), 1111, "the leader has died after {micros} µs");
+        assert_eq!(s.get(1), 1111, "the leader has died after {micros} µs");
         s.converge();
     }
 }

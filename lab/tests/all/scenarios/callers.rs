@@ -1,13 +1,13 @@
 //! Clients that act for callers in other programs, as `hovercraft http` does.
 
-use std::time::Duration;
-
 use hovercraft_core::service::{Typed, decode, encode};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
 use lab::Scenario;
 use r2p2::client::{ActsFor, Kind, Outcome};
 use serde::{Deserialize, Serialize};
 use simulator::World;
+
+use crate::common::MS;
 
 /// A service that records its clients and the ends of their sessions.
 #[derive(Default, Serialize, Deserialize)]
@@ -71,11 +71,11 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
     assert_eq!(answer(&mut s, 0), (0, None));
     let rule = s.lose("response");
     submit(&mut s, 0, Kind::Write);
-    s.run_for(Duration::from_millis(300));
+    s.run_for(300 * MS);
     for id in 1..=3 {
         assert!(s.take_snapshot(id));
     }
-    s.run_for(Duration::from_millis(300));
+    s.run_for(300 * MS);
     (1..=3).for_each(|id| s.kill(id));
     (1..=3).for_each(|id| s.start(id));
     s.stop(&rule);
@@ -85,7 +85,7 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
         assert_eq!(answer(&mut s, 0), (2, None));
     }
     s.close(0);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     let visitors = &s.service::<Typed<Visitors>>(1).0;
     assert!(visitors.opened.is_empty() && visitors.ended.is_empty(), "the service hears nothing of the session");
 }
@@ -99,8 +99,8 @@ fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
         assert!(answer(&mut s, client).1.is_some());
     }
     s.abandon(0);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     s.close(1);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     assert_eq!(s.service::<Typed<Visitors>>(1).0.ended, [SessionEnd::Expired, SessionEnd::Closed]);
 }

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use hovercraft_core::node::StopReason;
-use simulator::registers::Request::{Add, Get};
+use simulator::registers::Request::Add;
 use simulator::world::DiskConfig;
 
-use super::operator::{
-    admit, carries_joint, durable, group, lead, outstanding, remove, removed, settle, start_if_down, voters,
-};
+use super::operator::{admit, carries_joint, group, lead, outstanding, remove, removed, settle, start_if_down, voters};
+use crate::common::{MS, SECOND};
 
 /// §7.6: the leader crashes between any two of its outputs while a node joins or leaves. The next
 /// leader must complete the change or roll it back. The operator repeats the command until it is
@@ -17,9 +16,9 @@ use super::operator::{
 fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
     for joins in [true, false] {
         for outputs in 0..60 {
-            let mut s = durable(group(3, 1)).seed(u64::from(outputs)).registers();
+            let mut s = group(3, 1).durable().seed(u64::from(outputs)).registers();
             let [leader, other, _] = s.cast();
-            assert_eq!(s.client(0).value(Add(1, 1)), 1);
+            assert_eq!(s.add(1, 1), 1);
             s.host_mut(leader).crash_after(outputs);
             s.client(0).begin_many(5, Add(1, 1));
             if joins {
@@ -37,7 +36,7 @@ fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
             s.host_mut(leader).spare();
             settle(&mut s);
             s.client(0).end(5);
-            assert_eq!(s.client(0).value(Get(1)), 6, "{outputs}");
+            assert_eq!(s.get(1), 6, "{outputs}");
             assert_eq!(voters(&s).len(), if joins { 4 } else { 2 });
         }
     }
@@ -50,10 +49,10 @@ fn a_new_leader_completes_or_discards_a_membership_change() {
     for outputs in 0..40 {
         let mut s = group(3, 1).seed(u64::from(outputs)).registers();
         let [leader, _, _] = s.cast();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         s.host_mut(leader).crash_after(outputs);
         _ = s.admit(4, true);
-        s.run_for(Duration::from_millis(1));
+        s.run_for(MS);
         s.kill(leader);
         s.until_another_leads(leader);
         s.client(0).begin_many(5, Add(1, 1));
@@ -72,9 +71,9 @@ fn a_new_leader_completes_or_discards_a_membership_change() {
 /// the change by transferring leadership.
 #[test]
 fn a_leaving_node_that_is_elected_transfers_leadership() {
-    let mut s = durable(group(5, 0)).registers();
+    let mut s = group(5, 0).durable().registers();
     let [old, leaves, ..] = s.cast::<5>();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.remove(leaves).unwrap();
     s.until("all nodes have the joint membership", |world| {
         (1..=5).all(|id| world.node(id).is_some_and(|node| node.membership().is_joint()))
@@ -88,7 +87,7 @@ fn a_leaving_node_that_is_elected_transfers_leadership() {
         world.leader() != Some(leaves) && world.members_settled()
     });
     assert_eq!(voters(&s).len(), 4);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
 }
 
 /// §7.6: only one leader has a change in its log, and the next leader replaces that entry. From
@@ -96,14 +95,14 @@ fn a_leaving_node_that_is_elected_transfers_leadership() {
 #[test]
 fn an_uncommitted_membership_change_is_rolled_back() {
     for is_durable in [false, true] {
-        let mut s = if is_durable { durable(group(3, 1)) } else { group(3, 1) }.registers();
+        let mut s = if is_durable { group(3, 1).durable() } else { group(3, 1) }.registers();
         let [old, n2, n3] = s.cast();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         s.isolate(old, &[]);
         assert_eq!(s.admit(4, true), Ok(None), "the leader does not know yet that it is cut off");
         assert_eq!(s.node(old).unwrap().membership().members.len(), 4);
         s.until_another_leads(old);
-        assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        assert_eq!(s.add(1, 1), 2);
         s.heal();
         s.converge();
         assert_eq!(s.node(old).unwrap().membership().members.len(), 3, "the change was rolled back");
@@ -111,10 +110,10 @@ fn an_uncommitted_membership_change_is_rolled_back() {
         // It counts by the previous membership: two of three nodes elect it.
         lead(&mut s, old);
         s.kill(n2);
-        assert_eq!(s.client(0).value(Add(1, 1)), 3);
+        assert_eq!(s.add(1, 1), 3);
         s.kill(n3);
         s.client(0).begin(Add(1, 1));
-        s.run_for(Duration::from_millis(100));
+        s.run_for(100 * MS);
         assert_eq!(outstanding(&s), 1);
     }
 }
@@ -123,7 +122,7 @@ fn an_uncommitted_membership_change_is_rolled_back() {
 /// that entry is committed.
 #[test]
 fn a_restarted_node_uses_the_latest_membership_in_its_log() {
-    let mut s = durable(group(1, 1)).registers();
+    let mut s = group(1, 1).durable().registers();
     s.elect();
     admit(&mut s, 2);
     // The first half of the promotion is only on the disk of node 1.
@@ -136,12 +135,12 @@ fn a_restarted_node_uses_the_latest_membership_in_its_log() {
     s.kill(1);
     s.stop(&appends);
     s.start(1);
-    s.run_for(Duration::from_secs(1));
+    s.run_for(SECOND);
     assert_eq!(s.leader(), None, "both voters are needed, and one is down");
     s.start(2);
     settle(&mut s);
     assert_eq!(voters(&s), [1, 2]);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
 }
 
 /// §7.6: while a node is cut off, all other nodes are replaced. It knows none of the current
@@ -149,9 +148,9 @@ fn a_restarted_node_uses_the_latest_membership_in_its_log() {
 #[test]
 fn a_node_finds_its_group_although_all_others_were_replaced() {
     for is_durable in [false, true] {
-        let mut s = if is_durable { durable(group(3, 2)) } else { group(3, 2) }.registers();
+        let mut s = if is_durable { group(3, 2).durable() } else { group(3, 2) }.registers();
         let [n1, n2, absent] = s.cast();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         s.isolate(absent, &[]);
         for (old, new) in [(n1, 4), (n2, 5)] {
             admit(&mut s, new);
@@ -159,7 +158,7 @@ fn a_node_finds_its_group_although_all_others_were_replaced() {
             remove(&mut s, old);
             s.kill(old);
         }
-        assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        assert_eq!(s.add(1, 1), 2);
         let term = s.term(s.leader().unwrap());
         if is_durable {
             s.kill(absent);
@@ -178,7 +177,7 @@ fn a_node_finds_its_group_although_all_others_were_replaced() {
         // The group needs this node's vote now.
         let follower = if s.leader() == Some(4) { 5 } else { 4 };
         s.kill(follower);
-        assert_eq!(s.client(0).value(Add(1, 1)), 3);
+        assert_eq!(s.add(1, 1), 3);
     }
 }
 
@@ -218,13 +217,13 @@ fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
 fn a_node_accepts_the_next_incarnation_of_a_peer() {
     let mut s = group(5, 0).registers();
     let [_, replaced, absent, _, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.isolate(absent, &[]);
     s.kill(replaced);
     admit(&mut s, replaced);
     settle(&mut s);
     lead(&mut s, replaced);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     let term = s.term(replaced);
     s.heal();
     s.converge();
@@ -247,7 +246,7 @@ fn a_removed_node_is_told_by_a_member_it_does_not_know() {
     s.kill(leader);
     s.heal();
     s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
 }
 
 /// §7.4, §7.6: while a new node goes through the log, it passes memberships whose nodes are all
@@ -259,7 +258,7 @@ fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
     remove(&mut s, 2);
     s.kill(2);
     for round in 1..=10 {
-        assert_eq!(s.client(0).value(Add(1, 1)), round);
+        assert_eq!(s.add(1, 1), round);
     }
     admit(&mut s, 3);
     settle(&mut s);
@@ -276,12 +275,12 @@ fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
 /// has executed as many entries.
 #[test]
 fn a_leader_whose_disk_hangs_transfers_leadership_to_a_voter() {
-    let mut s = durable(group(3, 1)).registers();
+    let mut s = group(3, 1).durable().registers();
     let [hangs, _, _] = s.cast();
     s.repeat("the node is admitted", |world| world.admit(4, false));
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
-    s.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: Duration::from_secs(60), jitter: Duration::ZERO });
+    s.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: 60 * SECOND, jitter: Duration::ZERO });
     s.client(0).begin_many(10, Add(1, 1));
     s.until_another_leads(hangs);
     s.client(0).end(10);

@@ -1,12 +1,10 @@
 //! Clients that have proved themselves with a key (protocol.md §3.5). The process that opens a
 //! sealed packet puts the number and the rights of the key into its header. Here the test does so.
 
-use std::time::Duration;
-
 use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, RefusalReason};
 use hovercraft_core::service::{Typed, decode, encode, with_key};
 use lab::Scenario;
-use r2p2::message::{Message, MessageHead, write_packets};
+use r2p2::message::{Message, MessageHead};
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, ReplyStatus, Session};
 use r2p2::{Address, DigestKey, Instant};
@@ -15,6 +13,7 @@ use simulator::registers::decode_reply;
 use simulator::world::request_address;
 
 use super::callers::{Seen, Visitors};
+use crate::common::{MS, US};
 
 const ALL: u8 = ClientKey::WRITE | ClientKey::OPERATE;
 
@@ -40,7 +39,7 @@ impl Client {
     fn ask(&mut self, s: &mut Scenario, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
         let packet = self.request(session, seq, body);
         s.send_raw_to_group(self.at, packet);
-        s.run_for(Duration::from_millis(5));
+        s.run_for(5 * MS);
         self.answer(s)
     }
 
@@ -49,7 +48,7 @@ impl Client {
         let extensions = Extensions { admin: true, key: Some(self.key), ..Extensions::default() };
         let packet = self.write(extensions, &command.encode());
         s.send_raw(self.at, request_address(node), packet);
-        s.run_for(Duration::from_millis(5));
+        s.run_for(5 * MS);
         self.answer(s)
     }
 
@@ -62,9 +61,7 @@ impl Client {
     fn write(&mut self, extensions: Extensions, body: &[u8]) -> bytes::Bytes {
         self.rid += 1;
         let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: self.rid, extensions };
-        let mut packets = Vec::new();
-        write_packets(&head, body, 1400, &mut |packet| packets.push(packet)).expect("the request is short");
-        packets.remove(0)
+        head.packets(body, 1400).expect("the request is short").remove(0)
     }
 
     fn answer(&self, s: &mut Scenario) -> Option<Message> {
@@ -163,7 +160,7 @@ fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
     operator.command(&mut s, leader, &AdminCommand::Revoke { key: 2, undo: false });
     s.kill(leader);
     let leader = s.until_another_leads(leader);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     let undo = AdminCommand::Revoke { key: 2, undo: true };
     revoked.command(&mut s, leader, &undo);
     assert_eq!(value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())), Err(None));
@@ -186,12 +183,12 @@ fn a_greedy_client_delays_only_itself() {
     let stalled = s.hold("append_ack");
     for seq in 1..=1000 {
         s.send_raw_to_group(greedy.at, greedy.request(greedy.session, seq, &Add(1, 1).encode()));
-        s.run_for(Duration::from_micros(2));
+        s.run_for(2 * US);
     }
     assert!(s.counters(leader).requests_refused_full > 0);
     assert!(modest.ask(&mut s, modest.session, 1, &Get(1).encode()).is_none());
     s.release(&stalled);
-    s.run_for(Duration::from_millis(20));
+    s.run_for(20 * MS);
     let before = value(modest.answer(&mut s)).expect("the unordered set had room");
     assert!(before <= 10, "{before} writes of the greedy client came first");
 }
@@ -205,12 +202,12 @@ fn a_flood_of_session_updates_delays_no_other_client() {
     let (stalled, keep_alive) = (s.hold("append_ack"), [0; 9]);
     for session in 100..3000 {
         s.send_raw(greedy.at, request_address(leader), greedy.request(session, 0, &keep_alive));
-        s.run_for(Duration::from_micros(1));
+        s.run_for(US);
     }
     modest.ask(&mut s, modest.session, 0, &keep_alive);
     let last = s.last(leader);
     s.release(&stalled);
-    s.run_for(Duration::from_millis(50));
+    s.run_for(50 * MS);
     let index = modest.answer(&mut s).and_then(|reply| reply.extensions.entry_index);
     assert!(index.is_some_and(|index| index <= last + 1), "{index:?} after {last}");
 }
@@ -226,7 +223,7 @@ fn one_client_cannot_change_the_leader() {
             for client in &mut clients {
                 s.send_raw(client.at, request_address(follower), client.request(client.session, seq, &Get(1).encode()));
             }
-            s.run_for(Duration::from_millis(5));
+            s.run_for(5 * MS);
         }
         assert!(s.counters(leader).requests_ordered_by_forward_ids > 16);
         assert_eq!(s.leader() != Some(leader), is_believed, "{numbers:?}");
@@ -236,7 +233,7 @@ fn one_client_cannot_change_the_leader() {
 /// §7.1 [Two clients send only to followers, and each new leader hands over at once.]
 #[test]
 fn two_clients_change_the_leader_ever_more_rarely() {
-    let window = Duration::from_millis(50);
+    let window = 50 * MS;
     let cluster = Scenario::cluster(3).with(|config| {
         (config.node.digest_key, config.node.timing.deaf_window) = (DigestKey::new([7; 16]), window);
     });
@@ -249,7 +246,7 @@ fn two_clients_change_the_leader_ever_more_rarely() {
             let request = client.request(client.session, seq, &Get(1).encode());
             s.send_raw(client.at, request_address(leader % 3 + 1), request);
         }
-        s.run_for(Duration::from_millis(1));
+        s.run_for(MS);
         if let Some(next) = s.leader().filter(|next| *next != leader) {
             leader = next;
             changes.push(s.now());
@@ -268,7 +265,7 @@ fn two_bodies_under_one_seq_do_not_divide_the_replicas() {
     for node in 1..=3 {
         s.send_raw(client.at, request_address(node), client.request(client.session, 1, &Add(1, node.into()).encode()));
     }
-    s.run_for(Duration::from_millis(200));
+    s.run_for(200 * MS);
     assert_eq!(value(client.ask(&mut s, client.session, 2, &Get(1).encode())), Ok(leader.into()));
     s.converge();
 }

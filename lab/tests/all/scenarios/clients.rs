@@ -1,16 +1,18 @@
 //! Client operations that are retransmitted, abandoned or answered twice (protocol.md §3, §7.8).
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use lab::Scenario;
+use lab::scenario::Rule;
 use r2p2::client::Outcome;
 use simulator::registers::Request::{self, Add, Get, Set};
 use simulator::registers::decode_reply;
 use simulator::{Party, Registers};
+
+use crate::common::{MS, SECOND};
 
 const CLIENT: Party = Party::Client(0);
 
@@ -20,14 +22,29 @@ const CLIENT: Party = Party::Client(0);
 fn a_later_operation_may_overtake_an_earlier_one() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let six = s.hold("request").from(CLIENT);
     s.client(0).begin(Add(1, 10));
     s.stop(&six);
-    assert_eq!(s.client(0).value(Add(1, 100)), 101);
+    assert_eq!(s.add(1, 100), 101);
     s.release(&six);
     assert_eq!(s.client(0).values(1), [111]);
     s.converge();
+}
+
+/// The client has sent SET 1 and given up. Returns also the leader, and the rule that holds all
+/// copies of the request.
+fn after_an_abandoned_write() -> (Scenario, u16, Rule) {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, _, _] = s.cast();
+    s.client(0).value(Set(1, 0));
+    let late = s.hold("request").from(CLIENT);
+    let ticket = s.client(0).begin(Set(1, 1));
+    s.run_for(5 * MS);
+    s.client(0).cancel(ticket);
+    assert_eq!(s.client(0).end(1)[0].outcome, Outcome::Unknown);
+    s.stop(&late);
+    (s, leader, late)
 }
 
 /// §3.3 [a timed-out SET 1 executed after SET 2]
@@ -37,18 +54,10 @@ fn a_later_operation_may_overtake_an_earlier_one() {
 /// 3. The copies of SET 1 arrive. They must not be executed.
 #[test]
 fn an_abandoned_write_is_fenced_by_the_next_one() {
-    let mut s = Scenario::cluster(3).registers();
-    let [leader, _, _] = s.cast();
-    s.client(0).value(Set(1, 0));
-    let late = s.hold("request").from(CLIENT);
-    let ticket = s.client(0).begin(Set(1, 1));
-    s.run_for(Duration::from_millis(5));
-    s.client(0).cancel(ticket);
-    assert_eq!(s.client(0).end(1)[0].outcome, Outcome::Unknown);
-    s.stop(&late);
+    let (mut s, leader, late) = after_an_abandoned_write();
     assert_eq!(s.client(0).value(Set(1, 2)), 0);
     s.release(&late);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     assert_eq!(s.service::<Registers>(leader).value(1), 2);
     s.converge();
 }
@@ -57,21 +66,13 @@ fn an_abandoned_write_is_fenced_by_the_next_one() {
 /// Fetch from a follower. The fetched request must also say that SET 1 was given up.
 #[test]
 fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
-    let mut s = Scenario::cluster(3).registers();
-    let [leader, _, _] = s.cast();
-    s.client(0).value(Set(1, 0));
-    let late = s.hold("request").from(CLIENT);
-    let ticket = s.client(0).begin(Set(1, 1));
-    s.run_for(Duration::from_millis(5));
-    s.client(0).cancel(ticket);
-    assert_eq!(s.client(0).end(1)[0].outcome, Outcome::Unknown);
-    s.stop(&late);
+    let (mut s, leader, late) = after_an_abandoned_write();
     let deaf = s.lose("request").from(CLIENT).to(leader);
     assert_eq!(s.client(0).value(Set(1, 2)), 0);
     assert!(deaf.hits() > 0);
     s.stop(&deaf);
     s.release(&late);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     assert_eq!(s.service::<Registers>(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
     s.converge();
 }
@@ -92,18 +93,18 @@ fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
     s.client(1).value(Add(2, 1));
     let lost = s.lose("append").from(leader);
     s.client(1).begin(Add(2, 1));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     let late = s.hold("request").from(CLIENT).which(|flight| flight.packet.ends_with(&Set(1, 1).encode()));
     let ticket = s.client(0).begin(Set(1, 1));
     s.client(0).begin(Set(1, 2));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.client(0).cancel(ticket);
-    s.run_for(Duration::from_millis(15));
+    s.run_for(15 * MS);
     s.stop(&late);
     s.stop(&lost);
     s.client(0).end(2);
     s.release(&late);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     assert_eq!(s.service::<Registers>(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
     s.converge();
 }
@@ -121,25 +122,25 @@ fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
 fn a_retransmission_in_an_expired_session_is_not_executed() {
     for entries_kept in [1, 1000] {
         let setup = Scenario::cluster(3).clients(2).with(|config| {
-            config.client.retransmit_initial = Duration::from_secs(700);
-            config.client.retransmit_min = Duration::from_secs(700);
-            config.client.retransmit_max = Duration::from_secs(800);
-            config.client.give_up = Duration::from_secs(3000);
-            config.node.timing.tick = Duration::from_millis(50);
-            config.node.timing.fresh = Duration::from_millis(500);
+            config.client.retransmit_initial = 700 * SECOND;
+            config.client.retransmit_min = 700 * SECOND;
+            config.client.retransmit_max = 800 * SECOND;
+            config.client.give_up = 3000 * SECOND;
+            config.node.timing.tick = 50 * MS;
+            config.node.timing.fresh = 500 * MS;
             config.node.limits.retention.entries_max = entries_kept;
         });
         let mut s = setup.registers();
         s.elect();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         let replies = s.lose("response").to(CLIENT);
         s.client(0).begin(Add(1, 1));
-        s.run_for(Duration::from_secs(650));
+        s.run_for(650 * SECOND);
         assert_eq!(s.client(1).value(Get(1)), 2, "the write was executed, and this read advances log time");
         s.stop(&replies);
-        assert_eq!(s.client(0).end_within(Duration::from_secs(1000), 1)[0].outcome, Outcome::Expired);
+        assert_eq!(s.client(0).end_within(1000 * SECOND, 1)[0].outcome, Outcome::Expired);
         assert_eq!(s.client(1).value(Get(1)), 2);
-        assert_eq!(s.client(0).value(Add(1, 1)), 3, "a new session serves the next operation");
+        assert_eq!(s.add(1, 1), 3, "a new session serves the next operation");
         s.converge();
     }
 }
@@ -161,22 +162,22 @@ fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
 #[test]
 fn an_hour_without_a_leader_expires_no_session() {
     let setup = Scenario::cluster(3).patient_clients().with(|config| {
-        config.node.timing.tick = Duration::from_millis(100);
-        config.node.timing.fresh = Duration::from_secs(1);
+        config.node.timing.tick = 100 * MS;
+        config.node.timing.fresh = SECOND;
     });
     let mut s = setup.registers();
     let [old, n2, n3] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.kill(old);
     s.isolate(n2, &[]);
     s.isolate(n3, &[]);
-    s.run_for(Duration::from_secs(3600));
+    s.run_for(3600 * SECOND);
     s.heal();
     let new = s.until_another_leads(old);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2, "the session is still valid");
+    assert_eq!(s.add(1, 1), 2, "the session is still valid");
     let sessions = s.applier(new).unwrap().sessions();
     assert_eq!(sessions.counters().opened, 1);
-    assert!(sessions.time() < r2p2::Instant::ZERO + Duration::from_secs(60), "{:?}", sessions.time());
+    assert!(sessions.time() < r2p2::Instant::ZERO + 60 * SECOND, "{:?}", sessions.time());
     s.converge();
 }
 
@@ -188,7 +189,7 @@ fn the_leader_answers_again_after_the_replier_crashed() {
         let mut s = Scenario::cluster(3).seed(seed).registers();
         let [_, replier, _] = s.cast();
         for n in 1..=5 {
-            assert_eq!(s.client(0).value(Add(1, 1)), n);
+            assert_eq!(s.add(1, 1), n);
         }
         let replies = s.lose("response").from(replier);
         s.client(0).begin_many(12, Add(1, 1));
@@ -254,7 +255,7 @@ fn a_reused_rid_names_a_new_request() {
         packet.extend_from_slice(&request.encode());
         s.send_raw_to_group(me, packet.into());
         let mut replies = Vec::new();
-        s.run_until(Duration::from_millis(20), |world| {
+        s.run_until(20 * MS, |world| {
             replies.extend(world.mailbox(me));
             !replies.is_empty()
         });

@@ -10,7 +10,7 @@ use hovercraft_core::session::SessionLimits;
 use hovercraft_core::{ClusterId, GroupId};
 use lab::Scenario;
 use r2p2::wire::{HEADER_LEN, Header, Packet};
-use simulator::registers::Request::{Add, Get};
+use simulator::registers::Request::Add;
 use simulator::world::peer_address;
 
 const OTHER: ClusterId = ClusterId(9 << 32 | 9);
@@ -31,7 +31,7 @@ fn a_refusal_of_another_cluster_stops_no_node() {
     });
     send(&mut s, other, leader, &Envelope { cluster: OTHER, term: 0, ..theirs }, &refused);
     assert_eq!(s.counters(leader).peer_messages_ignored_other_cluster, 1);
-    assert_eq!(s.client(0).value(Get(1)), 2);
+    assert_eq!(s.get(1), 2);
     send(&mut s, other, leader, &Envelope { term: 0, ..theirs }, &refused);
     assert!(s.host(leader).stopped().is_some());
 }
@@ -47,8 +47,8 @@ fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
         .registers();
     let (sender, seen) = std::sync::mpsc::channel();
     let requests = s.watch("request").which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 1);
+    assert_eq!(s.add(1, 1), 2);
     s.stop(&requests);
     let cluster = s.node(1).map(|node| node.cluster().0);
     let mut named = 0;
@@ -63,7 +63,7 @@ fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
 /// §7.12: only the log determines how many sessions there are.
 #[test]
 fn replicas_with_different_configurations_stay_equal() {
-    let mut s = Scenario::cluster(3).clients(3).with(|config| config.node.durable = true).registers();
+    let mut s = Scenario::cluster(3).clients(3).durable().registers();
     let [_, other, _] = s.cast();
     s.kill(other);
     s.host_mut(other).settings_mut().sessions = Some(SessionLimits { sessions_max: 1, ..SessionLimits::default() });
@@ -81,12 +81,12 @@ fn replicas_with_different_configurations_stay_equal() {
 fn an_executed_entry_cannot_be_skipped() {
     let mut s = Scenario::cluster(3).registers();
     assert!(matches!(skip_executed_entry(&mut s), Err(CommandError::CannotSkip { .. })));
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
 }
 
 /// Tells the leader to skip the entry of a write that was answered.
 fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
     s.command(|node, now| {
         let log = node.consensus().log();
@@ -100,7 +100,7 @@ fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
 fn envelope(s: &mut Scenario, kind: &'static str, from: u16) -> Envelope {
     let (sender, captured) = std::sync::mpsc::channel();
     let sent = s.watch(kind).from(from).which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
-    s.client(0).value(Add(1, 1));
+    s.add(1, 1);
     s.until("the message is sent", |_| sent.hits() > 0);
     s.stop(&sent);
     let packet = captured.recv().unwrap();

@@ -9,7 +9,7 @@ use r2p2::client::{Kind, Outcome, Route};
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, Registers};
 
-const MS: Duration = Duration::from_millis(1);
+use crate::common::{MS, SECOND, US};
 
 /// §9: the leader does not order a request whose client has given up, and ordered entries run.
 ///
@@ -23,7 +23,7 @@ fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
     });
     let mut s = setup.registers();
     let [leader, ..] = s.cast::<3>();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
     (1..=3).for_each(|id| s.host_mut(id).settings_mut().service_time = 80 * MS);
     s.client(0).begin_many(2, Add(1, 1));
@@ -44,7 +44,7 @@ fn a_client_that_pauses_keeps_its_session() {
     });
     let mut s = setup.registers();
     let [leader, ..] = s.cast::<3>();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let write = Add(1, 1).encode();
     s.lose("request").which(move |flight| flight.packet.ends_with(&write));
     // The first operation that is given up causes no pause.
@@ -59,7 +59,7 @@ fn a_client_that_pauses_keeps_its_session() {
 fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
     let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(200 * MS)).registers();
     let [leader, ..] = s.cast::<3>();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let lost = s.lose("response");
     s.run_for(300 * MS);
     s.client(0).begin(Add(1, 1));
@@ -148,7 +148,7 @@ fn an_unreplicated_node_executes_a_waiting_read_once() {
         (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky);
     });
     let mut s = setup.registers();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.host_mut(1).settings_mut().service_time = 100 * MS;
     let (copies, lost) = (s.watch("request"), s.lose("*").from(1));
     s.client(0).begin(Get(1));
@@ -162,7 +162,7 @@ fn an_unreplicated_node_executes_a_waiting_read_once() {
 
 /// Returns a lone client whose requests have 4 kB, on links of 22 Mbit/s with distant followers.
 fn narrow_and_distant(seed: u64) -> Setup {
-    let follower_distance = Duration::from_micros(6_654);
+    let follower_distance = 6_654 * US;
     let mut setup = Setup { len: 4_000, follower_distance, ..Setup::new(seed, 1, Duration::ZERO) };
     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(22_000_000), 300_000);
     (setup.datagram_time, setup.world.client.give_up) = (Duration::ZERO, 600 * MS);
@@ -206,7 +206,7 @@ fn overloaded_processors(seed: u64, kind: Kind, datagram_micros: u64, rate: f64)
     let mut setup = Setup { kind, datagram_time, ..Setup::new(seed, 32, Duration::ZERO) }.as_shipped();
     let world = &mut setup.world;
     (world.read_at_once, world.client.give_up, world.client.direct_reads) = (8, INTERVAL, false);
-    world.client.session_expiry = Some(Duration::from_secs(1));
+    world.client.session_expiry = Some(SECOND);
     (Experiment::new(&setup), [setup.flow(Pace::Rate(rate))])
 }
 

@@ -15,7 +15,7 @@ use r2p2::client::{Kind, Outcome};
 use serde::{Deserialize, Serialize};
 use simulator::{World, WorldConfig};
 
-pub(super) const MS: Duration = Duration::from_millis(1);
+use crate::common::{MS, SECOND};
 
 /// A service that does everything a service can do without a request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -213,7 +213,7 @@ pub(super) fn submit(world: &mut Office, client: usize, request: &Request) {
 pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> Answer {
     submit(world, client, request);
     let mut done = Vec::new();
-    world.run_until(Duration::from_secs(9), |world| {
+    world.run_until(9 * SECOND, |world| {
         done = world.completions(client);
         !done.is_empty()
     });

@@ -1,14 +1,11 @@
 //! The journal as a part of the log (protocol.md §7.4), and damage on the disk of a running node
 //! (§7.5).
 
-use std::time::Duration;
-
-use hovercraft_core::node::Counters;
 use r2p2::client::Kind;
 use simulator::registers::Request;
 use simulator::{Registers, World};
 
-use crate::common::{Cluster, call, config_of, converge, drain};
+use crate::common::{Cluster, SECOND, US, call, config_of, converge, counters, drain};
 
 /// Maximum number of applied entries in memory.
 const KEPT: usize = 40;
@@ -35,21 +32,17 @@ pub(super) fn add(world: &mut Cluster, times: usize, len: usize) {
     }
 }
 
-pub(super) fn counters(world: &Cluster, id: u16) -> &Counters {
-    world.node(id).expect("the node runs").counters()
-}
-
 pub(super) fn take_snapshot(world: &mut Cluster, id: u16) {
     converge(world);
     assert!(world.take_snapshot(id));
-    assert!(world.run_until(Duration::from_secs(1), |world| counters(world, id).snapshots_taken > 0));
+    assert!(world.run_until(SECOND, |world| counters(world, id).snapshots_taken > 0));
 }
 
 /// Lets a quorum confirm a hash of everything so far, and stores it.
 pub(super) fn confirm(world: &mut Cluster) {
-    world.run_for(Duration::from_secs(2));
+    world.run_for(2 * SECOND);
     call(world, 0, Request::Add(2, 1));
-    world.run_for(Duration::from_secs(1));
+    world.run_for(SECOND);
 }
 
 #[test]
@@ -77,7 +70,7 @@ fn a_restart_keeps_no_more_entries_in_memory_than_running() {
     (1..=3).for_each(|id| world.kill(id));
     for id in 1..=3 {
         // A replay would free the memory too, so it must not be over at once.
-        world.host_mut(id).settings_mut().service_delay = Duration::from_micros(10);
+        world.host_mut(id).settings_mut().service_delay = 10 * US;
         world.start(id);
         let log = world.node(id).unwrap().consensus().log();
         assert!(log.last() > 1000 && log.len() <= KEPT, "{} of {} entries are in memory", log.len(), log.last());
@@ -96,7 +89,7 @@ fn a_damaged_snapshot_is_found_and_replaced() {
         take_snapshot(&mut world, leader);
         add(&mut world, later, 0);
         assert!(world.host_mut(leader).volume_mut().damage_snapshot(0));
-        world.run_for(Duration::from_secs(6));
+        world.run_for(6 * SECOND);
         assert!(!world.host(leader).volume().is_damaged());
         assert_eq!(
             (counters(&world, leader).snapshots_damaged, world.node(leader).unwrap().snapshots().count()),
@@ -128,7 +121,7 @@ fn a_damaged_journal_is_found_and_replaced() {
     let (mut world, leader) = durable();
     add(&mut world, 100, 0);
     assert!(world.host_mut(leader).volume_mut().damage_record(30));
-    world.run_for(Duration::from_secs(11));
+    world.run_for(11 * SECOND);
     assert!(!world.host(leader).volume().is_damaged());
     assert_eq!((counters(&world, leader).journal_damaged, counters(&world, leader).scrub_passes), (1, 2));
     world.kill(leader);

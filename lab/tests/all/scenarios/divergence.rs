@@ -1,20 +1,19 @@
 //! A bug of the service makes replicas differ (protocol.md §7.13).
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use simulator::Registers;
-use simulator::registers::Request::{Add, Get};
+use simulator::registers::Request::Add;
 use simulator::world::Program;
+
+use crate::common::{MS, SECOND};
 
 /// The register that the bug changes.
 const DAMAGED: u64 = 9;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn a_diverged_follower_fetches_a_fresh_state() {
@@ -28,7 +27,7 @@ fn a_diverged_follower_fetches_a_fresh_state() {
             s.kill(bad);
             s.start(bad);
         }
-        assert_eq!(s.client(0).value(Add(DAMAGED, 1)), 1);
+        assert_eq!(s.add(DAMAGED, 1), 1);
         s.converge();
         assert_eq!([leader, good].map(|id| s.counters(id).states_diverged), [0, 0]);
     }
@@ -40,8 +39,8 @@ fn a_busy_group_repairs_two_replicas_of_five_and_loses_no_write() {
     let [leader, follower, ..] = s.cast::<5>();
     damage(&mut s, &[leader, follower]);
     for count in 1..=500 {
-        assert_eq!(s.client(0).value(Add(2, 1)), count);
-        s.run_for(Duration::from_millis(2));
+        assert_eq!(s.add(2, 1), count);
+        s.run_for(2 * MS);
     }
     assert_eq!([leader, follower].map(|id| s.counters(id).states_repaired), [1, 1]);
     s.converge();
@@ -56,7 +55,7 @@ fn a_wrong_reply_is_found_without_a_state_hash() {
     assert_eq!(s.counters(bad).states_diverged, 0, "no reply has differed yet");
     // The first write begins a period, and the last one removes the wrong reply from the cache.
     for register in [1, DAMAGED, 1] {
-        s.client(0).value(Add(register, 0));
+        s.add(register, 0);
     }
     until_repaired(&mut s, bad);
 }
@@ -74,7 +73,7 @@ fn a_diverged_leader_transfers_leadership() {
 fn a_diverged_replica_answers_nothing() {
     let mut s = Scenario::cluster(3).of(Buggy::default);
     let [leader, _, _] = s.cast();
-    s.client(0).value(Add(1, 1));
+    s.add(1, 1);
     // The client retransmits an executed write, which the leader would answer from its cache.
     let lost = s.lose("response");
     let transfers = s.lose("timeout_now");
@@ -88,7 +87,7 @@ fn a_diverged_replica_answers_nothing() {
     assert_eq!(replies.hits(), 0);
     s.stop(&transfers);
     s.client(0).end(1);
-    assert_eq!(s.client(0).value(Get(DAMAGED)), 0);
+    assert_eq!(s.get(DAMAGED), 0);
 }
 
 #[test]
@@ -99,14 +98,14 @@ fn a_diverged_replica_still_counts_for_the_quorum() {
     damage(&mut s, &[bad]);
     until_diverged(&mut s, bad);
     s.kill(leader);
-    assert_eq!(s.client(0).value(Add(DAMAGED, 0)), 0);
+    assert_eq!(s.add(DAMAGED, 0), 0);
     s.stop(&chunks);
     until_repaired(&mut s, bad);
 }
 
 #[test]
 fn a_diverged_replica_serves_no_snapshot() {
-    let mut s = Scenario::cluster(5).with(|config| config.node.durable = true).of(Buggy::default);
+    let mut s = Scenario::cluster(5).durable().of(Buggy::default);
     let [_, bad, worse, ..] = s.cast::<5>();
     let hashes = s.lose("state_hash");
     damage(&mut s, &[bad, worse]);
@@ -137,7 +136,7 @@ fn without_a_majority_replicas_only_report() {
         let status = s.node(id).unwrap().status(s.now());
         assert_eq!((status.disputed_at, s.counters(id).states_diverged), (Some(s.last(id)), 0));
     }
-    assert_eq!(s.client(0).value(Add(2, 1)), 1);
+    assert_eq!(s.add(2, 1), 1);
 }
 
 #[test]
@@ -159,7 +158,7 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
 
 #[test]
 fn the_states_of_other_versions_of_the_service_are_not_compared() {
-    let setup = Scenario::cluster(3).with(|config| config.node.durable = true);
+    let setup = Scenario::cluster(3).durable();
     let mut s = setup.of_programs(vec![Program::new(Registers::default), Program::new(Buggy::default)]);
     let [_, upgraded, _] = s.cast();
     s.restart_with(upgraded, 1);
@@ -175,7 +174,7 @@ fn damage(s: &mut Scenario, replicas: &[u16]) {
         s.exempt_state(*id);
         s.service::<Buggy>(*id).error.set(u64::from(*id));
     }
-    s.client(0).value(Add(1, 1));
+    s.add(1, 1);
 }
 
 fn until_diverged(s: &mut Scenario, id: u16) {

@@ -8,6 +8,8 @@ use lab::scenario::Scenario;
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 
+use crate::common::{MS, SECOND, US};
+
 /// Time for a few round trips, and for the system to report the end of a process. It is far below
 /// every timeout.
 const AT_ONCE: Duration = Duration::from_millis(2);
@@ -26,8 +28,8 @@ fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
         let mut s = Scenario::cluster(nodes).patient_clients().registers();
         s.elect();
         for round in 1..=u64::from(nodes - 1) / 2 {
-            assert_eq!(s.client(0).value(Add(1, 1)), 2 * round - 1);
-            s.run_for(Duration::from_millis(10));
+            assert_eq!(s.add(1, 1), 2 * round - 1);
+            s.run_for(10 * MS);
             let (leader, term) = leader_and_term(&s);
             s.kill(leader.unwrap());
             s.client(0).begin(Add(1, 1));
@@ -46,13 +48,13 @@ fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
 fn of_two_possible_candidates_one_gives_way() {
     // Requests take longer (500 µs) than a node waits for its turn.
     let slow = |config: &mut simulator::WorldConfig| {
-        config.network.latency = simulator::Latency::jittered(Duration::from_micros(500), Duration::ZERO);
+        config.network.latency = simulator::Latency::jittered(500 * US, Duration::ZERO);
     };
     for seed in 0..10 {
         let mut s = Scenario::cluster(3).seed(seed).with(slow).registers();
         let [old, _, _] = s.cast();
-        s.client(0).value(Add(1, 1));
-        s.run_for(Duration::from_millis(10));
+        s.add(1, 1);
+        s.run_for(10 * MS);
         let (_, term) = leader_and_term(&s);
         s.kill(old);
         assert_eq!(s.until_another_leads(old), if old == 1 { 2 } else { 1 }, "the node whose turn comes first wins");
@@ -69,7 +71,7 @@ fn of_two_possible_candidates_one_gives_way() {
 fn a_node_with_a_longer_log_campaigns_at_once() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [old, first, second] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let lost = s.lose("append").to(first);
     s.client(0).begin(Add(1, 1));
     s.client(0).end(1);
@@ -78,7 +80,7 @@ fn a_node_with_a_longer_log_campaigns_at_once() {
     s.client(0).begin(Add(1, 1));
     s.client(0).end_within(AT_ONCE, 1);
     assert_eq!(s.leader(), Some(second));
-    assert_eq!(s.client(0).value(Get(1)), 3);
+    assert_eq!(s.get(1), 3);
 }
 
 /// A connection to the leader breaks although both processes live. One node suspects the leader. No
@@ -87,11 +89,11 @@ fn a_node_with_a_longer_log_campaigns_at_once() {
 fn a_broken_connection_causes_no_election() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
-    s.run_for(Duration::from_millis(10));
+    s.run_for(10 * MS);
     let before = leader_and_term(&s);
     s.break_connection(other, leader);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(100 * MS);
     assert_eq!(leader_and_term(&s), before);
     let counters = s.counters(other);
     assert_eq!((counters.leader_suspected_process_ended, counters.leader_suspicions_withdrawn), (1, 1));
@@ -104,14 +106,14 @@ fn a_broken_connection_causes_no_election() {
 fn the_end_of_an_earlier_process_causes_no_election() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, n2, n3] = s.cast();
-    s.run_for(Duration::from_millis(10));
+    s.run_for(10 * MS);
     let before = leader_and_term(&s);
     let member: MemberId = s.host(leader).member().unwrap();
     for id in [n2, n3] {
         s.notify_exit(id, member, 7);
         assert_eq!((s.counters(id).process_exits_outdated, s.counters(id).leader_suspected_process_ended), (1, 0));
     }
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     assert_eq!(leader_and_term(&s), before);
 }
 
@@ -121,7 +123,7 @@ fn the_end_of_an_earlier_process_causes_no_election() {
 fn a_late_heartbeat_does_not_delay_the_election() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [old, _, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let last = s.hold("heartbeat").from(old);
     s.until("a heartbeat is in flight", |_| last.hits() > 0);
     s.kill(old);
@@ -142,12 +144,12 @@ fn the_leader_answers_for_a_dead_replier() {
     for leader_dies in [false, true] {
         let mut s = Scenario::cluster(3).patient_clients().registers();
         let [leader, follower, _] = s.cast();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         let dies = if leader_dies { leader } else { follower };
         let lost = s.lose("response").from(dies).to(Party::Client(0));
         s.client(0).begin_many(20, Add(1, 1));
         s.client(0).begin_many(20, Get(1));
-        s.run_for(Duration::from_millis(20));
+        s.run_for(20 * MS);
         assert!(lost.hits() > 0);
         s.kill(dies);
         s.run_for(AT_ONCE);
@@ -162,10 +164,10 @@ fn a_leader_with_a_short_log_answers_for_its_predecessor() {
     let setup = Scenario::cluster(5).with(|config| config.node.limits.retention.entries_max = 2);
     let mut s = setup.patient_clients().registers();
     let [old, ..] = s.cast::<5>();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("append_ack").to(old);
     s.client(0).begin_many(10, Add(1, 1));
-    s.run_for(Duration::from_millis(2));
+    s.run_for(2 * MS);
     s.kill(old);
     assert_eq!(s.client(0).values(10), (2..=11).collect::<Vec<u64>>());
 }
@@ -176,11 +178,11 @@ fn a_leader_with_a_short_log_answers_for_its_predecessor() {
 fn a_dead_leader_is_replaced_after_silence_alone() {
     let mut s = Scenario::cluster(3).with(|config| config.ends.never = 1.0).patient_clients().registers();
     let [old, _, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     // After 5 s without pauses the nodes expect short silences only.
-    s.run_for(Duration::from_secs(5));
+    s.run_for(5 * SECOND);
     s.kill(old);
     s.client(0).begin(Add(1, 1));
     // A tick is 1 ms here.
-    s.client(0).end_within(Duration::from_millis(16), 1);
+    s.client(0).end_within(16 * MS, 1);
 }

@@ -1,7 +1,5 @@
 //! Clients follow their group when its members change (protocol.md §7.6, §7.10).
 
-use std::time::Duration;
-
 use hovercraft_core::{Mode, NodeId};
 use lab::Scenario;
 use lab::scenario::Setup;
@@ -11,6 +9,7 @@ use simulator::flight::Party;
 use simulator::registers::Request::{Add, Get};
 
 use super::operator::{Load, admit, group, lead, remove, settle};
+use crate::common::{MS, SECOND};
 
 /// A cluster with two clients that know only the first three nodes. They send requests in the way
 /// that the mode requires.
@@ -58,7 +57,7 @@ fn clients_follow_a_group_whose_nodes_are_all_replaced() {
                 settle(&mut s);
                 for client in 0..2 {
                     s.client(client).value(Get(1));
-                    s.run_for(Duration::from_millis(500));
+                    s.run_for(500 * MS);
                     assert_eq!(nodes(&s, client), NEW, "{mode:?} unicast {unicast} seed {seed}");
                 }
                 s.converge();
@@ -79,19 +78,19 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
     for mode in [Mode::Hovercraft, Mode::Raft] {
         let mut s = clients(mode, true).registers();
         s.elect();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         assert_eq!(s.client(1).value(Add(1, 1)), 2);
         for old in [1, 2] {
             admit(&mut s, old + 3);
             settle(&mut s);
             remove(&mut s, old);
             s.kill(old);
-            s.client(0).value(Add(1, 1));
+            s.add(1, 1);
         }
         lead(&mut s, 4);
         assert_eq!(nodes(&s, 1), [1, 2, 3].map(NodeId), "client 1 does not know the new nodes yet");
         assert_eq!(s.client(1).value(Add(1, 1)), 5);
-        s.run_for(Duration::from_millis(500));
+        s.run_for(500 * MS);
         assert_eq!(nodes(&s, 1), [3, 4, 5].map(NodeId));
         let world: &World = &s;
         let asked = world.client(1).search_counters().asked_in_silence;
@@ -111,19 +110,19 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
 fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
     let mut s = clients(Mode::Raft, true).registers();
     s.elect();
-    s.client(0).value(Add(1, 1));
+    s.add(1, 1);
     lead(&mut s, 1);
     let questions =
         s.hold("request").from(Party::Client(0)).to(Party::Node(1)).which(|flight| flight.packet.ends_with(b"members"));
     admit(&mut s, 4);
     settle(&mut s);
-    s.client(0).value(Add(1, 1));
-    s.run_for(Duration::from_millis(1));
+    s.add(1, 1);
+    s.run_for(MS);
     assert!(questions.hits() > 0, "node 1 is asked, but does not receive the question");
     s.kill(1);
     s.until_another_leads(1);
-    assert_eq!(s.client(0).value(Add(1, 1)), 3);
-    s.run_for(Duration::from_secs(1));
+    assert_eq!(s.add(1, 1), 3);
+    s.run_for(SECOND);
     assert_eq!(nodes(&s, 0), [1, 2, 3, 4].map(NodeId), "a dead node is still a member");
 }
 
@@ -141,7 +140,7 @@ fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     admit(&mut s, 4);
     settle(&mut s);
     for register in 0..300 {
-        s.client(0).value(Add(1000 + register, 1));
+        s.add(1000 + register, 1);
     }
     s.converge();
     admit(&mut s, 5);
@@ -154,7 +153,7 @@ fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     };
     assert_eq!(named(&s, 5), Some((epoch, true)), "after it joined from a snapshot");
     for register in 0..100 {
-        s.client(0).value(Add(1000 + register, 1));
+        s.add(1000 + register, 1);
     }
     s.converge();
     s.kill(5);

@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
@@ -13,10 +12,10 @@ use lab::Scenario;
 use r2p2::DigestKey;
 use r2p2_seal::{Accepted, Batch, KeyName, PacketProtector, ProtectorConfig, Purpose, Secret, Source};
 use simulator::Party;
-use simulator::registers::Request::{Add, Get};
+use simulator::registers::Request::Add;
 use simulator::world::{aggregator_address, peer_address};
 
-use crate::common::{begin_pair, call_pair, read_pairs_at_once};
+use crate::common::{MS, US, begin_pair, call_pair, read_pairs_at_once};
 
 /// Sender, receiver and bytes of packets.
 type Heard = Rc<RefCell<Vec<(Party, Party, Bytes)>>>;
@@ -64,10 +63,10 @@ fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
     let mut s = Scenario::cluster(5).seed(seed).with(|config| config.collect = true).registers();
     let heard = listen(&mut s, what);
     let [leader, reached, ..] = s.cast::<5>();
-    s.client(0).value(Add(1, 1));
+    s.add(1, 1);
     s.lose("append").from(leader).not_to(reached);
     s.client(0).begin(Add(1, 1));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     let (last, term) = (s.last(leader), s.term(leader));
     for (from, to, genuine) in heard.take() {
         let (Party::Node(from), Party::Node(to)) = (from, to) else { continue };
@@ -83,7 +82,7 @@ fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
             s.send_raw(peer_address(from), peer_address(to), packet);
         }
     }
-    s.run_for(Duration::from_millis(5));
+    s.run_for(5 * MS);
     s.violation().is_some() || (1..=5).any(|node| s.commit(node) >= last || s.term(node) != term)
 }
 
@@ -105,7 +104,7 @@ fn aggregated(unicast: bool) -> Scenario {
     };
     let mut s = Scenario::cluster(5).with(with_keys).registers();
     s.elect();
-    s.run_for(Duration::from_millis(300));
+    s.run_for(300 * MS);
     call_pair(&mut s, 0, Add(1, 1));
     s
 }
@@ -119,7 +118,7 @@ fn tags_prove_what_an_honest_aggregator_says() {
         s.lose("commit_notice");
         s.client(0).begin_many(50, Add(1, 1));
         s.client(0).values(50);
-        s.run_for(Duration::from_millis(1));
+        s.run_for(MS);
         assert!((1..=5).all(|node| s.commit(node) == s.last(leader)));
         let counters = s.counters(leader);
         assert_eq!((counters.agg_commits_missed, counters.agg_commit_indexes_ignored_unproved), (0, 0));
@@ -134,11 +133,11 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     let appends = listen(&mut s, "append");
     s.lose("append|heartbeat|commit_notice").from(leader).to(late);
     begin_pair(&mut s, 0, Add(1, 1));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     assert!(s.commit(late) < s.commit(leader));
     s.lose("agg_commit");
     s.send_raw(peer_address(leader), peer_address(late), appends.take().remove(0).2);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     assert_eq!(s.commit(late), s.commit(leader));
 }
 
@@ -150,10 +149,10 @@ fn a_captured_aggregator_commits_nothing() {
     let [leader, reached, ..] = s.cast::<5>();
     let [commits, appends, acks] = ["agg_commit", "append", "append_ack"].map(|what| listen(&mut s, what));
     call_pair(&mut s, 0, Add(1, 1));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.lose("append").not_to(reached).not_to(Party::Aggregator(0));
     begin_pair(&mut s, 0, Add(1, 1));
-    s.run_for(Duration::from_micros(700));
+    s.run_for(700 * US);
     let last = s.last(leader);
     assert_eq!((s.last(reached), s.commit(leader)), (last, last - 2));
 
@@ -184,7 +183,7 @@ fn a_captured_aggregator_commits_nothing() {
         assert!(may_come_from_aggregator(&packet));
         [leader, reached].into_iter().for_each(|to| s.send_raw(aggregator_address(), peer_address(to), packet.clone()));
     }
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     assert_eq!([leader, reached].map(|node| s.commit(node)), [last - 2; 2]);
     assert!([leader, reached].iter().all(|node| s.counters(*node).agg_commit_indexes_ignored_unproved >= 4));
 
@@ -194,7 +193,7 @@ fn a_captured_aggregator_commits_nothing() {
     assert!(!may_come_from_aggregator(&newest(&acks)));
     s.heal();
     s.client(0).end(2);
-    assert_eq!(s.client(0).value(Get(1)), 3);
+    assert_eq!(s.get(1), 3);
 }
 
 #[test]
@@ -205,13 +204,13 @@ fn tags_of_an_earlier_term_count_for_nothing() {
     let (old, recorded) = (s.elect(), commits.borrow().last().unwrap().2.clone());
     s.request_transfer(None).unwrap();
     let leader = s.until_another_leads(old);
-    s.run_for(Duration::from_millis(50));
+    s.run_for(50 * MS);
     let (term, arm) = (s.term(leader), s.aggregator(0).unwrap().arm_id(hovercraft_core::GroupId(1)).unwrap());
     let forged = forge(&recorded, |envelope, message| {
         let Message::AggCommit(said) = message else { unreachable!() };
         (envelope.term, said.arm) = (term, arm);
     });
     s.send_raw(aggregator_address(), peer_address(leader), forged);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     assert!(s.counters(leader).agg_commit_indexes_ignored_unproved >= 2);
 }

@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Duration;
 
 use hovercraft_core::Mode;
 use hovercraft_core::node::StopReason;
@@ -13,7 +12,7 @@ use simulator::world::peer_address;
 use simulator::{Flight, Party};
 
 use super::moves::states_addresses;
-use crate::common::{begin_pair, call_pair, read_pairs_at_once};
+use crate::common::{MS, begin_pair, call_pair, read_pairs_at_once};
 
 /// §5.6 [a process without the state of its predecessor receives late Appends of a deposed leader]
 ///
@@ -35,7 +34,7 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
             true
         });
         let [deposed, forgets, other] = s.cast();
-        s.run_for(Duration::from_millis(100));
+        s.run_for(100 * MS);
         let (shared, copy) = (s.last(deposed), is_durable.then(|| s.host(forgets).volume().copy()));
         for id in [forgets, other] {
             s.lose("*").from(deposed).to(id);
@@ -51,14 +50,14 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
         }
         s.isolate(forgets, &[]);
         // The last messages of the new leader must not reach the next process.
-        s.run_for(Duration::from_millis(1));
+        s.run_for(MS);
         s.start(forgets);
         for (_, _, packet) in
             sent.take().into_iter().filter(|sent| (sent.0, sent.1) == (deposed.into(), forgets.into()))
         {
             s.send_raw(peer_address(deposed), peer_address(forgets), packet);
         }
-        s.run_for(Duration::from_millis(5));
+        s.run_for(5 * MS);
         assert!(s.last(forgets) > shared, "the process has the entry of the deposed leader");
         assert!(s.commit(forgets) <= shared);
     }
@@ -77,11 +76,11 @@ fn a_stale_store_does_not_count_through_the_aggregator() {
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 1);
     s.kill(forgets);
     s.start(forgets);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     s.kill(forgets);
     let copy = s.host(forgets).volume().copy();
     s.start(forgets);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     s.kill(forgets);
     s.put_back_data(forgets, copy);
     // Only the aggregator hears the stale store, and the entry is on no other follower.
@@ -90,7 +89,7 @@ fn a_stale_store_does_not_count_through_the_aggregator() {
     s.start(forgets);
     let before = s.last(leader);
     begin_pair(&mut s, 0, Add(1, 1));
-    s.run_for(Duration::from_millis(10));
+    s.run_for(10 * MS);
     assert!(s.last(forgets) > before, "the stale store has the entry");
     assert_eq!((s.commit(leader), s.commit(forgets)), (before, before));
 }
@@ -100,13 +99,13 @@ fn a_stale_store_does_not_count_through_the_aggregator() {
 fn forget_moves(is_durable: bool) -> (Scenario, u16) {
     let mut s = Scenario::cluster(3).with(|config| config.node.durable = is_durable).registers();
     let [leader, forgets, other] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let copy = is_durable.then(|| s.host(forgets).volume().copy());
     for id in [other, leader] {
         s.move_host(id);
         s.until("the log states the new address", states_addresses);
     }
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     s.kill(forgets);
     if let Some(copy) = copy {
         s.put_back_data(forgets, copy);
@@ -136,7 +135,7 @@ fn refusals_of_strangers_cause_no_endless_exchange() {
         s.lose("located|members").to(forgets);
         let (heartbeats, refusals) = (s.watch("heartbeat").to(forgets), s.watch("refused").to(forgets));
         s.start(forgets);
-        s.run_for(Duration::from_millis(200));
+        s.run_for(200 * MS);
         // Each heartbeat of a stranger causes one question, which is refused.
         assert!((1..2 * heartbeats.hits()).contains(&refusals.hits()), "{refusals:?} for {heartbeats:?}");
     }

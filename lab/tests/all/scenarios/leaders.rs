@@ -8,6 +8,8 @@ use lab::scenario::Rule;
 use simulator::Party;
 use simulator::registers::Request::{Add, Get, Set};
 
+use crate::common::{MS, SECOND};
+
 /// Longer than an election, and shorter than the time for which nodes keep requests that are not
 /// ordered.
 const SOON: Duration = Duration::from_millis(500);
@@ -20,7 +22,7 @@ fn a_leader_deaf_to_client_multicast_transfers_leadership() {
     let [deaf, _, _] = s.cast();
     s.lose("request").to(deaf);
     for round in 1..=40 {
-        assert_eq!(s.client(0).value(Add(1, 1)), round);
+        assert_eq!(s.add(1, 1), round);
         s.client(0).begin_many(2, Get(1));
         s.client(0).end(2);
     }
@@ -28,7 +30,7 @@ fn a_leader_deaf_to_client_multicast_transfers_leadership() {
         if s.leader().is_some_and(|leader| leader != deaf) {
             break;
         }
-        s.client(0).value(Get(1));
+        s.get(1);
     }
     assert_ne!(s.leader(), Some(deaf), "the deaf leader has transferred leadership");
     let counters = s.counters(deaf);
@@ -44,11 +46,11 @@ fn a_leader_deaf_to_client_multicast_transfers_leadership() {
 fn a_new_leader_orders_requests_that_the_old_one_never_received() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [old, _, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.kill(old);
     s.client(0).begin(Add(1, 1));
     s.client(0).end_within(SOON, 1);
-    assert_eq!(s.client(0).value(Get(1)), 2);
+    assert_eq!(s.get(1), 2);
     s.converge();
 }
 
@@ -65,7 +67,7 @@ fn requests_survive_a_change_of_leader_and_take_effect_once() {
         let setup = Scenario::cluster(5).with(|config| config.client.congestion_control = false);
         let mut s = setup.seed(seed).patient_clients().registers();
         let [old, _, _, _, _] = s.cast();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         s.lose("append").from(old);
         let last = s.last(old);
         s.client(0).begin_many(50, Add(1, 1));
@@ -74,12 +76,12 @@ fn requests_survive_a_change_of_leader_and_take_effect_once() {
         });
         s.isolate(old, &[]);
         s.client(0).end_within(SOON, 50);
-        assert_eq!(s.client(0).value(Get(1)), 51, "seed {seed}");
+        assert_eq!(s.get(1), 51, "seed {seed}");
         s.heal();
         // Longer than requests stay in an unordered set.
-        s.run_for(Duration::from_secs(4));
+        s.run_for(4 * SECOND);
         assert_eq!(s.counters(old).entries_replaced, 50, "seed {seed}");
-        assert_eq!(s.client(0).value(Get(1)), 51, "seed {seed}");
+        assert_eq!(s.get(1), 51, "seed {seed}");
         s.converge();
     }
 }
@@ -108,7 +110,7 @@ fn a_restarted_in_memory_node_does_not_vote_again() {
     s.isolate(third, &[]);
     s.start(voter);
     s.until("the voter is refused, because its process is a new one", |world| world.host(voter).stopped().is_some());
-    s.run_for(Duration::from_millis(500));
+    s.run_for(500 * MS);
     assert_ne!(s.node(second).unwrap().consensus().role(), Role::Leader, "the second vote in one term must not count");
 }
 
@@ -120,13 +122,13 @@ fn a_restarted_in_memory_node_inherits_no_votes() {
     s.lose("refused");
     let votes = s.hold("vote_reply").to(1);
     s.until("a pre-vote for n1 is on its way", |_| votes.hits() > 0);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.kill(1);
     s.start(1);
     let asked = s.watch("vote").from(1);
     s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
     s.release(&votes);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     assert_eq!(s.term(1), 0, "the second process must not become a candidate");
 }
 
@@ -139,9 +141,9 @@ fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
         // Hashes introduce followers to each other too, but only after they have executed entries.
         s.lose("state_hash");
         let [leader, forgets, other] = s.cast();
-        s.run_for(Duration::from_millis(100));
+        s.run_for(100 * MS);
         s.isolate(other, &[]);
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         s.kill(forgets);
         s.heal();
         s.isolate(leader, &[]);
@@ -149,14 +151,14 @@ fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
         s.until("the follower is refused, because its process is a new one", |world| {
             world.host(forgets).stopped().is_some()
         });
-        s.run_for(Duration::from_millis(500));
+        s.run_for(500 * MS);
         assert_ne!(
             s.node(other).unwrap().consensus().role(),
             Role::Leader,
             "seed {seed}: a node without its old state must not elect a leader"
         );
         s.heal();
-        assert_eq!(s.client(0).value(Get(1)), 1, "seed {seed}");
+        assert_eq!(s.get(1), 1, "seed {seed}");
     }
 }
 
@@ -171,7 +173,7 @@ fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
     let mut s = Scenario::cluster(3).clients(2).registers();
     let [old, n2, n3] = s.cast();
     assert_eq!(s.client(1).value(Set(1, 10)), 0);
-    assert_eq!(s.client(0).value(Get(1)), 10);
+    assert_eq!(s.get(1), 10);
     s.pause(old);
     // The old leader does not hear the other nodes, not even after the pause.
     let news: Vec<Rule> = [n2, n3].map(|id| s.lose("*").from(id).to(old)).into();
@@ -180,9 +182,9 @@ fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
     // At first only the paused node receives the read.
     let requests = s.hold("request").from(Party::Client(1)).not_to(old);
     s.client(1).begin(Get(1));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.resume(old);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.release(&requests);
     news.iter().for_each(|rule| s.stop(rule));
     assert_eq!(s.client(1).values(1), [20]);
@@ -195,12 +197,12 @@ fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
 fn a_leader_that_receives_no_acknowledgements_is_replaced() {
     let mut s = Scenario::cluster(5).registers();
     let [old, n2, n3, n4, n5] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     for id in [n2, n3, n4, n5] {
         s.block(Party::Node(id), Party::Node(old));
     }
     s.until_another_leads(old);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
 }
 
 /// §7.7: the leader reaches only one node, which belongs to a connected majority. That majority
@@ -210,14 +212,14 @@ fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
     for seed in 1..=5 {
         let mut s = Scenario::cluster(5).seed(seed).registers();
         let [old, a, b, both, alone] = s.cast();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         for (one, other) in [(old, a), (old, b), (alone, old), (alone, a), (alone, b), (alone, both)] {
             s.block(Party::Node(one), Party::Node(other));
             s.block(Party::Node(other), Party::Node(one));
         }
         s.until_another_leads(old);
         for expected in 2..=9 {
-            assert_eq!(s.client(0).value(Add(1, 1)), expected, "seed {seed}");
+            assert_eq!(s.add(1, 1), expected, "seed {seed}");
         }
     }
 }
@@ -233,8 +235,8 @@ fn a_cut_link_causes_one_election_at_most() {
         s.block(Party::Node(leader), Party::Node(cut));
         s.block(Party::Node(cut), Party::Node(leader));
         for expected in 1..=15 {
-            assert_eq!(s.client(0).value(Add(1, 1)), expected, "seed {seed}");
-            s.run_for(Duration::from_millis(200));
+            assert_eq!(s.add(1, 1), expected, "seed {seed}");
+            s.run_for(200 * MS);
         }
         let last = (1..=3).map(|id| s.term(id)).max().expect("there are nodes");
         assert!(last <= term + 1, "seed {seed}: {} elections", last - term);

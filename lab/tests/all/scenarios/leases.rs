@@ -8,6 +8,8 @@ use lab::Scenario;
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 
+use crate::common::MS;
+
 const EXPIRY: Duration = Duration::from_secs(2);
 
 fn cluster() -> Scenario {
@@ -19,7 +21,7 @@ fn cluster() -> Scenario {
 /// expired.] The swarm found this with seed 18442243200650684355.
 #[test]
 fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
-    let expiry = Duration::from_millis(120);
+    let expiry = 120 * MS;
     let cluster = Scenario::cluster(5).with(|config| {
         config.client.session_expiry = Some(expiry);
         // A client has such a timeout after replies that took this long.
@@ -28,11 +30,11 @@ fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     let mut s = cluster.registers();
     let leader = s.elect();
     s.block(Party::Client(0), Party::Node(leader));
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let session = |s: &Scenario| s.clients().next().and_then(|client| client.core().session());
     let first = session(&s);
     s.run_for(expiry * 10);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     assert_eq!((session(&s), s.leader()), (first, Some(leader)));
 }
 
@@ -52,9 +54,9 @@ fn behind_a_gateway() -> Scenario {
 #[test]
 fn idle_sessions_survive_a_gateway_without_credits() {
     let mut s = behind_a_gateway();
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.lose("feedback");
-    assert_eq!(s.client(0).value(Add(1, 1)), 3);
+    assert_eq!(s.add(1, 1), 3);
     s.run_for(EXPIRY / 4);
     assert_eq!(s.gateway().map(|gateway| gateway.in_flight()), Some(1));
     assert_eq!(s.applier(1).map(|applier| applier.sessions().len()), Some(2));
@@ -64,7 +66,7 @@ fn idle_sessions_survive_a_gateway_without_credits() {
 fn a_late_reply_to_a_direct_read_does_not_extend_a_lease() {
     let mut s = cluster();
     s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.run_for(EXPIRY / 20);
     let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
     let (before, replies) = (until(&s), s.hold("response"));

@@ -7,7 +7,7 @@ use lab::overload::{Experiment, Flow, Measurement, Pace, Setup};
 use r2p2::client::{ClientCounters, Kind};
 use simulator::{NetworkConfig, Party};
 
-const SECOND: Duration = Duration::from_secs(1);
+use crate::common::SECOND;
 
 /// Returns clients on links of 20 Mbit/s, whose queues hold 160 ms.
 fn narrow(clients: usize) -> Setup {

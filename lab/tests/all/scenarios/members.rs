@@ -9,11 +9,12 @@ use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::operator::Overview;
 use hovercraft_core::{Incarnation, MemberId, NodeId};
 use lab::Scenario;
-use simulator::registers::Request::{Add, Get};
+use simulator::registers::Request::Add;
 use simulator::world::{DiskConfig, addresses};
 use simulator::{Party, World};
 
-use super::operator::{Load, admit, durable, group, lead, outstanding, remove, settle, settle_except, voters};
+use super::operator::{Load, admit, group, lead, outstanding, remove, settle, settle_except, voters};
+use crate::common::{MS, SECOND, US};
 
 /// §7.4, §7.6: a new node catches up from the log, from the first entry on, while the group works.
 /// Then it becomes a voter.
@@ -22,7 +23,7 @@ fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     let mut s = group(3, 1).registers();
     let [leader, n2, n3] = s.cast();
     for round in 1..=300 {
-        assert_eq!(s.client(0).value(Add(1, 1)), round);
+        assert_eq!(s.add(1, 1), round);
     }
     let me = admit(&mut s, 4);
     assert_eq!(me, MemberId::new(NodeId(4), Incarnation(1)));
@@ -34,12 +35,12 @@ fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     // Node 4 counts now: two of four nodes are not a majority.
     s.kill(leader);
     s.until_another_leads(leader);
-    assert_eq!(s.client(0).value(Get(1)), 400);
+    assert_eq!(s.get(1), 400);
     let follower = if s.leader() == Some(n2) { n3 } else { n2 };
     s.kill(follower);
-    s.run_for(Duration::from_millis(500));
+    s.run_for(500 * MS);
     s.client(0).begin(Add(1, 1));
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     assert_eq!(outstanding(&s), 1, "two of four nodes cannot commit");
 }
 
@@ -52,16 +53,16 @@ fn learners_neither_vote_nor_lead() {
     for spare in [3, 4] {
         s.repeat("the node is admitted", |world| world.admit(spare, false));
     }
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     settle(&mut s);
     s.converge();
     assert_eq!(voters(&s), [1, 2]);
     s.kill(other);
     s.client(0).begin(Add(1, 1));
-    s.run_for(Duration::from_millis(300));
+    s.run_for(300 * MS);
     assert_eq!(outstanding(&s), 1, "one of two voters cannot commit, whatever learners acknowledge");
     s.kill(leader);
-    s.run_for(Duration::from_millis(500));
+    s.run_for(500 * MS);
     assert_eq!(s.leader(), None, "learners do not lead");
 }
 
@@ -75,9 +76,9 @@ fn a_removed_follower_is_told_and_stops() {
     s.client(0).end(20);
     s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
     let term = s.term(leader);
-    s.run_for(Duration::from_secs(1));
+    s.run_for(SECOND);
     assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
-    assert_eq!(s.client(0).value(Get(1)), 20);
+    assert_eq!(s.get(1), 20);
     s.converge();
 }
 
@@ -86,24 +87,24 @@ fn a_removed_follower_is_told_and_stops() {
 #[test]
 fn a_node_removed_while_cut_off_causes_no_election() {
     for is_durable in [false, true] {
-        let mut s = if is_durable { durable(group(3, 0)) } else { group(3, 0) }.registers();
+        let mut s = if is_durable { group(3, 0).durable() } else { group(3, 0) }.registers();
         let [leader, leaves, _] = s.cast();
         s.isolate(leaves, &[]);
         remove(&mut s, leaves);
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
-        s.run_for(Duration::from_millis(300));
+        assert_eq!(s.add(1, 1), 1);
+        s.run_for(300 * MS);
         let term = s.term(leader);
         s.heal();
         s.until("the removed node stops", |world| {
             matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. }))
         });
-        s.run_for(Duration::from_millis(300));
+        s.run_for(300 * MS);
         assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
         if is_durable {
             s.start(leaves);
             s.until("the removed node stops again", |world| world.host(leaves).stopped().is_some());
         }
-        assert_eq!(s.client(0).value(Get(1)), 1);
+        assert_eq!(s.get(1), 1);
     }
 }
 
@@ -117,25 +118,23 @@ fn a_node_removed_while_cut_off_causes_no_election() {
 fn a_leader_that_forgot_a_removal_can_complete_it() {
     let mut forgotten = 0;
     for seed in 0..10 {
-        let mut s = durable(group(2, 1)).seed(seed).registers();
+        let mut s = group(2, 1).durable().seed(seed).registers();
         let [leader, leaves] = s.cast();
         // With this learner the leader continues to send its Appends to all nodes.
         s.repeat("a learner is admitted", |world| world.admit(3, false));
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         s.converge();
-        s.host_mut(leader)
-            .volume_mut()
-            .set_speed(DiskConfig { latency: Duration::from_millis(20), jitter: Duration::ZERO });
+        s.host_mut(leader).volume_mut().set_speed(DiskConfig { latency: 20 * MS, jitter: Duration::ZERO });
         s.repeat("the removal is in the leader's log", |world| {
             _ = world.remove(leaves);
             let members = world.node(leader).expect("the node runs").membership();
             Ok(members.of_node(NodeId(leaves)).is_none().then_some(()))
         });
-        s.run_for(Duration::from_millis(1));
+        s.run_for(MS);
         s.kill(leader);
         s.start(leader);
         forgotten += u32::from(s.node(leader).expect("the node runs").membership().of_node(NodeId(leaves)).is_some());
-        assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        assert_eq!(s.add(1, 1), 2);
         s.until("the removal is complete", |world| world.members_settled());
         assert_eq!(voters(&s), [leader]);
     }
@@ -150,14 +149,14 @@ fn a_leader_that_forgot_a_removal_can_complete_it() {
 fn a_leader_transfers_leadership_before_it_is_removed() {
     let mut s = group(3, 0).registers();
     let [old, n2, n3] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     assert_eq!(s.remove(old), Err(CommandError::NotNow));
     s.client(0).begin_many(20, Add(1, 1));
     remove(&mut s, old);
     s.client(0).end(20);
     assert_eq!(voters(&s), [n2, n3]);
     s.until("the removed node stops", |world| world.host(old).stopped().is_some());
-    assert_eq!(s.client(0).value(Get(1)), 21);
+    assert_eq!(s.get(1), 21);
     assert_eq!(s.counters(s.leader().unwrap()).elections_won, 1, "the only election is the requested one");
 }
 
@@ -166,13 +165,13 @@ fn a_leader_transfers_leadership_before_it_is_removed() {
 fn a_dead_node_can_be_replaced() {
     let mut s = group(3, 1).registers();
     let [_, dead, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.kill(dead);
     remove(&mut s, dead);
     admit(&mut s, 4);
     settle(&mut s);
     assert_eq!(voters(&s).len(), 3);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     s.converge();
 }
 
@@ -183,7 +182,7 @@ fn all_nodes_can_be_replaced_under_load() {
     for seed in 0..5 {
         for is_durable in [false, true] {
             let setup = group(3, 3).seed(seed).clients(2).with(|config| config.network.loss = 0.01);
-            let mut s = if is_durable { durable(setup) } else { setup }.registers();
+            let mut s = if is_durable { setup.durable() } else { setup }.registers();
             s.elect();
             let mut load = Load::default();
             for old in 1..=3 {
@@ -210,7 +209,7 @@ fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
     let mut s = group(3, 0).registers();
     let [_, forgets, other] = s.cast();
     for round in 1..=3u32 {
-        assert_eq!(s.client(0).value(Add(1, 1)), u64::from(round));
+        assert_eq!(s.add(1, 1), u64::from(round));
         s.kill(forgets);
         let me = admit(&mut s, forgets);
         assert_eq!(me, MemberId::new(NodeId(forgets), Incarnation(round + 1)));
@@ -219,7 +218,7 @@ fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
     }
     // The group needs this node's vote now.
     s.kill(other);
-    assert_eq!(s.client(0).value(Add(1, 1)), 4);
+    assert_eq!(s.add(1, 1), 4);
 }
 
 /// §7.6: at no moment of a replacement do the members count as ready, and no other node may stop.
@@ -238,7 +237,7 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
         if s.node(forgets).is_none() && step % 2000 == 0 {
             _ = s.admit(forgets, true);
         }
-        s.run_for(Duration::from_micros(5));
+        s.run_for(5 * US);
         let has_vote = s.node(forgets).is_some_and(|node| {
             node.committed_membership().get(node.me()).is_some_and(|member| member.role == MemberRole::Voter)
         });
@@ -250,7 +249,7 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
         }
     }
     s.kill(other);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
 }
 
 /// §7.6: a new node that has executed everything is not ready while it cannot get its vote. A
@@ -278,9 +277,9 @@ fn a_node_that_waits_for_its_vote_is_not_ready() {
 #[test]
 fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
     for is_durable in [false, true] {
-        let mut s = if is_durable { durable(group(3, 0)) } else { group(3, 0) }.registers();
+        let mut s = if is_durable { group(3, 0).durable() } else { group(3, 0) }.registers();
         let [old, _, _] = s.cast();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         s.kill(old);
         if is_durable {
             s.replace_disk(old);
@@ -288,11 +287,11 @@ fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
         s.until_another_leads(old);
         admit(&mut s, old);
         settle(&mut s);
-        assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        assert_eq!(s.add(1, 1), 2);
         s.converge();
         assert_eq!(voters(&s), [1, 2, 3]);
         lead(&mut s, old);
-        assert_eq!(s.client(0).value(Add(1, 1)), 3, "the node leads as its next incarnation");
+        assert_eq!(s.add(1, 1), 3, "the node leads as its next incarnation");
         s.converge();
     }
 }
@@ -303,7 +302,7 @@ fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
 fn a_majority_that_lost_its_state_decides_nothing() {
     let mut s = group(3, 0).registers();
     let [remembers, n2, n3] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.kill(n2);
     s.kill(n3);
     s.client(0).begin(Add(1, 1));
@@ -311,7 +310,7 @@ fn a_majority_that_lost_its_state_decides_nothing() {
         for id in [n2, n3] {
             assert!(!s.admit(id, true).is_ok_and(|me| me.is_some()), "without a majority no node can be admitted");
         }
-        s.run_for(Duration::from_millis(10));
+        s.run_for(10 * MS);
     }
     assert_eq!(outstanding(&s), 1, "nothing can be committed");
     assert_eq!(s.commit(remembers), s.node(remembers).unwrap().applied());
@@ -381,19 +380,19 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
     let mut s = group(3, 0).registers();
     let [leader, dead, other] = s.cast();
     s.kill(dead);
-    s.run_for(Duration::from_millis(200));
+    s.run_for(200 * MS);
     let refused = s.remove(other);
     assert!(
         matches!(refused, Err(CommandError::Change(ChangeError::NoQuorum(id, 1, 2))) if id.node() == NodeId(other)),
         "{refused:?}"
     );
-    assert_eq!(s.client(0).value(Add(1, 1)), 1, "the group still works");
+    assert_eq!(s.add(1, 1), 1, "the group still works");
     // The same holds for a new leader, which has not noticed yet that a node is missing.
     s.request_transfer(Some(other)).unwrap();
     let new = s.until_another_leads(leader);
     assert!(s.remove(leader).is_err());
     assert_eq!(s.leader(), Some(new));
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
 }
 
 /// §7.10: a backup of a deposed leader would lack the writes of its successor.
@@ -411,7 +410,7 @@ fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
     s.isolate(old, &[]);
     (1..=3).filter(|id| *id != old).for_each(|id| s.break_connection(id, old));
     s.until_another_leads(old);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let overview = seen_at(&s, old, &[old]);
     let status = overview.leader().expect("the old leader has not noticed its successor");
     assert!(status.applied == status.last && status.last < s.commit(s.leader().expect("another node leads")));

@@ -1,10 +1,10 @@
 //! Messages between nodes that are lost or arrive too early or too late (protocol.md §5, §6.6).
 
-use std::time::Duration;
-
 use lab::Scenario;
 use simulator::Registers;
 use simulator::registers::Request::{Add, Set};
+
+use crate::common::MS;
 
 /// §6.6: a notice must commit nothing on a follower whose log has diverged.
 ///
@@ -16,7 +16,7 @@ use simulator::registers::Request::{Add, Set};
 fn a_commit_notice_commits_nothing_in_a_divergent_log() {
     let mut s = Scenario::cluster(5).clients(2).registers();
     let [old, f, _, _, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("append").from(old).not_to(f);
     let last = s.last(f);
     s.client(0).begin(Set(1, 100));
@@ -35,7 +35,7 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
     let appends = s.lose("append").to(f);
     let heard = s.watch("heartbeat|commit_notice").from(new).to(f);
     let commit = s.commit(f);
-    s.run_for(Duration::from_millis(50));
+    s.run_for(50 * MS);
     assert!(heard.hits() > 0);
     assert_eq!(s.leader(), Some(new));
     assert_eq!(s.commit(f), commit, "F must not commit an entry that it cannot have verified");
@@ -56,14 +56,13 @@ fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
             for victims in 1..u64::from(nodes) {
                 let mut s = Scenario::cluster(nodes).patient_clients().registers();
                 let leader = s.elect();
-                assert_eq!(s.client(0).value(Add(1, 1)), 1);
-                s.run_for(Duration::from_millis(200));
+                assert_eq!(s.add(1, 1), 1);
+                s.run_for(200 * MS);
                 let lost = s.lose(what).first(victims);
                 let _ = if what == "append_ack" { lost.to(leader) } else { lost.not_to(leader) };
                 s.client(0).begin(Add(1, 1));
-                let healed = s.run_until(Duration::from_millis(100), |world| {
-                    (1..=nodes).all(|id| world.service::<Registers>(id).value(1) == 2)
-                });
+                let healed =
+                    s.run_until(100 * MS, |world| (1..=nodes).all(|id| world.service::<Registers>(id).value(1) == 2));
                 assert!(healed, "{what} lost {victims} times with {nodes} nodes");
                 assert_eq!(s.client(0).values(1), [2]);
             }
@@ -80,7 +79,7 @@ fn a_reply_does_not_wait_for_a_heartbeat() {
     let heartbeats = s.lose("heartbeat");
     // Two clients send at the same time, so the leader does not answer all operations itself.
     (0..2).for_each(|client| _ = s.client(client).begin_many(8, Add(1, 1)));
-    (0..2).for_each(|client| _ = s.client(client).end_within(Duration::from_millis(5), 8));
+    (0..2).for_each(|client| _ = s.client(client).end_within(5 * MS, 8));
     s.stop(&heartbeats);
 }
 
@@ -91,7 +90,7 @@ fn a_reply_does_not_wait_for_a_heartbeat() {
 fn followers_report_applied_entries_with_their_acknowledgements() {
     let mut s = Scenario::cluster(3).clients(2).registers();
     let [_, f, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.client(0).begin_many(64, Add(1, 1));
     s.client(0).end(64);
     let (appends, acks) = (s.watch("append").to(f), s.watch("append_ack").from(f));

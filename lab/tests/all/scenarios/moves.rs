@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
-use std::time::Duration;
 
 use lab::Scenario;
 use r2p2::Address;
@@ -11,6 +10,8 @@ use r2p2::client::Outcome;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::peer_address;
 use simulator::{Flight, World};
+
+use crate::common::MS;
 
 /// §7.14: each node gets another address in turn, while clients send requests. No request fails,
 /// and the log states the new addresses.
@@ -31,7 +32,7 @@ fn all_nodes_move_one_after_the_other_and_no_request_fails() {
             }
             s.until("the log states the new address", states_addresses);
         }
-        assert_eq!(s.client(0).value(Get(1)), count);
+        assert_eq!(s.get(1), count);
         s.converge();
     }
 }
@@ -40,10 +41,10 @@ fn all_nodes_move_one_after_the_other_and_no_request_fails() {
 /// its configuration alone.
 #[test]
 fn a_restarted_group_finds_itself_at_new_addresses() {
-    let mut s = Scenario::cluster(3).with(|config| config.node.durable = true).registers();
+    let mut s = Scenario::cluster(3).durable().registers();
     s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    s.run_for(Duration::from_millis(300));
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(300 * MS);
     for id in 1..=3 {
         s.kill(id);
         s.move_host(id);
@@ -58,7 +59,7 @@ fn a_restarted_group_finds_itself_at_new_addresses() {
     }
     s.until("a node leads", |world| world.leader().is_some());
     s.until("the log states the new addresses", states_addresses);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
 }
 
 /// §7.14 [a stranger repeats a member's datagram from its own address, and the group sends
@@ -67,8 +68,8 @@ fn a_restarted_group_finds_itself_at_new_addresses() {
 fn a_repeated_datagram_does_not_move_a_member() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(100 * MS);
     let thief = Address::v4(Ipv4Addr::new(10, 9, 0, 9), 9100);
     let seen = Rc::new(RefCell::new(None));
     let there = Rc::clone(&seen);
@@ -77,14 +78,14 @@ fn a_repeated_datagram_does_not_move_a_member() {
         true
     };
     s.watch("append_ack").from(follower).to(leader).which(keep);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     let packet = seen.take().expect("a follower acknowledges heartbeats");
     let to = peer_address(leader);
     s.send_raw(thief, to, packet);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     assert_eq!(s.mailbox(thief).len(), 1, "the stranger gets one question");
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
-    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.add(1, 1), 2);
+    s.run_for(100 * MS);
     assert_eq!(s.mailbox(thief).len(), 0, "and nothing else");
 }
 
@@ -106,7 +107,7 @@ fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
     for port in 9100..9110 {
         let source = Address::v4(Ipv4Addr::new(10, 9, 0, 9), port);
         s.send_raw(source, peer_address(leader), located.clone().into());
-        s.run_for(Duration::from_millis(1));
+        s.run_for(MS);
         let Some(locate) = s.mailbox(source).pop() else { break };
         questions += 1;
         // The number is the end of a Locate, and has the same place in a Located.
@@ -124,11 +125,11 @@ fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
         .with(|config| (config.unicast, config.gateway) = (true, Some(Default::default())))
         .registers();
     s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     (1..=3).for_each(|id| s.move_host(id));
-    s.run_for(Duration::from_millis(500));
+    s.run_for(500 * MS);
     s.publish_addresses();
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     s.until("the log states the new addresses", states_addresses);
     s.until("the gateway knows them", |world| world.gateway().is_some_and(|gateway| gateway.epoch() > 1));
 }
@@ -138,7 +139,7 @@ fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
 fn a_process_without_state_is_refused_at_a_new_address() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
-    s.run_for(Duration::from_millis(300));
+    s.run_for(300 * MS);
     s.kill(follower);
     s.move_host(follower);
     s.start(follower);

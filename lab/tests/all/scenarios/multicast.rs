@@ -1,15 +1,13 @@
 //! Networks that drop multicast (protocol.md §7.15).
 
-use std::time::Duration;
-
 use hovercraft_core::Mode;
 use hovercraft_multicast::gateway::GatewayConfig;
 use lab::Scenario;
 use r2p2::server::Via;
 use simulator::Party;
-use simulator::registers::Request::{Add, Get};
+use simulator::registers::Request::Add;
 
-use crate::common::{call_pair, read_pairs_at_once};
+use crate::common::{MS, SECOND, call_pair, read_pairs_at_once};
 
 /// §7.15: multicast reaches no node, from the beginning or from some time on. The leader stays, and
 /// operations take no longer than before, except for the first ones.
@@ -19,30 +17,30 @@ fn a_group_works_without_multicast() {
         let mut s = Scenario::cluster(3).registers();
         if is_lost_later {
             s.elect();
-            assert_eq!(s.client(0).value(Add(1, 1)), 1);
+            assert_eq!(s.add(1, 1), 1);
         }
         let rule = s.lose_when(|flight| flight.via == Via::Group);
         s.until("a node leads", |world| world.leader().is_some());
-        s.run_for(Duration::from_secs(1));
+        s.run_for(SECOND);
         let leader = s.leader().expect("a node leads");
         let term = s.term(leader);
         let done = u64::from(is_lost_later);
-        s.client(0).value(Add(1, 1));
+        s.add(1, 1);
         let began = s.now();
         for count in 2..=50 {
-            assert_eq!(s.client(0).value(Add(1, 1)), count + done);
+            assert_eq!(s.add(1, 1), count + done);
         }
-        assert!(s.now().since(began) < Duration::from_millis(50), "the client waits for retransmissions");
-        s.run_for(Duration::from_secs(5));
+        assert!(s.now().since(began) < 50 * MS, "the client waits for retransmissions");
+        s.run_for(5 * SECOND);
         assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
 
         // It works again, so the copies end.
         s.remove_rule(rule);
-        s.run_for(Duration::from_secs(1));
+        s.run_for(SECOND);
         let copies = s.counters(leader).multicast_copies_sent;
         assert!(copies > 0);
-        assert_eq!(s.client(0).value(Get(1)), 50 + done);
-        s.run_for(Duration::from_secs(1));
+        assert_eq!(s.get(1), 50 + done);
+        s.run_for(SECOND);
         assert_eq!(s.counters(leader).multicast_copies_sent, copies);
     }
 }
@@ -50,8 +48,8 @@ fn a_group_works_without_multicast() {
 /// Runs one operation every 10 ms for so many seconds.
 fn work(s: &mut Scenario, seconds: u32) {
     for _ in 0..seconds * 100 {
-        s.client(0).value(Add(1, 1));
-        s.run_for(Duration::from_millis(10));
+        s.add(1, 1);
+        s.run_for(10 * MS);
     }
 }
 
@@ -94,7 +92,7 @@ fn an_aggregator_works_without_multicast() {
     let work = |s: &mut Scenario, seconds: u32| {
         for _ in 0..seconds * 100 {
             call_pair(s, 0, Add(1, 1));
-            s.run_for(Duration::from_millis(10));
+            s.run_for(10 * MS);
         }
     };
     let rule = s.lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));

@@ -8,16 +8,12 @@ use hovercraft_core::{MemberId, Membership, NodeId};
 use lab::Scenario;
 use lab::scenario::Setup;
 use r2p2::client::Outcome;
-use simulator::registers::Request::{Add, Get};
+use simulator::registers::Request::Add;
 use simulator::{Flight, World};
 
 /// A group of `nodes` nodes, and `spares` further hosts.
 pub(super) fn group(nodes: u16, spares: u16) -> Setup {
     Scenario::cluster(nodes).with(|config| config.spares = spares)
-}
-
-pub(super) fn durable(setup: Setup) -> Setup {
-    setup.with(|config| config.node.durable = true)
 }
 
 /// Load on a group whose members change: both clients add to register 1.
@@ -57,7 +53,7 @@ impl Load {
     pub(super) fn finish(mut self, s: &mut Scenario) {
         self.rest(s);
         assert_eq!(self.ended, self.begun);
-        assert_eq!(s.client(0).value(Get(1)), self.begun);
+        assert_eq!(s.get(1), self.begun);
     }
 }
 

@@ -9,9 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::registers::Request::Add;
 
-use crate::common::{begin_pair, read_pairs_at_once};
-
-const MS: Duration = Duration::from_millis(1);
+use crate::common::{MS, SECOND, begin_pair, read_pairs_at_once};
 
 /// §7.1 [requests that were ordered long ago are ordered again]
 ///
@@ -26,7 +24,7 @@ fn a_resumed_follower_sends_no_forward_ids_for_old_requests() {
     const MANY: u64 = 10_000;
     let mut s = Scenario::cluster(3).registers();
     let [leader, paused, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let before = s.counters(leader).requests_ordered;
     let late = s.hold("request").to(paused);
     for _ in 0..MANY / 50 {
@@ -51,7 +49,7 @@ fn a_resumed_follower_sends_no_forward_ids_for_old_requests() {
 fn a_leader_stays_in_office_while_its_followers_do_not_run() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, a, b] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let term = s.term(leader);
     for _ in 0..20 {
         [a, b].into_iter().for_each(|id| s.pause(id));
@@ -60,7 +58,7 @@ fn a_leader_stays_in_office_while_its_followers_do_not_run() {
         s.run_for(20 * MS);
     }
     assert_eq!((s.leader(), s.term(leader)), (Some(leader), term));
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
 }
 
 /// Runs nodes on an overloaded machine for 10 minutes. Each one runs for up to 20 ms, and then
@@ -73,7 +71,7 @@ fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
     let mut next = [Duration::ZERO; 3];
     let mut runs = [true; 3];
     let mut now = Duration::ZERO;
-    while now < Duration::from_secs(600) {
+    while now < 600 * SECOND {
         let (at, which) = next.iter().copied().zip(0..).min().expect("there are nodes");
         s.run_for(at - now);
         now = at;

@@ -1,7 +1,5 @@
 //! NAT and narrow paths (protocol.md §7.16, §7.17).
 
-use std::time::Duration;
-
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_multicast::gateway::GatewayConfig;
 use lab::Scenario;
@@ -9,6 +7,8 @@ use r2p2::client::{Kind, Outcome};
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::Nat;
+
+use crate::common::MS;
 
 /// §7.16: no request of a client behind NAT times out, from the first one on and whichever node
 /// answers.
@@ -23,7 +23,7 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
             })
             .registers();
         let [leader, follower, _] = s.cast();
-        s.run_for(Duration::from_millis(300));
+        s.run_for(300 * MS);
         for client in 0..4 {
             s.set_nat(client, Some(nat));
             s.client(client).begin_many(20, Add(1, 1));
@@ -32,7 +32,7 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
         (0..4).for_each(|client| _ = s.client(client).values(40));
         assert!(s.clients().all(|client| client.counters().timeouts == 0), "{nat:?}, gateway: {has_gateway}");
         assert!(s.counters(follower).replies_assigned > 0);
-        s.run_for(Duration::from_millis(300));
+        s.run_for(300 * MS);
         assert_eq!(s.counters(leader).requests_ordered, 4 * 41, "each client has opened one session");
     }
 }
@@ -51,7 +51,7 @@ fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
         .which(|flight| !flight.packet.ends_with(b"members"));
     for (count, nat) in (1..).zip([Some(Nat::Cone), Some(Nat::Cone), None]) {
         s.set_nat(0, nat);
-        assert_eq!(s.client(0).value(Add(1, 1)), count);
+        assert_eq!(s.add(1, 1), count);
     }
 }
 
@@ -60,14 +60,14 @@ fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
 fn a_client_that_moves_keeps_its_session() {
     let mut s = Scenario::cluster(3).with(|config| config.client.remote = true).registers();
     s.elect();
-    s.client(0).value(Add(1, 1));
+    s.add(1, 1);
     let session = s.clients().next().and_then(|client| client.core().session());
     for nat in [Some(Nat::Cone), Some(Nat::Symmetric), None] {
         s.client(0).begin_many(5, Add(1, 1));
         s.set_nat(0, nat);
         s.client(0).values(5);
     }
-    assert_eq!(s.client(0).value(Get(1)), 16);
+    assert_eq!(s.get(1), 16);
     assert_eq!(s.clients().next().and_then(|client| client.core().session()), session);
 }
 
@@ -85,7 +85,7 @@ fn datagrams_shrink_and_grow_with_the_path() {
         s.client(0).values(100);
         s.heal();
         s.lose_when(move |flight| flight.to == Party::Node(follower) && flight.packet.len() > path);
-        s.run_for(Duration::from_millis(1500));
+        s.run_for(1500 * MS);
         assert_eq!(s.commit(follower), s.commit(leader));
         assert_eq!(s.node(leader).expect("it runs").status(s.now()).packet_max, expected);
     }
@@ -102,12 +102,12 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
         })
         .registers();
     s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.set_nat(0, Some(Nat::Symmetric));
     s.client(0).begin(Add(1, 1));
     let attempts = s.client(0).end(1)[0].attempts;
     assert!(attempts > AROUND_GATEWAY_AFTER, "{attempts} attempts");
-    assert_eq!(s.client(0).value(Get(1)), 2);
+    assert_eq!(s.get(1), 2);
 }
 
 /// §5.2: followers have refused the copy for the group before they receive one of their own.
@@ -115,9 +115,9 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
 fn followers_of_a_deaf_leader_refuse_a_long_request_soon() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.request_max = 3_000).registers();
     let leader = s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.lose("request").to(leader);
     s.submit(0, Kind::Write, vec![0; 3_001]);
-    s.run_for(Duration::from_millis(500));
+    s.run_for(500 * MS);
     assert_eq!(s.completions(0).pop().map(|(_, done)| done.outcome), Some(Outcome::TooLarge { limit: 3_000 }));
 }

@@ -12,6 +12,7 @@ use simulator::registers::Request::{self, Add, Get};
 use simulator::world::{gateway_address, request_address};
 
 use super::routers;
+use crate::common::{MS, SECOND};
 
 const SOON: Duration = Duration::from_millis(1);
 
@@ -50,7 +51,7 @@ fn a_restarted_client_gets_answers_to_the_same_reads() {
     }
     for _ in 0..2 {
         s.send_raw(port(0), request_address(follower), packet(1, Get(1)));
-        s.run_for(Duration::from_millis(60));
+        s.run_for(60 * MS);
         assert_eq!(s.mailbox(port(0)).len(), 1, "only a follower has received the request");
     }
 }
@@ -64,7 +65,7 @@ fn a_read_that_reaches_a_follower_late_is_answered_once() {
         s.send_raw(port(0), request_address(node), packet(1, Get(1)));
         s.run_for(SOON * 5);
     }
-    s.run_for(Duration::from_millis(200));
+    s.run_for(200 * MS);
     assert_eq!(s.mailbox(port(0)).len(), 1);
 }
 
@@ -125,10 +126,10 @@ fn the_same_bytes_are_a_new_request_later_at_every_node() {
     let packet: Bytes = [&[0xcc, 8, 1, 0xc0, 0, 1, 0, 1][..], &Add(1, 1).encode()].concat().into();
     for (value, node) in [(1, follower), (2, leader), (3, follower)] {
         s.send_raw(client, request_address(node), packet.clone());
-        s.run_for(Duration::from_millis(100));
+        s.run_for(100 * MS);
         assert_eq!(s.mailbox(client).len(), 1, "the request to n{node} is answered");
         assert_eq!(s.service::<Registers>(leader).value(1), value);
-        s.run_for(Duration::from_secs(7));
+        s.run_for(7 * SECOND);
     }
     s.converge();
 }

@@ -1,13 +1,13 @@
 //! Direct reads: reads that a client sends to a single node (protocol.md §5.8).
 
-use std::time::Duration;
-
 use lab::Scenario;
 use lab::scenario::{Rule, Setup};
 use r2p2::client::Outcome;
 use simulator::Party;
 use simulator::registers::Request::{Get, Set};
 use simulator::registers::decode_reply;
+
+use crate::common::{MS, US};
 
 /// A cluster whose two clients distribute direct reads over the nodes.
 fn cluster(nodes: u16) -> Setup {
@@ -65,7 +65,7 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
         // Nodes that were away catch up one entry at a time, so they pass every log position.
         // Clients do not retransmit before that.
         config.node.limits.catch_up_entries_max = 1;
-        config.client.retransmit_min = Duration::from_millis(300);
+        config.client.retransmit_min = 300 * MS;
     });
     let mut s = setup.registers();
     let [old, n2, n3, n4, n5] = s.cast();
@@ -75,11 +75,11 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
     // when it continues.
     let acknowledgements = s.hold("append_ack").to(old);
     s.client(0).begin(Set(1, 11));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.pause(old);
     s.pause(n2);
     s.release(&acknowledgements);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     let mut news = Vec::new();
     for id in [old, n2] {
         news.push(s.lose("request").from(Party::Client(0)).to(id));
@@ -91,10 +91,10 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
         assert_eq!(s.client(0).value(Set(1, value)), value - 1);
     }
     s.client(1).begin_many(40, Get(1));
-    s.run_for(Duration::from_micros(100));
+    s.run_for(100 * US);
     s.resume(old);
     s.resume(n2);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     news.iter().for_each(|rule| s.stop(rule));
     assert_eq!(s.client(1).values(40), [30; 40]);
     s.converge();
@@ -112,7 +112,7 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     let setup = cluster(3).with(|config| {
         config.node.durable = true;
         config.node.limits.catch_up_entries_max = 1;
-        config.client.retransmit_min = Duration::from_millis(300);
+        config.client.retransmit_min = 300 * MS;
     });
     let mut s = setup.registers();
     let [_, n2, _] = s.cast();
@@ -125,7 +125,7 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     }
     let places = s.hold("append").to(n2);
     s.client(1).begin_many(24, Get(1));
-    s.run_for(Duration::from_millis(2));
+    s.run_for(2 * MS);
     s.kill(n2);
     s.stop(&places);
     for value in 11..=30 {
@@ -133,11 +133,11 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     }
     let appends = s.hold("append").to(n2).not_from(Party::Raw);
     s.start(n2);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     let later = s.client(1).begin_many(24, Get(1));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.release(&places);
-    s.run_for(Duration::from_micros(200));
+    s.run_for(200 * US);
     assert!(s.counters(n2).read_indexes_outdated > 0);
     s.release(&appends);
     let ended = s.client(1).end(48);
@@ -156,13 +156,13 @@ fn a_read_fences_an_abandoned_write() {
     assert_eq!(s.client(1).value(Get(1)), 0);
     let copies = s.hold("request").from(Party::Client(1));
     let ticket = s.client(1).begin(Set(1, 7));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.client(1).cancel(ticket);
     s.stop(&copies);
     s.client(1).end(1);
     assert_eq!(s.client(1).value(Get(1)), 0);
     s.release(&copies);
-    s.run_for(Duration::from_millis(10));
+    s.run_for(10 * MS);
     assert_eq!(s.client(1).value(Get(1)), 0, "the late copies of the write must not be executed");
 }
 

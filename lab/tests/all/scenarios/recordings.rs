@@ -14,6 +14,7 @@ use simulator::registers::Request::{Add, Get};
 use simulator::world::{client_address, request_address};
 
 use super::routers;
+use crate::common::MS;
 
 const CLIENT: Party = Party::Client(0);
 
@@ -51,7 +52,7 @@ impl Recorder {
                 s.send_raw(request_address(1), client_address(0), packet.into());
             }
         }
-        s.run_for(Duration::from_millis(1));
+        s.run_for(MS);
     }
 }
 
@@ -61,13 +62,12 @@ fn no_recorded_packet_completes_a_request_behind_a_router() {
     let mut s = routers::one_worker().with(|config| config.client.nonce_seed = Some(77)).registers();
     routers::await_worker(&mut s);
     let recorder = Recorder::start(&mut s);
-    assert_eq!([s.client(0).value(Add(1, 1)), s.client(0).value(Get(1))], [1, 1]);
+    assert_eq!([s.add(1, 1), s.get(1)], [1, 1]);
     s.resign(1);
     s.kill(1);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     assert_eq!(s.client(0).call(Add(1, 1)), Outcome::NotExecuted(NotExecuted::Dropped));
-    recorder
-        .answer(&mut s, Duration::from_millis(1), |s| _ = [s.client(0).begin(Add(1, 1)), s.client(0).begin(Get(1))]);
+    recorder.answer(&mut s, MS, |s| _ = [s.client(0).begin(Add(1, 1)), s.client(0).begin(Get(1))]);
     assert!(!s.has_completions_of(0));
 }
 
@@ -86,18 +86,18 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
         s.client(0).end(12).iter().all(|read| matches!(read.outcome, Outcome::Ok(_)) && read.entry_index.is_none())
     );
     assert!([one, other].iter().all(|id| s.applier(*id).is_some_and(|applier| applier.counters().replies_sent > 0)));
-    recorder.answer(&mut s, Duration::from_millis(1), |s| _ = s.client(0).begin(Add(1, 1)));
+    recorder.answer(&mut s, MS, |s| _ = s.client(0).begin(Add(1, 1)));
     assert!(!s.has_completions_of(0));
 }
 
 /// §3.5 [A recorded reply confirms a keep-alive, and the client relies on an expired lease.]
 #[test]
 fn no_recorded_reply_extends_a_lease() {
-    let expiry = Duration::from_millis(400);
+    let expiry = 400 * MS;
     let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(expiry)).registers();
     s.elect();
     let recorder = Recorder::start(&mut s);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.run_for(expiry * 3 / 8);
     let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
     let before = until(&s);

@@ -4,18 +4,12 @@ use std::time::Duration;
 
 use hovercraft_core::{Incarnation, LogIndex};
 use r2p2::client::Kind;
-use simulator::registers::Request;
+use simulator::registers::Request::{Add, Get, Set};
 use simulator::world::{DiskConfig, StoreDamage};
 use simulator::{Registers, World};
 
-use super::disks::{add, confirm, counters, durable, take_snapshot};
-use crate::common::{Cluster, call, cluster, config_of, converge, drain};
-
-const SECOND: Duration = Duration::from_secs(1);
-
-fn last(world: &Cluster, id: u16) -> LogIndex {
-    world.node(id).expect("the node runs").consensus().log().last()
-}
+use super::disks::{add, confirm, durable, take_snapshot};
+use crate::common::{Cluster, MS, SECOND, begin, call, cluster, config_of, converge, counters, drain, last};
 
 fn others(id: u16) -> (u16, u16) {
     (id % 3 + 1, (id + 1) % 3 + 1)
@@ -23,11 +17,11 @@ fn others(id: u16) -> (u16, u16) {
 
 /// Writes an entry in a batch of its own, and returns its index.
 fn write(world: &mut Cluster, len: usize) -> LogIndex {
-    let mut request = Request::Add(1, 1).encode().to_vec();
+    let mut request = Add(1, 1).encode().to_vec();
     request.resize(len.max(request.len()), 0);
     world.submit(0, Kind::Write, request);
     drain(world, 0, 1);
-    world.run_for(Duration::from_millis(30));
+    world.run_for(30 * MS);
     last(world, world.leader().expect("there is a leader"))
 }
 
@@ -48,8 +42,8 @@ fn append_alone(world: &mut Cluster, leader: u16) -> LogIndex {
     let before = last(world, leader);
     let (one, two) = others(leader);
     [one, two].into_iter().for_each(|id| world.kill(id));
-    world.submit(0, Kind::Write, Request::Add(2, 1).encode());
-    world.run_for(Duration::from_millis(30));
+    begin(world, 0, Add(2, 1));
+    world.run_for(30 * MS);
     world.abandon(0);
     assert!(last(world, leader) > before);
     before + 1
@@ -63,7 +57,7 @@ fn all_nodes_are_damaged_at_different_entries() {
         let entries = [(); 3].map(|()| write(&mut world, len));
         (1..=3).zip(entries).for_each(|(id, index)| damage(&mut world, id, index));
         (1..=3).zip(entries).for_each(|(id, index)| start_damaged(&mut world, id, index));
-        assert_eq!(call(&mut world, 0, Request::Get(1)), 3);
+        assert_eq!(call(&mut world, 0, Get(1)), 3);
         converge(&mut world);
         for id in 1..=3 {
             assert!(counters(&world, id).entries_repaired > 0 && counters(&world, id).snapshots_received == 0);
@@ -86,7 +80,7 @@ fn a_damaged_last_entry_is_not_taken_for_an_incomplete_write() {
     let (damaged, behind) = others(leader);
     write(&mut world, 0);
     world.kill(behind);
-    call(&mut world, 0, Request::Add(1, 1));
+    call(&mut world, 0, Add(1, 1));
     let index = last(&world, leader);
     world.kill(leader);
     assert!(world.host_mut(damaged).volume_mut().damage_record(index));
@@ -94,7 +88,7 @@ fn a_damaged_last_entry_is_not_taken_for_an_incomplete_write() {
     world.start(behind);
     start_damaged(&mut world, damaged, index);
     world.start(leader);
-    assert_eq!(call(&mut world, 0, Request::Get(1)), 2);
+    assert_eq!(call(&mut world, 0, Get(1)), 2);
 }
 
 #[test]
@@ -143,7 +137,7 @@ fn a_node_without_its_vote_waits_for_a_leader_and_joins_as_a_new_incarnation() {
         world.start(leader);
         assert!(world.run_until(5 * SECOND, |world| world.running().len() == 3 && world.members_settled()));
         assert_eq!(world.node(damaged).unwrap().me().incarnation(), Incarnation(2));
-        assert_eq!(call(&mut world, 0, Request::Get(1)), 2);
+        assert_eq!(call(&mut world, 0, Get(1)), 2);
     }
 }
 
@@ -162,7 +156,7 @@ fn a_node_waits_for_the_only_intact_copy() {
     world.run_for(2 * SECOND);
     assert_eq!((world.leader(), world.node(damaged).unwrap().damaged_at()), (None, Some(index)));
     world.start(leader);
-    assert_eq!(call(&mut world, 0, Request::Get(1)), 2);
+    assert_eq!(call(&mut world, 0, Get(1)), 2);
     converge(&mut world);
 }
 
@@ -245,12 +239,12 @@ fn two_nodes_have_lost_their_snapshots() {
     for id in [one, two] {
         take_snapshot(&mut world, id);
     }
-    world.run_for(Duration::from_millis(30));
+    world.run_for(30 * MS);
     assert!([one, two].into_iter().all(|id| world.host_mut(id).volume_mut().damage_snapshot(0)));
     (1..=3).for_each(|id| world.kill(id));
     (1..=3).for_each(|id| world.start(id));
     assert!(world.node(one).unwrap().damaged_at().is_some());
-    assert_eq!(call(&mut world, 0, Request::Get(1)), 100);
+    assert_eq!(call(&mut world, 0, Get(1)), 100);
     converge(&mut world);
     assert_eq!([one, two].map(|id| counters(&world, id).snapshots_received), [1, 1]);
 }
@@ -259,11 +253,11 @@ fn two_nodes_have_lost_their_snapshots() {
 fn with_equal_snapshots() -> Cluster {
     let (mut world, _) = durable();
     for round in 0..50 {
-        (0..32).for_each(|at| _ = world.submit(0, Kind::Write, Request::Set(round * 32 + at, 7).encode()));
+        (0..32).for_each(|at| _ = begin(&mut world, 0, Set(round * 32 + at, 7)));
         drain(&mut world, 0, 32);
     }
     (1..=3).for_each(|id| take_snapshot(&mut world, id));
-    world.run_for(Duration::from_millis(30));
+    world.run_for(30 * MS);
     world
 }
 
@@ -276,7 +270,7 @@ fn all_nodes_are_damaged_at_different_chunks_of_one_snapshot() {
     (1..=3).for_each(|id| world.kill(id));
     (1..=3).for_each(|id| world.start(id));
     assert!((1..=3).all(|id| world.node(id).unwrap().damaged_at().is_some()));
-    assert_eq!(call(&mut world, 0, Request::Get(1599)), 7);
+    assert_eq!(call(&mut world, 0, Get(1599)), 7);
     converge(&mut world);
 }
 
@@ -289,37 +283,38 @@ fn a_damaged_snapshot_does_not_hide_an_intact_one() {
     assert!([1, 2].into_iter().all(|id| world.host_mut(id).volume_mut().damage_snapshot(0)));
     (1..=3).for_each(|id| world.kill(id));
     (1..=3).for_each(|id| world.start(id));
-    assert_eq!(call(&mut world, 0, Request::Get(1599)), 7);
+    assert_eq!(call(&mut world, 0, Get(1599)), 7);
     converge(&mut world);
 }
 
-#[test]
-fn a_compacted_entry_is_replaced_by_a_snapshot() {
+/// Returns a cluster, its leader, a damaged follower, and the index of the damaged entry. The other
+/// nodes have taken snapshots after that entry.
+fn damaged_behind_snapshots() -> (Cluster, u16, u16, LogIndex) {
     let (mut world, leader) = durable();
     let (damaged, other) = others(leader);
     let index = write(&mut world, 0);
     damage(&mut world, damaged, index);
     add(&mut world, 100, 0);
     [leader, other].into_iter().for_each(|id| take_snapshot(&mut world, id));
-    world.run_for(Duration::from_millis(30));
+    world.run_for(30 * MS);
+    (world, leader, damaged, index)
+}
+
+#[test]
+fn a_compacted_entry_is_replaced_by_a_snapshot() {
+    let (mut world, leader, damaged, index) = damaged_behind_snapshots();
     world.kill(leader);
     start_damaged(&mut world, damaged, index);
-    assert_eq!(call(&mut world, 0, Request::Get(1)), 101);
+    assert_eq!(call(&mut world, 0, Get(1)), 101);
     converge(&mut world);
 }
 
 /// The checkers fail if the node reports the snapshot before its journal has recorded it.
 #[test]
 fn a_repaired_node_reports_its_snapshot_only_when_its_journal_has_it() {
-    let (mut world, leader) = durable();
-    let (damaged, other) = others(leader);
-    let index = write(&mut world, 0);
-    damage(&mut world, damaged, index);
-    add(&mut world, 100, 0);
-    [leader, other].into_iter().for_each(|id| take_snapshot(&mut world, id));
-    world.run_for(Duration::from_millis(30));
+    let (mut world, leader, damaged, index) = damaged_behind_snapshots();
     // Several heartbeats arrive during each sync, and the leader then says that the node is behind.
-    let slow = DiskConfig { latency: Duration::from_millis(40), jitter: Duration::ZERO };
+    let slow = DiskConfig { latency: 40 * MS, jitter: Duration::ZERO };
     world.host_mut(damaged).volume_mut().set_speed(slow);
     start_damaged(&mut world, damaged, index);
     assert!(world.run_until(SECOND * 5, |world| last(world, damaged) == last(world, leader)));

@@ -11,17 +11,17 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, LogIndex, NodeId, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use r2p2::wire::{Header, Packet};
-use simulator::registers::Request::{Add, Get};
+use simulator::registers::Request::Add;
 use simulator::world::Program;
 use simulator::{Party, Registers, World, WorldConfig};
+
+use crate::common::{MS, SECOND};
 
 /// The register whose behaviour the programs change.
 const CHANGED: u64 = 9;
 
 /// The build that panics on an addition to that register.
 const PANICKING: u64 = 13;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn nodes_that_all_get_a_changed_program_stop_and_can_go_back() {
@@ -35,7 +35,7 @@ fn nodes_that_all_get_a_changed_program_stop_and_can_go_back() {
         assert!(changed.is_by_upgrade());
         assert_eq!((changed.equal_at() + 1, changed.index()), (index, index));
         c.restart_all(1, None);
-        assert_eq!(c.s.client(0).value(Add(CHANGED, 1)), 2);
+        assert_eq!(c.s.add(CHANGED, 1), 2);
         c.s.converge();
     }
 }
@@ -66,7 +66,7 @@ fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
     let refused = c.s.command(|node, now| node.skip_entry(now, index, 0)).unwrap_err().to_string();
     assert!(refused.contains("a majority executed it"), "{refused}");
     c.restart_all(1, None);
-    assert_eq!(c.s.client(0).value(Get(CHANGED)), 1);
+    assert_eq!(c.s.get(CHANGED), 1);
 }
 
 #[test]
@@ -83,11 +83,11 @@ fn a_node_that_is_asked_to_stop_stores_the_hash_of_its_last_reply() {
     let mut c = Cluster::new(3, |_| {});
     let [leader, ..] = c.s.cast::<3>();
     // The first write begins a period, so the second one has no hash of its own.
-    c.s.client(0).value(Add(1, 1));
-    c.s.client(0).value(Add(CHANGED, 1));
+    c.s.add(1, 1);
+    c.s.add(CHANGED, 1);
     assert!(!c.s.store_last_hash(leader));
-    assert!(c.s.run_until(Duration::from_millis(20), |world| world.store_last_hash(leader)));
-    c.s.run_for(Duration::from_millis(20));
+    assert!(c.s.run_until(20 * MS, |world| world.store_last_hash(leader)));
+    c.s.run_for(20 * MS);
     c.restart(leader, 2, None);
     c.until_one_stops();
 }
@@ -96,11 +96,11 @@ fn a_node_that_is_asked_to_stop_stores_the_hash_of_its_last_reply() {
 #[test]
 fn an_unverified_state_causes_no_reply_no_snapshot_and_no_new_version() {
     let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 4);
-    c.s.client(0).value(Add(1, 1));
+    c.s.add(1, 1);
     c.s.client(1).value(Add(1, 1));
     let lost = c.s.lose("response").to(Party::Client(1));
     c.s.client(1).begin(Add(CHANGED, 1));
-    (0..40).for_each(|_| _ = c.s.client(0).value(Add(1, 1)));
+    (0..40).for_each(|_| _ = c.s.add(1, 1));
     c.s.run_for(SECOND);
     for id in c.all() {
         let settings = c.s.host_mut(id).settings_mut();
@@ -125,7 +125,7 @@ fn an_unverified_state_causes_no_reply_no_snapshot_and_no_new_version() {
         (settings.program, settings.service_delay) = (0, Duration::ZERO);
     }
     c.restart_all(1, None);
-    assert_eq!(c.s.client(0).value(Get(CHANGED)), 1);
+    assert_eq!(c.s.get(CHANGED), 1);
     c.until_healthy();
 }
 
@@ -137,7 +137,7 @@ fn an_accepted_change_is_not_asked_again_and_hides_no_later_one() {
         c.restart_all(2, None);
         let index = c.until_one_stops().index();
         c.restart_all(2, Some(index));
-        assert_eq!(c.s.client(0).value(Get(CHANGED)), 2);
+        assert_eq!(c.s.get(CHANGED), 2);
         c.until_healthy();
         c.restart_all(2, None);
         c.until_healthy();
@@ -161,7 +161,7 @@ fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leade
     c.s.until("a dispute", |world| status(world, leader).unwrap().disputed_at.is_some());
     c.until_healthy();
     // Node 1 has doubled all three writes, and node 3 only the last one.
-    assert_eq!(c.s.client(0).value(Get(CHANGED)), 7 - u64::from(leader));
+    assert_eq!(c.s.get(CHANGED), 7 - u64::from(leader));
     c.restart_all(2, None);
     c.until_healthy();
 }
@@ -258,7 +258,7 @@ fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
         (limits.window_entries_max, limits.retention.entries_max) = (4, 4);
     });
     for _ in 0..3 {
-        (0..40).for_each(|_| _ = c.s.client(0).value(Add(1, 1)));
+        (0..40).for_each(|_| _ = c.s.add(1, 1));
         c.all().filter(|id| *id != kept).for_each(|id| _ = c.s.take_snapshot(id));
         c.s.run_for(SECOND);
     }
@@ -303,7 +303,7 @@ impl Cluster {
     fn new(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
         let factor = Rc::new(Cell::new(1));
         let setup = Scenario::cluster(nodes).clients(2).with(|config| config.client.give_up = 60 * SECOND).with(change);
-        let setup = setup.with(|config| config.node.durable = true);
+        let setup = setup.durable();
         let s = setup.of_programs(vec![Scaling::<1>::program(&factor), Scaling::<2>::program(&factor)]);
         let mut cluster = Self { s, factor };
         cluster.all().for_each(|id| cluster.s.exempt_state(id));
@@ -318,7 +318,7 @@ impl Cluster {
 
     /// Adds 1 to a register, and waits until the hash of that entry is stored. Returns its index.
     fn write(&mut self, register: u64) -> LogIndex {
-        self.s.client(0).value(Add(register, 1));
+        self.s.add(register, 1);
         let index = self.s.last(self.s.leader().expect("a leader has ordered the write"));
         self.s.run_for(SECOND);
         index

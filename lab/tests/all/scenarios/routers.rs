@@ -1,13 +1,12 @@
 //! Workers behind a router (protocol.md §9).
 
-use std::time::Duration;
-
 use hovercraft_core::Mode;
 use hovercraft_multicast::router::RouterConfig;
 use lab::Scenario;
 use lab::scenario::Setup;
 use r2p2::wire::Policy;
-use simulator::registers::Request::Add;
+
+use crate::common::MS;
 
 /// One worker behind a router, and a client without a session.
 pub(super) fn one_worker() -> Setup {
@@ -32,10 +31,10 @@ fn a_worker_stays_although_its_last_process_leaves_late() {
     assert_eq!(leaving.hits(), 1);
     s.kill(1);
     s.start(1);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.release(&leaving);
-    s.run_for(Duration::from_millis(1));
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(MS);
+    assert_eq!(s.add(1, 1), 1);
 }
 
 /// §9 [A late registration displaces the successor, and the farewell then removes it.] The swarm
@@ -51,9 +50,9 @@ fn a_late_registration_of_a_dead_worker_does_not_displace_its_successor() {
     s.kill(1);
     s.stop(&late);
     s.start(1);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     s.release(&late);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     assert_eq!(s.router().map(|router| router.workers().count()), Some(1));
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
 }

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use hovercraft_multicast::gateway::GatewayConfig;
-use r2p2::client::Kind;
 use simulator::registers::Request;
 use simulator::world::Rotation;
 use simulator::{Party, World};
 
-use crate::common::{call, cluster, converge};
+use crate::common::{begin, call, cluster, converge};
 
 /// Three durable nodes behind a gateway, with a client that has written once.
 fn sealed() -> World {
@@ -43,7 +42,7 @@ fn a_client_is_served_during_a_replacement_of_keys_only_if_it_gets_a_new_key() {
     assert_eq!(call(&mut world, 0, Request::Add(0, 1)), 3);
     world.install_keys(Party::Client(1));
     take(&mut world, Rotation::Drop);
-    world.submit(0, Kind::Write, Request::Add(0, 100).encode());
+    begin(&mut world, 0, Request::Add(0, 100));
     world.run_for(Duration::from_millis(300));
     assert!(!world.has_completions_of(0) && world.counter_totals()["protector_refused_unknown_key"] > 0);
     assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 4);

@@ -8,7 +8,7 @@ use lab::overload::{Experiment, Flow, Pace, Setup};
 use simulator::registers::Request::Add;
 use simulator::{NetworkConfig, Party, WorldConfig};
 
-const MS: Duration = Duration::from_millis(1);
+use crate::common::MS;
 
 /// Three nodes with two clients, of which the second has an open session.
 fn cluster(change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {

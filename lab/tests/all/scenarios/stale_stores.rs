@@ -8,8 +8,10 @@ use lab::Scenario;
 use lab::scenario::Rule;
 use simulator::registers::Request::{Add, Get};
 
+use crate::common::{MS, SECOND};
+
 fn cluster() -> Scenario {
-    Scenario::cluster(3).with(|config| config.node.durable = true).registers()
+    Scenario::cluster(3).durable().registers()
 }
 
 fn is_outdated(s: &Scenario, id: u16) -> bool {
@@ -22,13 +24,13 @@ fn is_outdated(s: &Scenario, id: u16) -> bool {
 fn a_node_with_a_stale_store_joins_as_a_new_member() {
     let mut s = cluster();
     let [_, other, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
     s.kill(other);
     let copy = s.host(other).volume().copy();
     s.start(other);
     // The copy lacks this one write.
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     s.converge();
     s.kill(other);
     s.put_back_data(other, copy);
@@ -41,7 +43,7 @@ fn a_node_with_a_stale_store_joins_as_a_new_member() {
         world.members_settled() && world.members().is_some_and(|all| all.voters().count() == 3)
     });
     s.converge();
-    assert_eq!(s.client(0).value(Get(1)), 2);
+    assert_eq!(s.get(1), 2);
 }
 
 /// How the data of a node is copied in [`lose_a_write_after_a_start`].
@@ -58,10 +60,10 @@ const OF_STOPPED_FOLLOWER: Copying = Copying { nodes: 3, of_leader: false, while
 /// as it has accepted the new process, and the other nodes commit a write. Then all nodes stop, and
 /// the copy is put back. Returns the node with the copy, and the minority.
 fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
-    let mut s = Scenario::cluster(copying.nodes).with(|config| config.node.durable = true).registers();
+    let mut s = Scenario::cluster(copying.nodes).durable().registers();
     let leader = s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    s.run_for(Duration::from_millis(300));
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(300 * MS);
     let mut followers = (1..=copying.nodes).filter(|id| *id != leader);
     let forgets = if copying.of_leader { leader } else { followers.next().unwrap() };
     let absent: Vec<u16> = followers.take(usize::from(copying.nodes / 2)).collect();
@@ -74,7 +76,7 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
         peer_hello_acks.iter().all(|peer_hello_ack| peer_hello_ack.hits() > 0)
     });
     absent.iter().for_each(|id| s.kill(*id));
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     s.running().into_iter().for_each(|id| s.kill(id));
     s.put_back_data(forgets, copy);
     (s, forgets, absent)
@@ -85,12 +87,12 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
 #[track_caller]
 fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
     absent.iter().chain([&forgets]).for_each(|id| s.start(*id));
-    s.run_for(Duration::from_millis(500));
+    s.run_for(500 * MS);
     assert_eq!(s.leader(), None, "nodes without the write must not lead");
     s.heal();
     s.until("the stale store is noticed", |world| world.node(forgets).is_some_and(|node| node.stale_store().is_some()));
     (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.start(id));
-    assert_eq!(s.client(0).value(Get(1)), 2);
+    assert_eq!(s.get(1), 2);
     s.until("the stale store is given up", |world| {
         matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
     });
@@ -114,7 +116,7 @@ fn a_stale_store_is_noticed_after_several_starts() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     for _ in 0..5 {
         s.start(forgets);
-        s.run_for(Duration::from_millis(10));
+        s.run_for(10 * MS);
         s.kill(forgets);
     }
     the_write_survives(&mut s, forgets, &absent);
@@ -139,9 +141,9 @@ fn a_stale_store_is_refused_before_it_votes_although_datagrams_are_lost() {
     let queries = s.lose("members_query").from(forgets);
     s.start(forgets);
     // The stale store withholds its vote for 20 ticks of 1 ms.
-    s.run_for(Duration::from_millis(10));
+    s.run_for(10 * MS);
     s.stop(&queries);
-    s.run_for(Duration::from_millis(8));
+    s.run_for(8 * MS);
     assert!(queries.hits() > 0 && is_outdated(&s, forgets));
 }
 
@@ -157,16 +159,16 @@ fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
     });
     s.request_transfer(Some(4)).unwrap();
     s.until("it leads", |world| world.leader() == Some(4));
-    s.run_for(Duration::from_millis(300));
+    s.run_for(300 * MS);
     s.kill(lags);
     // The follower learns the membership from the old members first.
     let queries = s.lose("members_query").from(lags).to(4);
     s.start(lags);
-    s.run_for(Duration::from_millis(50));
+    s.run_for(50 * MS);
     assert_eq!(s.node(lags).unwrap().membership().voters().count(), 3);
     s.stop(&queries);
     s.stop(&appends);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
 }
 
@@ -175,7 +177,7 @@ fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
 fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     let mut s = cluster();
     let [leader, first, second] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
     let appends = s.lose("append").from(leader);
     s.client(0).begin(Add(1, 1));
@@ -183,7 +185,7 @@ fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     [first, second].into_iter().for_each(|id| s.kill(id));
     s.until("the leader steps down", |world| world.leader().is_none());
     s.recover(leader).unwrap();
-    let outcome = s.client(0).end_within(Duration::from_secs(20), 1).remove(0).outcome;
+    let outcome = s.client(0).end_within(20 * SECOND, 1).remove(0).outcome;
     assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
 }
 
@@ -192,11 +194,11 @@ fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
 fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
     let mut s = cluster();
     let [leader, first, second] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
     let appends = s.lose("append").from(leader);
     (0..3).for_each(|_| _ = s.client(0).begin(Add(1, 1)));
-    s.run_for(Duration::from_millis(5));
+    s.run_for(5 * MS);
     assert!(appends.hits() > 0);
     [first, second].into_iter().for_each(|id| s.kill(id));
     s.until("the leader steps down", |world| world.leader().is_none());
@@ -207,7 +209,7 @@ fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
         s.start_with(id, simulator::world::Launch { join: true, ..Default::default() });
         s.until("the node has joined", |world| world.node(id).is_some() && world.members_settled());
     }
-    for ended in s.client(0).end_within(Duration::from_secs(20), 3) {
+    for ended in s.client(0).end_within(20 * SECOND, 3) {
         assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
     }
 }
@@ -217,15 +219,15 @@ fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
 fn a_stale_store_hears_members_that_have_restarted_since() {
     let mut s = cluster();
     let [first, forgets, second] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let copy = s.host(forgets).volume().copy();
     for id in [first, second] {
         s.kill(id);
         s.start(id);
-        s.run_for(Duration::from_millis(200));
+        s.run_for(200 * MS);
     }
     s.kill(forgets);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     s.put_back_data(forgets, copy);
     s.start(forgets);
     s.until("the stale store is given up", |world| {
@@ -238,7 +240,7 @@ fn a_stale_store_hears_members_that_have_restarted_since() {
 fn many_restarts_of_complete_data_are_no_stale_store() {
     let mut s = cluster();
     let [_, restarts, away] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.kill(away);
     for n in 0..STARTS_MAX as u64 + 5 {
         s.kill(restarts);
@@ -247,8 +249,8 @@ fn many_restarts_of_complete_data_are_no_stale_store() {
         s.run_for(Duration::from_micros(100 * (n % 8)));
     }
     s.start(away);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
-    s.run_for(Duration::from_millis(200));
+    assert_eq!(s.add(1, 1), 2);
+    s.run_for(200 * MS);
     assert!((1..=3).all(|id| !is_outdated(&s, id)));
     s.converge();
 }
@@ -259,22 +261,22 @@ fn many_restarts_of_complete_data_are_no_stale_store() {
 fn a_node_with_a_stale_store_elects_no_leader() {
     let mut s = cluster();
     let [leader, forgets, absent] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
     let copy = s.host(forgets).volume().copy();
     s.kill(absent);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(s.add(1, 1), 2);
     s.kill(forgets);
     s.put_back_data(forgets, copy);
     s.start(forgets);
-    s.run_for(Duration::from_millis(5));
+    s.run_for(5 * MS);
     s.kill(leader);
     s.start(absent);
-    s.run_for(Duration::from_secs(2));
+    s.run_for(2 * SECOND);
     assert!(is_outdated(&s, forgets));
     assert_eq!(s.leader(), None, "nodes without the write must not lead");
     s.start(leader);
-    assert_eq!(s.client(0).value(Get(1)), 2);
+    assert_eq!(s.get(1), 2);
 }
 
 /// §7.5 [late votes elect the second process in the term of the first]: both have the same boot id.
@@ -292,7 +294,7 @@ fn a_node_with_a_stale_store_inherits_no_votes() {
     let asked = s.lose("vote").from(1);
     s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
     s.release(&votes);
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     assert_eq!(s.term(1), 0, "the second process must not become a candidate");
 }
 
@@ -301,13 +303,13 @@ fn a_node_with_a_stale_store_inherits_no_votes() {
 fn a_stale_store_is_found_after_a_restart_of_all_nodes() {
     let mut s = cluster();
     let [leader, forgets, witness] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.converge();
     let copy = s.host(forgets).volume().copy();
     // The witness learns how much the other follower has stored, but not the write itself.
     let appends = s.lose("append|bodies").to(witness);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
-    s.run_for(Duration::from_millis(300));
+    assert_eq!(s.add(1, 1), 2);
+    s.run_for(300 * MS);
     for id in 1..=3 {
         s.kill(id);
     }
@@ -315,10 +317,10 @@ fn a_stale_store_is_found_after_a_restart_of_all_nodes() {
     s.put_back_data(forgets, copy);
     s.start(witness);
     s.start(forgets);
-    s.run_for(Duration::from_secs(2));
+    s.run_for(2 * SECOND);
     assert!(is_outdated(&s, forgets) && s.leader().is_none());
     s.start(leader);
-    assert_eq!(s.client(0).value(Get(1)), 2);
+    assert_eq!(s.get(1), 2);
     s.until("the stale store is given up", |world| world.host(forgets).stopped().is_some());
 }
 
@@ -330,8 +332,8 @@ fn after_a_power_failure_an_operator_decides() {
     let all = s.cast::<3>();
     let mut copies = Vec::new();
     for (id, n) in all.into_iter().zip(1..) {
-        assert_eq!(s.client(0).value(Add(1, 1)), n);
-        s.run_for(Duration::from_millis(300));
+        assert_eq!(s.add(1, 1), n);
+        s.run_for(300 * MS);
         copies.push((id, s.host(id).volume().copy()));
     }
     for (id, copy) in copies {
@@ -341,14 +343,14 @@ fn after_a_power_failure_an_operator_decides() {
     for id in all {
         s.start(id);
     }
-    s.run_for(Duration::from_secs(5));
+    s.run_for(5 * SECOND);
     let [oldest, older, newest] = all;
     assert_eq!([oldest, older, newest].map(|id| is_outdated(&s, id)), [true, true, false]);
     assert_eq!(s.leader(), None);
     s.recover(newest).unwrap();
     // The sessions end with the earlier timeline.
     assert_eq!(s.client(0).call(Get(1)), r2p2::client::Outcome::Expired);
-    assert_eq!(s.client(0).value(Get(1)), 3);
+    assert_eq!(s.get(1), 3);
 }
 
 /// Late messages of an earlier process are no evidence against the present one.
@@ -356,20 +358,20 @@ fn after_a_power_failure_an_operator_decides() {
 fn late_messages_of_an_earlier_process_stop_no_node() {
     let mut s = cluster();
     let [leader, other, _] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     let held = s.hold("append_ack|members_query|state_hash").from(other);
     for n in 2..=5 {
-        assert_eq!(s.client(0).value(Add(1, 1)), n);
+        assert_eq!(s.add(1, 1), n);
     }
     s.stop(&held);
     s.kill(other);
     s.start(other);
     for n in 6..=9 {
-        assert_eq!(s.client(0).value(Add(1, 1)), n);
+        assert_eq!(s.add(1, 1), n);
     }
-    s.run_for(Duration::from_millis(300));
+    s.run_for(300 * MS);
     s.release(&held);
-    s.run_for(Duration::from_millis(300));
+    s.run_for(300 * MS);
     assert!(s.counters(leader).peer_messages_ignored_no_peer_hello > 0);
     assert_eq!((s.host(other).stopped(), is_outdated(&s, other)), (None, false));
     s.converge();
@@ -380,15 +382,15 @@ fn late_messages_of_an_earlier_process_stop_no_node() {
 fn a_restarted_node_votes_when_all_members_have_confirmed_its_data() {
     let mut s = cluster();
     let [leader, other, third] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.kill(leader);
     s.kill(other);
     let replies = s.lose("peer_hello_ack").to(other);
     s.start(other);
-    s.run_for(Duration::from_millis(10));
+    s.run_for(10 * MS);
     let early = s.counters(other);
     s.stop(&replies);
     s.until("the others elect a leader", |world| world.leader().is_some());
     assert!(early.votes_unconfirmed > 0, "n{third} has asked for a vote");
-    assert_eq!(s.client(0).value(Get(1)), 1);
+    assert_eq!(s.get(1), 1);
 }

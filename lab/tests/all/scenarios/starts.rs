@@ -1,17 +1,16 @@
 //! The start of a node over the network (protocol.md §7.5), and the backups of several timelines.
 
-use std::time::Duration;
-
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::operator::{ConfiguredNode, InitError};
 use hovercraft_core::start::restore::{BackupPlace, latest};
 use lab::Scenario;
-use simulator::registers::Request::{Add, Get};
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::world::{Launch, request_address};
 use simulator::{Party, World};
+
+use crate::common::{MS, SECOND, US};
 
 fn has_voters(world: &World, count: usize) -> bool {
     world.members_settled()
@@ -43,12 +42,12 @@ fn waiting() -> Scenario {
 fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, InitError> {
     let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: false };
     let (nodes, mut terminal) = (Vec::from_iter((1..=s.config().nodes).map(node)), Terminal::new(Purpose::Members));
-    terminal.start(s, "init", None, async move |operator| operator.init(&nodes, without, Duration::from_secs(5)).await);
+    terminal.start(s, "init", None, async move |operator| operator.init(&nodes, without, 5 * SECOND).await);
     loop {
         if let Some(result) = terminal.poll(s) {
             return result;
         }
-        s.run_for(Duration::from_millis(1));
+        s.run_for(MS);
     }
 }
 
@@ -59,18 +58,18 @@ fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
         let setup = Scenario::cluster(first)
             .with(|config| (config.node.durable, config.spares, config.operators) = (true, all - first, 1));
         let mut s = setup.registers();
-        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.add(1, 1), 1);
         (first + 1..=all).for_each(|id| s.start_with(id, Launch::default()));
         s.until("the cluster has grown", |world| has_voters(world, all.into()));
         let others: Vec<u16> = (1..=all).filter(|id| !wiped.contains(id)).collect();
         others.iter().for_each(|id| s.pause(*id));
         wiped.iter().for_each(|id| wipe(&mut s, *id));
-        s.run_for(Duration::from_secs(2));
+        s.run_for(2 * SECOND);
         assert_eq!(s.running(), others);
         others.iter().for_each(|id| s.resume(*id));
         if all > 3 || first == 1 {
             s.until("the nodes have returned", |world| has_voters(world, all.into()));
-            assert_eq!(s.client(0).value(Get(1)), 1);
+            assert_eq!(s.get(1), 1);
         }
         assert!(matches!(init(&mut s, &[]), Err(InitError::HasData(NodeId(1)))));
     }
@@ -80,7 +79,7 @@ fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
 #[test]
 fn init_fails_while_a_node_is_silent() {
     let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     s.isolate(1, &[]);
     [2, 3].into_iter().for_each(|id| restart(&mut s, id));
     assert!(matches!(init(&mut s, &[]), Err(InitError::Silent(silent)) if silent == [NodeId(1)]));
@@ -95,7 +94,7 @@ fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
     s.start_with(2, Launch::default());
     s.until("the cluster has grown", |world| has_voters(world, 2));
     restart(&mut s, 1);
-    s.run_for(Duration::from_secs(1));
+    s.run_for(SECOND);
     assert!(matches!(init(&mut s, &[]), Err(InitError::HearsData(NodeId(1)))));
 }
 
@@ -106,7 +105,7 @@ fn init_begins_without_a_minority() {
     s.kill(1);
     s.permit_cluster();
     init(&mut s, &[NodeId(1)]).unwrap();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     restart(&mut s, 1);
     s.until("the node runs", |world| has_voters(world, 3));
     assert_eq!(s.node(1).unwrap().me().incarnation().0, 1);
@@ -121,12 +120,11 @@ fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
     let operator = Party::Client(1);
     let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: false };
     let mut terminal = Terminal::new(Purpose::Members);
-    terminal.start(&mut s, "init", None, async move |operator| {
-        operator.init(&[1, 2, 3].map(node), &[], Duration::from_secs(5)).await
-    });
+    terminal
+        .start(&mut s, "init", None, async move |operator| operator.init(&[1, 2, 3].map(node), &[], 5 * SECOND).await);
     while s.running().is_empty() {
         terminal.poll(&mut s);
-        s.run_for(Duration::from_micros(100));
+        s.run_for(100 * US);
     }
     (1..=3).for_each(|id| s.block(operator, Party::Node(id)));
     assert_eq!(s.running(), [1]);
@@ -148,11 +146,11 @@ fn a_learner_without_data_stays_a_learner() {
 /// §7.5 [the node takes the identity that its lost disk had]
 #[test]
 fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
-    let mut s = Scenario::cluster(5).with(|config| config.node.durable = true).registers();
+    let mut s = Scenario::cluster(5).durable().registers();
     let [deposed, wiped, ..] = s.cast::<5>();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
     // Its clock stands still, so it leads for itself while the others replace a member.
-    s.set_clock_back(Party::Node(deposed), Duration::from_secs(100));
+    s.set_clock_back(Party::Node(deposed), 100 * SECOND);
     s.isolate(deposed, &[]);
     wipe(&mut s, wiped);
     s.until("the second incarnation votes", |world| world.node(wiped).is_some() && world.members_settled());
@@ -160,12 +158,12 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     let others: Vec<u16> = (1..=5).filter(|id| ![deposed, wiped].contains(id)).collect();
     others.iter().for_each(|id| s.isolate(*id, &others));
     wipe(&mut s, wiped);
-    s.run_for(Duration::from_millis(100));
+    s.run_for(100 * MS);
     s.heal();
     s.let_clocks_run();
     s.until("the node runs", |world| world.node(wiped).is_some());
     assert_eq!(s.node(wiped).unwrap().me().incarnation().0, 3);
-    assert_eq!(s.client(0).value(Get(1)), 1);
+    assert_eq!(s.get(1), 1);
 }
 
 /// §3.7 [a restore takes a backup from before an earlier restore, because its index is higher]
@@ -178,7 +176,7 @@ fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
     };
     let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
     let first = backup(&mut s);
-    (1..=20).for_each(|n| assert_eq!(s.client(0).value(Add(1, 1)), n));
+    (1..=20).for_each(|n| assert_eq!(s.add(1, 1), n));
     let second = backup(&mut s);
     (1..=3).for_each(|id| restart(&mut s, id));
     s.permit_cluster();

@@ -1,7 +1,5 @@
 //! Messages with a false sender, and messages corrupted on the way (protocol.md §6.12, §7.5).
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
@@ -9,6 +7,8 @@ use lab::Scenario;
 use r2p2::Address;
 use simulator::registers::Request::Add;
 use simulator::world::peer_address;
+
+use crate::common::{MS, US};
 
 /// §7.5: messages of a second process with a known node id are refused, and the process is told.
 #[test]
@@ -18,7 +18,7 @@ fn a_second_process_with_a_known_node_id_is_refused() {
     // Only the second process acknowledges the new entry. This must not commit it.
     s.lose("append");
     s.client(0).begin(Add(1, 1));
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     let (last, commit) = (s.last(leader), s.commit(leader));
     assert!(commit < last);
     let ack = AppendAck { matched: last, applied: commit, commit, ..AppendAck::default() };
@@ -29,7 +29,7 @@ fn a_second_process_with_a_known_node_id_is_refused() {
     assert_eq!(s.client(0).values(1), [1]);
     // The refusal names the boot id that it is meant for, so the process that the group knows
     // continues.
-    s.run_for(Duration::from_millis(50));
+    s.run_for(50 * MS);
     assert_eq!(s.host(twin).stopped(), None);
     s.converge();
 }
@@ -40,7 +40,7 @@ fn a_second_process_with_a_known_node_id_is_refused() {
 fn spoofed_acknowledgements_are_counted_and_commit_nothing() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
-    s.run_for(Duration::from_millis(10));
+    s.run_for(10 * MS);
     let commit = s.commit(leader);
     let inflated = AppendAck { matched: 1 << 40, applied: 1 << 40, ..AppendAck::default() };
     acknowledge(&mut s, leader, "10.9.9.9:777".parse().unwrap(), other, 1, inflated);
@@ -56,10 +56,10 @@ fn spoofed_acknowledgements_are_counted_and_commit_nothing() {
     let matched = r2p2::wire::HEADER_LEN + hovercraft_core::message::ENVELOPE_LEN + 2;
     packet[matched..matched + 8].copy_from_slice(&(1u64 << 40).to_be_bytes());
     s.send_raw(peer_address(other), peer_address(leader), packet.into());
-    s.run_for(Duration::from_micros(100));
+    s.run_for(100 * US);
     assert_eq!(s.counters(leader).acks_ignored_beyond_log, 1);
     assert_eq!(s.commit(leader), commit);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
 }
 
 /// §6.12: packets from a member's address may be forged or corrupted.
@@ -73,11 +73,11 @@ fn garbage_from_a_members_address_is_counted_and_harmless() {
     for packet in not_r2p2.into_iter().chain(not_ours) {
         s.send_raw(peer_address(other), peer_address(leader), Bytes::copy_from_slice(packet));
     }
-    s.run_for(Duration::from_millis(1));
+    s.run_for(MS);
     let counters = s.counters(leader);
     assert_eq!(counters.peer_packets_malformed, not_r2p2.len() as u64);
     assert_eq!(counters.peer_messages_ignored_malformed, not_ours.len() as u64);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.add(1, 1), 1);
 }
 
 /// Sends the leader an acknowledgement in its own term that claims to come from node `id`.
@@ -87,5 +87,5 @@ fn acknowledge(s: &mut Scenario, leader: u16, from: Address, id: u16, boot_id: u
     let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
     packet.extend_from_slice(&Message::AppendAck(ack).emit(&envelope));
     s.send_raw(from, peer_address(leader), packet.into());
-    s.run_for(Duration::from_micros(100));
+    s.run_for(100 * US);
 }

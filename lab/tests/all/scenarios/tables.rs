@@ -1,7 +1,5 @@
 //! Nodes that lose their tables, or have no room for new ones (protocol.md §7.18, §7.19).
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use hovercraft_core::service::{BoxError, decode, encode};
 use hovercraft_core::table::ByteTable;
@@ -11,10 +9,8 @@ use r2p2::client::Kind;
 use simulator::World;
 use simulator::world::Squeeze;
 
-use super::disks::counters;
-use crate::common::{config_of, converge, drain};
+use crate::common::{MS, SECOND, config_of, converge, counters, drain};
 
-const SECOND: Duration = Duration::from_secs(1);
 /// Number of entries after which a checkpoint is due. The journal keeps eight times as many.
 const CHECKPOINT_AFTER: usize = 5;
 
@@ -61,7 +57,7 @@ fn write(world: &mut World, count: usize) {
     for key in 0..count {
         world.submit(0, Kind::Write, vec![key as u8; 20]);
         drain(world, 0, 1);
-        world.run_for(Duration::from_millis(2));
+        world.run_for(2 * MS);
     }
 }
 

@@ -8,9 +8,9 @@ use hovercraft_core::service::encode;
 use r2p2::client::Kind;
 use simulator::Party;
 
-use super::desk::{Answer, MS, Office, Request, call, desk, last_index, office, submit};
+use super::desk::{Answer, Office, Request, call, desk, last_index, office, submit};
+use crate::common::{MS, SECOND};
 
-const SECOND: Duration = Duration::from_secs(1);
 const YEAR_S: i64 = 365 * 24 * 3600;
 
 fn durable(seed: u64) -> Office {

@@ -11,7 +11,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::{NetworkConfig, Party};
 
-use super::desk::{Answer, MS, Note, Office, Request, call, desk, last_index, notes, office, submit};
+use super::desk::{Answer, Note, Office, Request, call, desk, last_index, notes, office, submit};
+use crate::common::{MS, SECOND};
 
 #[test]
 fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
@@ -28,7 +29,7 @@ fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
     // The acknowledgement is the last entry.
     world.run_for(100 * MS);
     let last = last_index(&world);
-    world.run_for(Duration::from_secs(20));
+    world.run_for(20 * SECOND);
     assert_eq!((last_index(&world), world.events(0)), (last, vec![]), "an idle cluster writes nothing");
 }
 
@@ -282,7 +283,7 @@ fn random(seed: u64, mut each: impl FnMut(&mut Office, &mut SmallRng)) -> Office
     for id in (1..=3).filter(|id| world.node(*id).is_none()).collect::<Vec<_>>() {
         world.start(id);
     }
-    world.run_for(Duration::from_secs(8));
+    world.run_for(8 * SECOND);
     world
 }
 

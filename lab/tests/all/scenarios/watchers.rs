@@ -16,7 +16,7 @@ use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 use simulator::{Party, World, WorldConfig};
 
-use super::desk::MS;
+use crate::common::MS;
 
 const WATCHER: usize = 0;
 const WRITER: usize = 1;

@@ -11,7 +11,7 @@ use lab::overload::{self, Experiment, Pace};
 use r2p2::client::{Kind, Outcome};
 use simulator::{NetworkConfig, Party, WorldConfig};
 
-const MS: Duration = Duration::from_millis(1);
+use crate::common::{MS, last};
 
 /// A service whose state is so many bytes that never change.
 struct Ballast(usize);
@@ -182,9 +182,7 @@ fn a_node_that_catches_up_leaves_room_for_clients() {
 /// clients must keep a part of their rate while it catches up, and get all of it back afterwards.
 #[test]
 fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
-    let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
-    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
-    (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
+    let setup = narrow_links();
     let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(1000.0))]);
     let leader = experiment.world().leader().expect("an experiment begins with a leader");
     let away = leader % 3 + 1;
@@ -193,7 +191,7 @@ fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
     experiment.world_mut().start(away);
     let second = |_| {
         let span = experiment.offer(&flows, 1000 * MS);
-        let last = |id| experiment.world().node(id).expect("the node runs").consensus().log().last();
+        let last = |id| last(experiment.world(), id);
         (experiment.measure(&span, 0).answered(), last(leader) - last(away))
     };
     let seconds: Vec<_> = (0..11).map(second).collect();
@@ -209,9 +207,7 @@ fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
 /// a quarter of the link.
 #[test]
 fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
-    let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
-    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
-    (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
+    let setup = narrow_links();
     let mut experiment = Experiment::new(&setup);
     let leader = experiment.world().leader().expect("an experiment begins with a leader");
     let away = leader % 3 + 1;
@@ -227,7 +223,7 @@ fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
     experiment.offer(&[setup.flow(Pace::Rate(40.0))], 1500 * MS);
     let second = |_| {
         let span = experiment.offer(&[setup.flow(Pace::Rate(150.0))], 1000 * MS);
-        let last = |id| experiment.world().node(id).expect("the node runs").consensus().log().last();
+        let last = |id| last(experiment.world(), id);
         (experiment.measure(&span, 0).answered(), last(leader) - last(away))
     };
     let seconds: Vec<_> = (0..5).map(second).collect();
@@ -267,11 +263,7 @@ fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
 /// §7.1 [each window of pieces goes round all followers]
 #[test]
 fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
-    let mut s =
-        Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
-    let [leader, followers @ ..] = s.cast::<9>();
-    write(&mut s, 1, 0);
-    followers.iter().for_each(|id| _ = s.lose("request").to(*id));
+    let (mut s, leader, followers) = nine_with_deaf_followers();
     for _ in 0..30 {
         write(&mut s, 1, 100);
     }
@@ -283,11 +275,7 @@ fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
 /// §7.1 [the followers pause for 256 ms after they have asked each other]
 #[test]
 fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
-    let mut s =
-        Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
-    let [leader, followers @ ..] = s.cast::<9>();
-    write(&mut s, 1, 0);
-    followers.iter().for_each(|id| _ = s.lose("request").to(*id));
+    let (mut s, leader, followers) = nine_with_deaf_followers();
     for _ in 0..10 {
         let index = s.last(leader) + 1;
         s.client(0).begin((Kind::Write, body(60_000)));
@@ -413,4 +401,22 @@ fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
     s.within(36 * MS, "the follower has the entry", |world| {
         world.node(far).is_some_and(|node| node.consensus().log().last() >= index)
     });
+}
+
+/// Durable nodes behind links of 20 Mbit/s, and 16 clients with requests of 4000 bytes.
+fn narrow_links() -> overload::Setup {
+    let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
+    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
+    (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
+    setup
+}
+
+/// Returns nine nodes, their leader, and the followers, which receive no further requests.
+fn nine_with_deaf_followers() -> (Scenario, u16, [u16; 8]) {
+    let mut s =
+        Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
+    let [leader, followers @ ..] = s.cast::<9>();
+    write(&mut s, 1, 0);
+    followers.iter().for_each(|id| _ = s.lose("request").to(*id));
+    (s, leader, followers)
 }

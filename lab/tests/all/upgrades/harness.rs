@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::common::{config_of, kind_of};
+use crate::common::{MS, SECOND, config_of, kind_of};
 use bytes::Bytes;
 use history::History;
 use history::linearizability::{BUDGET_DEFAULT, Model, check};
@@ -149,7 +149,7 @@ impl Upgrade {
         // Clients never pause, so the latency decides how many operations a test costs.
         config.network.latency = crate::common::jitter(1_000);
         config.clients = 3;
-        config.client.give_up = Duration::from_secs(1000);
+        config.client.give_up = 1000 * SECOND;
         change(&mut config);
         let (clients, journal) = (config.clients, Journal::default());
         let mut programs = vec![Versioned::<1>::program(&journal), Versioned::<2>::program(&journal)];
@@ -192,7 +192,7 @@ impl Upgrade {
                     self.submit(client);
                 }
             }
-            let next = self.world.now() + Duration::from_millis(1);
+            let next = self.world.now() + MS;
             while self.world.step(next.min(end)) && !self.world.has_completions() {}
             self.collect_answers();
         }
@@ -247,7 +247,7 @@ impl Upgrade {
     /// Runs until every node executes by the new version.
     #[track_caller]
     pub(super) fn wait_until_switched(&mut self) {
-        self.run_until(Duration::from_secs(20), |upgrade| {
+        self.run_until(20 * SECOND, |upgrade| {
             let running = upgrade.world.running();
             upgrade.has_switched && running.iter().all(|id| upgrade.executes_by(*id) == 2)
         });
@@ -257,12 +257,12 @@ impl Upgrade {
     /// and the history is linearizable.
     #[track_caller]
     pub(super) fn finish(mut self) {
-        let end = self.world.now() + Duration::from_secs(20);
+        let end = self.world.now() + 20 * SECOND;
         while !self.waiting.is_empty() {
             assert!(self.world.step(end), "not answered: {:?}", self.waiting);
             self.collect_answers();
         }
-        let together = self.world.run_until(Duration::from_secs(20), |world| {
+        let together = self.world.run_until(20 * SECOND, |world| {
             let ids = world.running();
             let view = |id: &u16| world.applier(*id).map(|applier| (applier.applied(), applier.state_hash()));
             ids.iter().all(|id| view(id) == view(&ids[0]))

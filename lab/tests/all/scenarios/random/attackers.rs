@@ -8,7 +8,8 @@ use bytes::Bytes;
 use rand::Rng;
 
 use super::load::{CALLER, PROMPT, burst, tolerates};
-use super::site::{MS, Site, TICK, open};
+use super::site::{Site, TICK, open};
+use crate::common::MS;
 use lab::Scenario;
 use lab::scenario::Rule;
 use simulator::registers::Request::{Add, Get};

@@ -9,7 +9,8 @@ use r2p2::client::{Kind, Outcome, Ticket};
 use rand::Rng;
 
 use super::load::{CALLER, LOADER};
-use super::site::{MS, SECOND, Site};
+use super::site::Site;
+use crate::common::{MS, SECOND};
 use lab::Scenario;
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};

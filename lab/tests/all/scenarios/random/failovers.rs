@@ -5,7 +5,8 @@ use std::time::Duration;
 use rand::Rng;
 
 use super::load::{BUSY, CALLER, LOADER, answers_within, burst, load, load_until};
-use super::site::{MS, SECOND, Site, TICK};
+use super::site::{Site, TICK};
+use crate::common::{MS, SECOND};
 use simulator::registers::Request::Add;
 use simulator::{Latency, Party, World};
 

@@ -11,7 +11,8 @@ use rand::Rng;
 
 use super::load::{CALLER, LOADER, load_until, tolerates};
 use super::service::{WATCHER, publish};
-use super::site::{MS, SECOND, Site, TICK};
+use super::site::{Site, TICK};
+use crate::common::{MS, SECOND};
 use lab::Scenario;
 use simulator::registers::Request::{Get, Set};
 use simulator::{NetworkConfig, Party};

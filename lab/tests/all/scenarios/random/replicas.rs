@@ -11,7 +11,8 @@ use rand::seq::SliceRandom;
 
 use super::load::{CALLER, LOADER, burst, load, status, watch_answers};
 use super::service::{Bugs, FRAGILE};
-use super::site::{MS, SECOND, Site, TICK, open};
+use super::site::{Site, TICK, open};
+use crate::common::{MS, SECOND};
 use lab::Scenario;
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, World};

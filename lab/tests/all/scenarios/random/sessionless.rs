@@ -11,7 +11,8 @@ use r2p2::wire::{Policy, write_ack, write_drop};
 use rand::Rng;
 
 use super::load::PROMPT;
-use super::site::{MS, SECOND, Site, TICK};
+use super::site::{Site, TICK};
+use crate::common::{MS, SECOND};
 use crate::scenarios::plain::{packets, port};
 use lab::Scenario;
 use simulator::registers::Request::{Add, Get};

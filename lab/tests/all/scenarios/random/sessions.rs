@@ -10,7 +10,8 @@ use r2p2::client::Route;
 use rand::Rng;
 
 use super::load::{CALLER, LOADER, burst, watch_answers};
-use super::site::{MS, SECOND, Site, TICK};
+use super::site::{Site, TICK};
+use crate::common::{MS, SECOND};
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, World};
 

@@ -9,13 +9,12 @@ use rand::rngs::SmallRng;
 
 use super::load::{BUSY, CALLER, LOADER, PROMPT, answers_within, burst, load};
 use super::service::Bugs;
+use crate::common::{MS, SECOND, US};
 use lab::Scenario;
 use simulator::registers::Request::Add;
 use simulator::streams::stream;
 use simulator::{Latency, WorldConfig};
 
-pub(super) const MS: Duration = Duration::from_millis(1);
-pub(super) const SECOND: Duration = Duration::from_secs(1);
 /// The default tick, which clusters have unless their scenario is long.
 pub(super) const TICK: Duration = Duration::from_millis(5);
 
@@ -79,7 +78,7 @@ impl Site {
         let mut config = self.patient_config(&[5, 5, 7]);
         (config.node.mode, config.aggregators, config.node.durable) = (Mode::HovercraftPlusPlus, 1, false);
         config.network.latency = Latency::jittered(self.between(MS / 100..=MS / 50), Duration::ZERO);
-        (config.network.processing, config.read_at_once) = (Duration::from_micros(1), 64);
+        (config.network.processing, config.read_at_once) = (US, 64);
         config
     }
 

@@ -7,7 +7,8 @@ use rand::Rng;
 
 use super::load::{CALLER, status};
 use super::service::{ALARM, DATE, WATCHER};
-use super::site::{MS, SECOND, Site, TICK, open};
+use super::site::{Site, TICK, open};
+use crate::common::{MS, SECOND};
 use lab::Scenario;
 use simulator::registers::Request::Set;
 

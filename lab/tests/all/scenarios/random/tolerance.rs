@@ -8,7 +8,8 @@ use r2p2::server::Via;
 use rand::Rng;
 
 use super::load::{BUSY, LOADER, PROMPT, burst, load, tolerates};
-use super::site::{MS, SECOND, Site, TICK};
+use super::site::{Site, TICK};
+use crate::common::{MS, SECOND};
 use lab::Scenario;
 use simulator::Party;
 use simulator::registers::Request::Add;
