@@ -215,7 +215,7 @@ fn status_of(config: &Path, processes: &[(u16, u32)]) -> Value {
         serde_json::from_str(&finished.stdout).expect("`status` prints JSON")
     };
     let status = ask("1");
-    let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+    let nodes = items(&status["nodes"]);
     let has_answered = |id: u16| nodes.iter().any(|node| node["node"] == id && node["reachable"] == true);
     let is_complete = processes.iter().all(|&(id, pid)| has_answered(id) || !alive(pid));
     if is_complete { status } else { ask("5") }
@@ -228,6 +228,34 @@ pub fn multicast_works() -> bool {
         interface: Interface::Loopback,
     };
     prerequisites::check("multicast", hovercraft_multicast::fan_out::probe(&group, PROBE_TIMEOUT)).is_some()
+}
+
+/// Configuration of a cluster on this machine, on ports that are free now.
+pub fn local_config(nodes: usize) -> ClusterConfig {
+    ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("there are free ports"))
+}
+
+/// Like [`local_config`], for a cluster that needs no multicast.
+pub fn unicast_config(nodes: usize) -> ClusterConfig {
+    ClusterConfig { fan_out: FanOut::Unicast, ..local_config(nodes) }
+}
+
+/// Items of a JSON list.
+///
+/// # Panics
+/// If the value is no list.
+#[track_caller]
+pub fn items(list: &Value) -> &Vec<Value> {
+    list.as_array().expect("the value is a list")
+}
+
+/// Runs `hovercraft cluster` with a configuration file.
+fn run_cluster(config: &Path, args: &[&str]) -> Finished {
+    let mut all: Vec<&OsStr> = vec!["cluster".as_ref()];
+    all.extend(args.iter().map(OsStr::new));
+    all.extend(long_timeout(args));
+    all.extend(["--config".as_ref(), config.as_os_str()]);
+    run(all)
 }
 
 /// A directory name that no other test uses.
@@ -300,7 +328,7 @@ impl Up {
     /// If the cluster does not become ready.
     #[track_caller]
     pub fn with_stable_leader(fan_out: FanOut) -> Self {
-        let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+        let mut config = local_config(3);
         config.fan_out = fan_out;
         if config.fan_out_works().is_err() {
             config.fan_out = FanOut::Unicast;
@@ -367,7 +395,7 @@ impl Up {
 
     /// Ids of its nodes.
     pub fn ids(&self) -> Vec<u16> {
-        let nodes = self.ready["nodes"].as_array().expect("`nodes` is a list");
+        let nodes = items(&self.ready["nodes"]);
         nodes.iter().map(|node| node["id"].as_u64().expect("`id` is a number") as u16).collect()
     }
 
@@ -376,7 +404,7 @@ impl Up {
     /// # Panics
     /// If there is no such node.
     pub fn pid(&self, id: u16) -> u32 {
-        let nodes = self.ready["nodes"].as_array().expect("`nodes` is a list");
+        let nodes = items(&self.ready["nodes"]);
         let node = nodes.iter().find(|node| node["id"] == id).expect("the node exists");
         node["pid"].as_u64().expect("`pid` is a number") as u32
     }
@@ -401,6 +429,24 @@ impl Up {
         self.kv_with_input(args, b"")
     }
 
+    /// Runs `hovercraft kv set`, which must succeed.
+    #[track_caller]
+    pub fn set(&self, key: &str, value: &str) {
+        self.kv(&["set", key, value]).good();
+    }
+
+    /// Output of `hovercraft kv get`, which must succeed.
+    #[track_caller]
+    pub fn get(&self, key: &str) -> String {
+        self.kv(&["get", key]).good().to_owned()
+    }
+
+    /// Output of `hovercraft kv incr`, which must succeed.
+    #[track_caller]
+    pub fn incr(&self, key: &str) -> String {
+        self.kv(&["incr", key]).good().to_owned()
+    }
+
     /// Runs `hovercraft kv` with `input` on its standard input.
     pub fn kv_with_input(&self, args: &[&str], input: &[u8]) -> Finished {
         let config = self.config_path();
@@ -412,12 +458,7 @@ impl Up {
 
     /// Runs `hovercraft cluster`.
     pub fn cluster(&self, args: &[&str]) -> Finished {
-        let config = self.config_path();
-        let mut all: Vec<&OsStr> = vec!["cluster".as_ref()];
-        all.extend(args.iter().map(OsStr::new));
-        all.extend(long_timeout(args));
-        all.extend(["--config".as_ref(), config.as_os_str()]);
-        run(all)
+        run_cluster(&self.config_path(), args)
     }
 
     /// Output of `hovercraft status --json`.
@@ -468,7 +509,7 @@ impl Drop for Up {
 
 /// Counter of a node in the output of `status --json`; 0 if it is missing.
 pub fn counter(status: &Value, id: u16, name: &str) -> u64 {
-    let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+    let nodes = items(&status["nodes"]);
     let node = nodes.iter().find(|node| node["node"] == id).expect("the node exists");
     node["counters"][name].as_u64().unwrap_or(0)
 }

@@ -2,7 +2,7 @@
 //! separately.
 
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,7 +13,7 @@ use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use serde_json::Value;
 
-use crate::{Finished, fresh_directory, long_timeout, program, run, status_of, until};
+use crate::{Finished, fresh_directory, items, program, run, run_cluster, status_of, until};
 
 /// Node processes. Dropping this value kills them.
 #[derive(Debug)]
@@ -64,6 +64,14 @@ impl Nodes {
     #[track_caller]
     pub fn start(&mut self, id: u16) {
         self.start_by(id, &[], &self.path());
+    }
+
+    /// Starts these nodes, one after the other.
+    #[track_caller]
+    pub fn start_each(&mut self, ids: impl IntoIterator<Item = u16>) {
+        for id in ids {
+            self.start(id);
+        }
     }
 
     /// Starts a node with further options, such as `--join`.
@@ -176,12 +184,7 @@ impl Nodes {
 
     /// Runs `hovercraft cluster` with these arguments.
     pub fn cluster(&self, arguments: &[&str]) -> Finished {
-        let config = self.path();
-        let mut all: Vec<&OsStr> = vec!["cluster".as_ref()];
-        all.extend(arguments.iter().map(OsStr::new));
-        all.extend(long_timeout(arguments));
-        all.extend(["--config".as_ref(), config.as_os_str()]);
-        run(all)
+        run_cluster(&self.path(), arguments)
     }
 
     /// Output of `hovercraft status --json`.
@@ -202,7 +205,7 @@ impl Nodes {
     /// Counter of a node; 0 if the node does not answer.
     pub fn counter(&self, id: u16, name: &str) -> u64 {
         let status = self.status();
-        let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+        let nodes = items(&status["nodes"]);
         let node = nodes.iter().find(|node| node["node"] == id);
         node.and_then(|node| node["counters"][name].as_u64()).unwrap_or(0)
     }
@@ -210,7 +213,7 @@ impl Nodes {
     /// Index up to which a node has executed the log; `None` if it does not answer.
     pub fn applied(&self, id: u16) -> Option<u64> {
         let status = self.status();
-        let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+        let nodes = items(&status["nodes"]);
         nodes.iter().find(|node| node["node"] == id)?["applied"].as_u64()
     }
 
@@ -225,7 +228,7 @@ impl Nodes {
     /// Role of a node in the group; `None` if it is not a member.
     pub fn role(&self, id: u16) -> Option<String> {
         let members = self.members();
-        let all = members["members"].as_array().expect("`members` is a list");
+        let all = items(&members["members"]);
         let member = all.iter().find(|member| number(member) == u64::from(id))?;
         member["role"].as_str().map(str::to_owned)
     }

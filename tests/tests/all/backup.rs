@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts};
-use system_tests::{Scratch, Up, run};
+use hovercraft_runtime::config::Durability;
+use system_tests::{Scratch, Up, run, unicast_config};
 
 /// Writes the configuration of a durable cluster with this number of nodes, on other ports and with
 /// another data directory.
 fn write_config(nodes: usize, data: &str, to: &str) {
-    let mut config = ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("there are free ports"));
-    config.fan_out = hovercraft_runtime::config::FanOut::Unicast;
+    let mut config = unicast_config(nodes);
     (config.group, config.durability, config.data_dir) = (77, Some(Durability::Os), Some(data.into()));
     std::fs::write(to, config.to_toml()).expect("the file can be written");
 }
@@ -30,7 +29,7 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
         for from in [None, Some(follower)] {
             let arguments = [vec!["backup", &backup, "--json"], from.iter().flat_map(|id| ["--from", id]).collect()];
             assert!(old.cluster(&arguments.concat()).json()["bytes"].as_u64() > Some(20_000));
-            old.kv(&["incr", "visits"]).good();
+            old.incr("visits");
         }
         old.cluster(&["backup", &backup]).good();
         drop(old);
@@ -43,7 +42,7 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
         assert!(again.bad(1).contains("already has data"), "{again:?}");
         let new = Up::start(&["--config", &toml]);
         assert_eq!(new.kv(&["get", "key-20"]).good().len(), 2000);
-        assert_eq!(new.kv(&["incr", "visits"]).good(), "3");
+        assert_eq!(new.incr("visits"), "3");
         let members = new.cluster(&["members", "--json"]).json();
         assert_eq!(members["members"].as_array().map(Vec::len), Some(5));
         drop(new);

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
 use system_tests::chaos::SKIPPED;
-use system_tests::{Scratch, program, signal, until};
+use system_tests::{Scratch, items, program, signal, until};
 
 #[test]
 #[ignore = "second tier"]
@@ -54,8 +54,7 @@ fn ctrl_c_ends_the_faults_and_checks_the_history() {
         signal(child.id(), libc::SIGINT);
     }
     let Some(output) = finish(child) else { return };
-    assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
-    let report: Value = serde_json::from_slice(&output.stdout).expect("the output is one JSON object");
+    let report = report_of(&output, 0);
     assert_eq!((&report["rounds"], &report["passed"]), (&1.into(), &true.into()));
     assert_eq!(processes(&directory), 0);
 }
@@ -85,9 +84,8 @@ fn a_panic_is_reported_and_the_files_are_kept() {
     );
     let mut chaos = start(&directory, &["--only", "snapshot", "--json", "--program", &wrapper]);
     let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else { return };
-    assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
-    let report: Value = serde_json::from_slice(&output.stdout).expect("the output is one JSON object");
-    let violations = report["violations"].as_array().expect("`violations` is a list");
+    let report = report_of(&output, 1);
+    let violations = items(&report["violations"]);
     assert!(
         violations
             .iter()
@@ -112,10 +110,16 @@ fn lost_writes_are_reported() {
     let mut chaos = start(&directory, &["--only", "kill-all", "--seed", "3", "--nodes", "3", "--durability", "os"]);
     chaos.args(["--mode", "hovercraft", "--minutes", "0.01", "--round", "13", "--json", "--program", &wrapper]);
     let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else { return };
-    assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
-    let report: Value = serde_json::from_slice(&output.stdout).expect("the output is one JSON object");
+    let report = report_of(&output, 1);
     assert_ne!(report["lost_increments"], "0", "{report}");
     assert!(fs::exists(format!("{directory}/violation-0-0.txt")).expect("the path can be checked"));
+}
+
+/// Asserts the exit code of a run, and returns its report.
+#[track_caller]
+fn report_of(output: &Output, code: i32) -> Value {
+    assert_eq!(output.status.code(), Some(code), "{}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).expect("the output is one JSON object")
 }
 
 /// Writes a script that runs the command `first` and then becomes the real program.

@@ -1,15 +1,15 @@
 //! Clusters as a user runs them, with `up`, `kv`, `status` and kill -9.
 
 use hovercraft_runtime::config::FanOut;
-use system_tests::{Process, Up, alive, counter, fresh_directory, run, run_in, signal, until};
+use system_tests::{Process, Up, alive, counter, fresh_directory, items, run, run_in, signal, until};
 
 /// Runs every `kv` command against a cluster of `nodes` nodes.
 fn run_kv_commands(nodes: &str) {
     let up = Up::start(&["--nodes", nodes]);
     assert_eq!(up.ids().len().to_string(), nodes);
 
-    up.kv(&["set", "greeting", "hello"]).good();
-    assert_eq!(up.kv(&["get", "greeting"]).good(), "hello");
+    up.set("greeting", "hello");
+    assert_eq!(up.get("greeting"), "hello");
     assert!(up.kv(&["get", "nothing"]).bad(1).contains("no value"));
 
     up.kv(&["cas", "greeting", "hello", "good day"]).good();
@@ -18,12 +18,12 @@ fn run_kv_commands(nodes: &str) {
 
     assert!(up.kv(&["cas", "--absent", "greeting", "hello"]).bad(1).contains("good day"));
     up.kv(&["cas", "--absent", "farewell", "bye"]).good();
-    assert_eq!(up.kv(&["get", "farewell"]).good(), "bye");
+    assert_eq!(up.get("farewell"), "bye");
 
-    assert_eq!(up.kv(&["incr", "visits"]).good(), "1");
+    assert_eq!(up.incr("visits"), "1");
     assert_eq!(up.kv(&["incr", "visits", "41"]).good(), "42");
 
-    up.kv(&["set", "grief", "none"]).good();
+    up.set("grief", "none");
     let scan = up.kv(&["scan", "--prefix", "gr"]);
     let lines: Vec<&str> = scan.good().lines().collect();
     assert_eq!(lines, ["greeting\tgood day", "grief\tnone"]);
@@ -67,41 +67,41 @@ fn kv_commands_work_with_nine_nodes() {
 #[test]
 fn mode_unreplicated_runs_a_single_node() {
     let up = Up::start(&["--nodes", "1", "--mode", "unreplicated"]);
-    up.kv(&["set", "a", "1"]).good();
-    assert_eq!(up.kv(&["get", "a"]).good(), "1");
+    up.set("a", "1");
+    assert_eq!(up.get("a"), "1");
 }
 
 #[test]
 fn mode_raft_survives_the_death_of_the_leader() {
     let up = Up::start(&["--mode", "raft"]);
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     up.kill(up.leader());
-    assert_eq!(up.kv(&["get", "a"]).good(), "1");
-    assert_eq!(up.kv(&["incr", "n"]).good(), "1");
+    assert_eq!(up.get("a"), "1");
+    assert_eq!(up.incr("n"), "1");
 }
 
 #[test]
 fn unicast_fan_out_survives_the_death_of_the_leader() {
     let up = Up::start(&["--fan-out", "unicast"]);
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     up.kill(up.leader());
-    assert_eq!(up.kv(&["get", "a"]).good(), "1");
-    assert_eq!(up.kv(&["incr", "n"]).good(), "1");
+    assert_eq!(up.get("a"), "1");
+    assert_eq!(up.incr("n"), "1");
 }
 
 #[test]
 fn a_killed_gateway_is_replaced_at_once() {
     let up = Up::start(&["--gateway"]);
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     let gateway = up.ready["gateway"].as_u64().expect("`gateway` is a process id") as u32;
     assert!(signal(gateway, libc::SIGKILL), "the gateway does not run");
-    assert_eq!(up.kv(&["get", "a"]).good(), "1", "`up` starts a new gateway at once");
+    assert_eq!(up.get("a"), "1", "`up` starts a new gateway at once");
 }
 
 #[test]
 fn clients_bypass_a_stopped_gateway() {
     let up = Up::start(&["--gateway"]);
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     let gateway = up.ready["gateway"].as_u64().expect("`gateway` is a process id") as u32;
     assert!(signal(gateway, libc::SIGTERM), "the gateway does not run");
     assert_eq!(up.kv(&["--timeout", "60", "get", "a"]).good(), "1", "clients send directly to the nodes");
@@ -137,35 +137,34 @@ fn keys_and_values_beyond_the_limit_are_refused() {
 #[test]
 fn incr_refuses_a_value_that_is_not_a_number() {
     let up = Up::start(&[]);
-    up.kv(&["set", "word", "abc"]).good();
+    up.set("word", "abc");
     assert!(up.kv(&["incr", "word"]).bad(1).contains("number"));
-    assert_eq!(up.kv(&["get", "word"]).good(), "abc");
+    assert_eq!(up.get("word"), "abc");
 }
 
 #[test]
 fn commands_succeed_after_a_leader_and_a_follower_were_killed() {
     let up = Up::start(&["--nodes", "5"]);
-    up.kv(&["set", "kept", "1"]).good();
+    up.set("kept", "1");
     up.kill(up.leader());
-    assert_eq!(up.kv(&["incr", "n"]).good(), "1");
-    assert_eq!(up.kv(&["get", "kept"]).good(), "1");
+    assert_eq!(up.incr("n"), "1");
+    assert_eq!(up.get("kept"), "1");
 
     let leader = up.leader();
     let follower = up.ids().into_iter().find(|&id| id != leader && alive(up.pid(id))).expect("there is a follower");
     up.kill(follower);
-    assert_eq!(up.kv(&["incr", "n"]).good(), "2");
-    assert_eq!(up.kv(&["get", "kept"]).good(), "1");
+    assert_eq!(up.incr("n"), "2");
+    assert_eq!(up.get("kept"), "1");
 
     let status = up.status();
-    let reachable =
-        status["nodes"].as_array().expect("`nodes` is a list").iter().filter(|node| node["reachable"] == true).count();
+    let reachable = items(&status["nodes"]).iter().filter(|node| node["reachable"] == true).count();
     assert_eq!(reachable, 3, "{status}");
 }
 
 #[test]
 fn without_a_majority_commands_are_not_executed() {
     let up = Up::start(&[]);
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     let leader = up.leader();
     let other = up.ids().into_iter().find(|&id| id != leader).expect("there is a follower");
     up.kill(leader);
@@ -198,11 +197,11 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
         let mut again = Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
         until("the node is a voter again", || {
             let members = up.cluster(&["members", "--json"]).json();
-            let members = members["members"].as_array().expect("`members` is a list");
+            let members = items(&members["members"]);
             let back = members.iter().find(|member| member["node"] == victim);
             back.is_some_and(|member| member["incarnation"] == incarnation && member["role"] == "voter")
         });
-        up.kv(&["set", "still", "here"]).good();
+        up.set("still", "here");
         again.kill();
     }
 }
@@ -322,7 +321,7 @@ fn up_reports_the_death_of_a_node() {
     let victim = up.ids()[0];
     up.kill(victim);
     // This write gives `up` time to notice the death before it is stopped.
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     signal(up.own_pid(), libc::SIGINT);
     let (code, complaints) = up_ended(up);
     assert_eq!(code, Some(0));
@@ -342,7 +341,7 @@ fn replicas_recover_from_losses_without_further_load() {
     let mut states = [None, None, None];
     until("all replicas have applied everything", || {
         let status = up.status();
-        for (state, node) in states.iter_mut().zip(status["nodes"].as_array().expect("`nodes` is a list")) {
+        for (state, node) in states.iter_mut().zip(items(&status["nodes"])) {
             if let Some(applied) = node["applied"].as_u64() {
                 *state = Some((applied, node["state_hash"].clone()));
             }

@@ -3,13 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use system_tests::nodes::{Nodes, number};
-use system_tests::{Finished, Up, run, run_with_input};
+use system_tests::{Finished, Up, items, run, run_with_input, unicast_config};
 
 fn config(nodes: usize, durability: Durability) -> ClusterConfig {
-    let ports = LocalPorts::free(nodes).expect("there are free ports");
-    ClusterConfig { durability: Some(durability), fan_out: FanOut::Unicast, ..ClusterConfig::local(nodes, &ports) }
+    ClusterConfig { durability: Some(durability), ..unicast_config(nodes) }
 }
 
 fn start_all(cluster: &mut Nodes) {
@@ -26,7 +25,7 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> String {
 }
 
 fn roles(members: &serde_json::Value) -> Vec<&str> {
-    members["members"].as_array().unwrap().iter().map(|member| member["role"].as_str().unwrap()).collect()
+    items(&members["members"]).iter().map(|member| member["role"].as_str().unwrap()).collect()
 }
 
 #[test]
@@ -85,7 +84,7 @@ fn commands_outlast_the_leader_and_the_nodes_of_their_configuration() {
     let removal = with_config(&only_first, &["cluster", "remove", "1", "--timeout", "55"]);
     assert!(removal.good().starts_with("n1 is removed"));
     let members = cluster.cluster(&["wait", "--json", "--timeout", "55"]).json();
-    assert_eq!(members["members"].as_array().unwrap().iter().map(number).collect::<Vec<_>>(), [2, 3]);
+    assert_eq!(items(&members["members"]).iter().map(number).collect::<Vec<_>>(), [2, 3]);
 }
 
 #[test]
@@ -134,7 +133,7 @@ fn doctor_reads_the_data_of_a_node_as_its_start_does_and_changes_nothing() {
     let critical = |path: &Path, options: &[&str]| -> Vec<String> {
         let output = with_config(path, &[&["doctor", "--before-start", "--json"], options].concat());
         let report: serde_json::Value = serde_json::from_str(&output.stdout).expect("`doctor` prints JSON");
-        let found = report["machine"].as_array().unwrap().iter().filter(|finding| finding["severity"] == "critical");
+        let found = items(&report["machine"]).iter().filter(|finding| finding["severity"] == "critical");
         found.map(|finding| finding["check"].as_str().unwrap().to_owned()).collect()
     };
     let (path, data) = (cluster.path(), cluster.config.data_dir.clone().unwrap());

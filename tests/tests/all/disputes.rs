@@ -4,13 +4,12 @@ use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
 use hovercraft_core::service::BoxError;
 use hovercraft_runtime::client::{Client, Outcome};
-use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
 use system_tests::nodes::Nodes;
-use system_tests::{run, until};
+use system_tests::{local_config, run, until};
 
 #[test]
 fn an_operator_chooses_the_state_if_no_majority_agrees() {
-    let nodes = Nodes::new(ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports")));
+    let nodes = Nodes::new(local_config(3));
     let start = |id| hovercraft::start(&nodes.config, id, "stamp", Stamp { own: id.0 as u8, state: 0 }).unwrap();
     let _running: Vec<_> = nodes.config.nodes.iter().map(|entry| start(entry.node())).collect();
     nodes.cluster(&["init"]).good();

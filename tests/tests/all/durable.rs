@@ -3,17 +3,17 @@
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{Process, Scratch, Up, run, signal, until};
+use system_tests::{Process, Scratch, Up, items, run, signal, unicast_config, until};
 
 fn start(scratch: &Scratch, more: &[&str]) -> Up {
     Up::start(&[&["--data", &scratch.path("data")], more].concat())
 }
 
 fn count(up: &Up, expected: u64) {
-    assert_eq!(up.kv(&["incr", "visits"]).good(), expected.to_string());
+    assert_eq!(up.incr("visits"), expected.to_string());
 }
 
 #[test]
@@ -74,13 +74,11 @@ fn killing_all_nodes_between_snapshots_loses_nothing() {
 /// Repeatedly kills all nodes at once under load and starts them again. The clients have a long
 /// timeout, so none of their operations may fail.
 fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
-    let ports = LocalPorts::free(3).expect("there are free ports");
-    let mut config = ClusterConfig::local(3, &ports);
-    config.fan_out = FanOut::Unicast;
+    let mut config = unicast_config(3);
     config.client.operation_timeout_ms = 600_000;
     change(&mut config);
     let mut cluster = Nodes::new(config);
-    (1..=3).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=3);
     let load = Load::saturating(&cluster.config.client_options(), 3, 8);
     for round in 0..5 {
         load.answered(200);
@@ -94,16 +92,22 @@ fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
     cluster
 }
 
-#[test]
-fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
-    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-    (config.fan_out, config.durability) = (FanOut::Unicast, Some(Durability::Os));
+/// Starts three nodes and their load, and waits until node 1 has executed writes.
+fn written_under_load() -> (Nodes, Load) {
+    let mut config = unicast_config(3);
+    config.durability = Some(Durability::Os);
     config.client.operation_timeout_ms = 600_000;
     let mut cluster = Nodes::new(config);
-    (1..=3).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=3);
     let load = Load::pipelined(&cluster.config.client_options(), 3, 1);
     load.answered(200);
     until("node 1 has executed writes", || cluster.counter(1, "applier.writes_applied") > 0);
+    (cluster, load)
+}
+
+#[test]
+fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
+    let (mut cluster, load) = written_under_load();
     let flip = |path: &Path| {
         let file = std::fs::File::options().read(true).write(true).open(path).expect("the file exists");
         let mut byte = [0];
@@ -119,25 +123,18 @@ fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
 
     // A majority needs node 1.
     cluster.kill_all();
-    (1..=2).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=2);
     load.answered(200);
     load.finish();
 }
 
 #[test]
 fn a_node_that_has_lost_its_vote_joins_as_a_new_member() {
-    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-    (config.fan_out, config.durability) = (FanOut::Unicast, Some(Durability::Os));
-    config.client.operation_timeout_ms = 600_000;
-    let mut cluster = Nodes::new(config);
-    (1..=3).for_each(|id| cluster.start(id));
-    let load = Load::pipelined(&cluster.config.client_options(), 3, 1);
-    load.answered(200);
-    until("node 1 has executed writes", || cluster.counter(1, "applier.writes_applied") > 0);
+    let (mut cluster, load) = written_under_load();
     cluster.kill_all();
     let data = cluster.directory().join("data/node-1");
     std::fs::write(data.join("registers/db"), "damaged").expect("the file can be written");
-    [2, 3, 1].into_iter().for_each(|id| cluster.start(id));
+    cluster.start_each([2, 3, 1]);
     until("the damaged data is aside", || data.join("old-copy-of-incarnation-1/segment-0000000001").exists());
     cluster.cluster(&["wait", "--timeout", "55"]).good();
     load.answered(200);
@@ -157,7 +154,7 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
     until("the node has caught up", || {
         assert_eq!(node.status(), None);
         let status = up.status();
-        let nodes = status["nodes"].as_array().expect("`nodes` is a list").clone();
+        let nodes = items(&status["nodes"]).clone();
         let applied: Vec<_> = nodes.iter().map(|node| node["applied"].as_u64()).collect();
         applied.iter().all(|index| index.is_some() && *index == applied[0])
     });

@@ -4,8 +4,8 @@ use std::fs;
 use std::net::UdpSocket;
 use std::path::PathBuf;
 
-use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
-use system_tests::{Finished, Up, fresh_directory, run, run_in, signal};
+use hovercraft_runtime::config::ClusterConfig;
+use system_tests::{Finished, Up, fresh_directory, local_config, run, run_in, signal};
 
 /// A directory with a configuration file. It is removed when dropped.
 struct Configured {
@@ -16,7 +16,7 @@ impl Configured {
     fn new(change: impl FnOnce(&mut ClusterConfig)) -> Self {
         let directory = fresh_directory();
         fs::create_dir(&directory).expect("the directory can be created");
-        let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+        let mut config = local_config(3);
         config.runtime_dir = Some(directory.join("run"));
         change(&mut config);
         fs::write(directory.join("cluster.toml"), config.to_toml()).expect("the file can be written");
@@ -138,7 +138,7 @@ fn a_directory_holds_only_one_running_cluster() {
     let why = finished.bad(1);
     assert!(why.contains("already running") && why.contains("--dir"), "{why}");
     // The running cluster is not affected.
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     signal(up.own_pid(), libc::SIGINT);
     assert_eq!(up.ended().0.code(), Some(0));
 }

@@ -1,7 +1,7 @@
 //! `hovercraft bench failover` with one repetition of every kind of fault.
 
 use serde_json::Value;
-use system_tests::{Scratch, run};
+use system_tests::{Scratch, items, run};
 
 #[test]
 fn every_kind_of_fault_is_survived_and_measured() {
@@ -12,7 +12,7 @@ fn every_kind_of_fault_is_survived_and_measured() {
     let report = finished.json();
     let results = &report["results"];
     assert_eq!(results["good"], true, "{results}");
-    let all = results["repetitions"].as_array().expect("`repetitions` is a list");
+    let all = items(&results["repetitions"]);
     let kinds: Vec<_> = all.iter().map(|repetition| repetition["kind"].as_str().unwrap_or("")).collect();
     assert_eq!(kinds, ["crash", "silence", "pause", "stop", "aggregator"]);
     let number = |of: &Value, name: &str| of[name].as_f64().unwrap_or(-1.0);

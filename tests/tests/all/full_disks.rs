@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use lab::fuzz::with_seeds;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;
@@ -13,15 +13,13 @@ use rand::{Rng, SeedableRng};
 use system_tests::disks::Disks;
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{run, until};
+use system_tests::{run, unicast_config, until};
 
 /// Size of each disk in bytes: less than a segment of the journal needs beside the tables.
 const DISK: usize = 64 << 20;
 
 fn config(change: impl FnOnce(&mut ClusterConfig)) -> ClusterConfig {
-    let ports = LocalPorts::free(3).expect("there are free ports");
-    let mut config = ClusterConfig::local(3, &ports);
-    config.fan_out = FanOut::Unicast;
+    let mut config = unicast_config(3);
     config.durability = Some(Durability::Os);
     config.client.operation_timeout_ms = 600_000;
     change(&mut config);

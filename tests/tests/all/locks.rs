@@ -3,11 +3,11 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts};
+use hovercraft_runtime::config::Durability;
 use rand::Rng;
 use simulator::streams::stream;
 use system_tests::nodes::Nodes;
-use system_tests::{Finished, Scratch, Up, alive, program, run, signal, until};
+use system_tests::{Finished, Scratch, Up, alive, local_config, program, run, signal, until};
 
 /// Ten shell loops increment a number in a file, each increment under the lock. The shell reads the
 /// number, starts a process, and writes the sum, so two increments at the same time would lose one.
@@ -47,7 +47,7 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
 /// one. A forgotten client would never finish.
 #[test]
 fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
-    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("this machine has free ports"));
+    let mut config = local_config(3);
     (config.durability, config.faults.loss, config.faults.duplicate) = (Some(Durability::Os), 0.05, 0.05);
     let mut nodes = Nodes::new(config);
     let start = |nodes: &mut Nodes, id| nodes.start_with_options(id, "--app locks");
@@ -196,7 +196,7 @@ fn the_lock_of_a_killed_process_is_free_after_its_lease() {
 /// One backup is restored twice, and then the cluster starts empty.
 #[test]
 fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
-    let mut config = ClusterConfig::local(1, &LocalPorts::free(1).expect("this machine has free ports"));
+    let mut config = local_config(1);
     config.durability = Some(Durability::Os);
     let mut nodes = Nodes::new(config);
     let (path, backup) = (nodes.path().display().to_string(), nodes.directory().join("backup").display().to_string());

@@ -2,12 +2,12 @@
 
 use std::ffi::OsStr;
 
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::FanOut;
 use serde_json::Value;
-use system_tests::{Process, Up, fresh_directory, run, until};
+use system_tests::{Process, Up, fresh_directory, items, local_config, run, until};
 
 fn nodes(members: &Value) -> Vec<u64> {
-    let members = members["members"].as_array().expect("`members` is a list");
+    let members = items(&members["members"]);
     members.iter().map(|member| member["node"].as_u64().expect("`node` is a number")).collect()
 }
 
@@ -19,7 +19,7 @@ fn members_and_status_list_roles_addresses_and_dead_nodes() {
     assert_eq!((members["epoch"].as_u64(), members["leader"].as_u64()), (Some(1), Some(leader)));
     assert_eq!(nodes(&members), [1, 2, 3]);
     let config = up.config();
-    for (member, entry) in members["members"].as_array().expect("`members` is a list").iter().zip(&config.nodes) {
+    for (member, entry) in items(&members["members"]).iter().zip(&config.nodes) {
         assert_eq!(member["requests"], entry.requests.to_string());
         assert_eq!(member["peers"], entry.peers.to_string());
         assert_eq!(member["role"], "voter");
@@ -33,10 +33,10 @@ fn members_and_status_list_roles_addresses_and_dead_nodes() {
     // The command waits only 500 ms for each member.
     until("both running members answer", || {
         status = up.cluster(&["status", "--json"]).json();
-        let members = status["members"].as_array().expect("`members` is a list");
+        let members = items(&status["members"]);
         members.iter().all(|member| member["node"] == victim || member["reachable"] == true)
     });
-    for member in status["members"].as_array().expect("`members` is a list") {
+    for member in items(&status["members"]) {
         let is_dead = member["node"] == victim;
         assert_eq!(member["reachable"], !is_dead, "{member}");
         assert_eq!(member["state"] == "leader", member["node"] == leader, "{member}");
@@ -51,11 +51,11 @@ fn leadership_can_be_transferred_to_any_node() {
     for to in [2, 3, 1] {
         let led = up.cluster(&["transfer", &to.to_string(), "--json"]).json();
         assert_eq!(led["leader"], to);
-        up.kv(&["incr", "visits"]).good();
+        up.incr("visits");
     }
     let elsewhere = up.cluster(&["transfer", "--json"]).json();
     assert_ne!(elsewhere["leader"], 1);
-    assert_eq!(up.kv(&["get", "visits"]).good(), "3");
+    assert_eq!(up.get("visits"), "3");
     let refused = up.cluster(&["transfer", "n9"]);
     assert!(refused.bad(1).contains("no node n9"), "{refused:?}");
     up.cluster(&["transfer", "n0"]).bad(2);
@@ -64,20 +64,20 @@ fn leadership_can_be_transferred_to_any_node() {
 #[test]
 fn all_nodes_but_the_last_voter_can_be_removed() {
     let up = Up::with_stable_leader(FanOut::Unicast);
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     // The leader can be removed too.
     let first = up.leader().to_string();
     assert_eq!(nodes(&up.cluster(&["remove", &first, "--json"]).json()).len(), 2);
-    assert_eq!(up.kv(&["get", "a"]).good(), "1");
+    assert_eq!(up.get("a"), "1");
     let left = up.cluster(&["remove", &first, "--json"]).json();
     assert_eq!(left["removed"][0]["node"].to_string(), first, "repeating the command changes nothing");
 
     let left = nodes(&left);
     assert_eq!(nodes(&up.cluster(&["remove", &left[0].to_string(), "--json"]).json()), [left[1]]);
-    assert_eq!(up.kv(&["incr", "n"]).good(), "1");
+    assert_eq!(up.incr("n"), "1");
     let refused = up.cluster(&["remove", &left[1].to_string()]);
     assert!(refused.bad(1).contains("last voter"), "{refused:?}");
-    assert_eq!(up.kv(&["get", "a"]).good(), "1");
+    assert_eq!(up.get("a"), "1");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_node_that_is_needed_for_a_majority_cannot_be_removed() {
     // The leader counts the killed node as alive for an election timeout, which is 2 s here.
     until("the leader has noticed the death of the node", || {
         let status = up.status();
-        let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+        let nodes = items(&status["nodes"]);
         let peers = nodes.iter().find(|node| node["node"] == leader).map(|node| &node["peers"]);
         let peers = peers.and_then(Value::as_array).expect("the leader runs");
         let dead = peers.iter().find(|peer| peer["node"] == others[0]).expect("the killed node is still a member");
@@ -99,7 +99,7 @@ fn a_node_that_is_needed_for_a_majority_cannot_be_removed() {
     assert!(refused.bad(1).contains("no majority"), "{refused:?}");
     // The killed node can be removed.
     assert_eq!(nodes(&up.cluster(&["remove", &others[0].to_string(), "--json"]).json()).len(), 2);
-    assert_eq!(up.kv(&["incr", "n"]).good(), "1");
+    assert_eq!(up.incr("n"), "1");
 }
 
 #[test]
@@ -107,8 +107,7 @@ fn commands_fail_if_no_node_answers() {
     let directory = fresh_directory();
     std::fs::create_dir(&directory).expect("the directory can be created");
     let path = directory.join("nobody.toml");
-    let ports = LocalPorts::free(3).expect("there are free ports");
-    std::fs::write(&path, ClusterConfig::local(3, &ports).to_toml()).expect("the file can be written");
+    std::fs::write(&path, local_config(3).to_toml()).expect("the file can be written");
     for command in ["members", "status", "transfer"] {
         let arguments = ["cluster", command, "--timeout", "0.5", "--config"].map(OsStr::new);
         let gone = run(arguments.into_iter().chain([path.as_os_str()]));
@@ -124,13 +123,13 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
         let path = directory.to_str().expect("the path is valid UTF-8").to_owned();
         let durable = ["--fan-out", "unicast", "--data", &path];
         let up = Up::start(if data { &durable } else { &durable[..2] });
-        up.kv(&["set", "kept", "yes"]).good();
+        up.set("kept", "yes");
         let refused = up.cluster(&["recover", "1", "--lose-what-others-acknowledged"]);
         assert!(refused.bad(1).contains("nothing to recover"), "{refused:?}");
         up.cluster(&["recover", "1"]).bad(2);
         until("all nodes have applied the write", || {
             let status = up.status();
-            let nodes = status["nodes"].as_array().expect("`nodes` is a list").clone();
+            let nodes = items(&status["nodes"]).clone();
             nodes.iter().all(|node| node["applied"] == nodes[0]["applied"] && !node["applied"].is_null())
         });
         let leader = up.leader();
@@ -143,8 +142,8 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
         until("the node has recovered the group", || recovered().code == Some(0));
         let members = recovered().json();
         assert_eq!(nodes(&members), [u64::from(left)], "repeating the command changes nothing");
-        assert_eq!(up.kv(&["get", "kept"]).good(), "yes");
-        assert_eq!(up.kv(&["incr", "visits"]).good(), "1");
+        assert_eq!(up.get("kept"), "yes");
+        assert_eq!(up.incr("visits"), "1");
         drop(up);
         _ = std::fs::remove_dir_all(&directory);
     }
@@ -155,11 +154,11 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
 #[test]
 fn a_voter_and_a_learner_can_be_added() {
     let up = Up::start(&["--fan-out", "unicast"]);
-    up.kv(&["set", "a", "1"]).good();
-    let ports = LocalPorts::free(5).expect("there are free ports");
+    up.set("a", "1");
+    let five = local_config(5);
     let mut config = up.config();
     for (at, learner) in [(3, false), (4, true)] {
-        let mut entry = ClusterConfig::local(5, &ports).nodes[at];
+        let mut entry = five.nodes[at];
         (entry.join, entry.learner) = (true, learner);
         config.nodes.push(entry);
     }
@@ -180,14 +179,14 @@ fn a_voter_and_a_learner_can_be_added() {
     until("node 4 is a voter and node 5 a learner", || {
         let members = up.cluster(&["members", "--json"]).json();
         let role = |node: u64| {
-            let members = members["members"].as_array().expect("`members` is a list");
+            let members = items(&members["members"]);
             members.iter().find(|member| member["node"] == node).map(|member| member["role"].clone())
         };
         role(4) == Some("voter".into()) && role(5) == Some("learner".into())
     });
-    up.kv(&["set", "a", "2"]).good();
+    up.set("a", "2");
     for node in &mut started {
         node.kill();
     }
-    assert_eq!(up.kv(&["get", "a"]).good(), "2", "three of four voters still run");
+    assert_eq!(up.get("a"), "2", "three of four voters still run");
 }

@@ -10,7 +10,7 @@ use hovercraft_runtime::roles;
 use r2p2::Address;
 use serde_json::Value;
 use system_tests::nodes::Nodes;
-use system_tests::{HANG, until};
+use system_tests::{HANG, items, until};
 
 /// Number of gauges of a node that are not in the list of counters of its report.
 const NODE_GAUGES: usize = 24;
@@ -40,7 +40,7 @@ fn metrics_are_complete_and_pass_promtool() {
     let counters = &status["nodes"][0]["counters"];
     assert!(exported(counters) < len(counters), "the status also has the internal counters: {counters}");
     let mut expected = vec![("node", node, exported(counters) + NODE_GAUGES + histograms)];
-    for role in status["roles"].as_array().expect("`roles` is a list") {
+    for role in items(&status["roles"]) {
         let (name, at) = if role["role"] == "gateway" { ("gateway", gateway) } else { ("aggregator", aggregator) };
         expected.push((name, at, exported(&role["counters"]) + exported(&role["gauges"])));
     }

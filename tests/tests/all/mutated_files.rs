@@ -31,10 +31,10 @@ fn mutated_files_cause_no_panic() {
     let scratch = Scratch::new();
     let (data, backup) = (scratch.path("data"), scratch.path("backup"));
     let up = Up::start(&["--nodes", "1", "--fan-out", "unicast", "--data", &data, "--durability", "os"]);
-    up.kv(&["set", "greeting", "hello"]).good();
-    up.kv(&["incr", "visits"]).good();
+    up.set("greeting", "hello");
+    up.incr("visits");
     up.cluster(&["backup", &backup]).good();
-    up.kv(&["incr", "visits"]).good();
+    up.incr("visits");
     let config = up.config();
     let keys = config.key_source().load().unwrap().unwrap();
     drop(up);

@@ -11,15 +11,10 @@ use std::process::Command;
 use std::sync::mpsc::{self, Receiver};
 use std::{fs, thread};
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
+use hovercraft_runtime::config::{ClusterConfig, Durability, Threads};
 use serde_json::Value;
 use system_tests::nodes::Nodes;
-use system_tests::{HANG, program, until};
-
-fn config(nodes: usize) -> ClusterConfig {
-    let ports = LocalPorts::free(nodes).expect("there are free ports");
-    ClusterConfig { fan_out: FanOut::Unicast, ..ClusterConfig::local(nodes, &ports) }
-}
+use system_tests::{HANG, items, program, unicast_config, until};
 
 /// Starts all nodes with these environment variables.
 fn start(config: ClusterConfig, variables: &[&str]) -> Nodes {
@@ -40,12 +35,12 @@ fn kv(cluster: &Nodes, variables: &[&str], arguments: [&str; 2]) {
 #[test]
 fn each_operation_is_measured_once_and_its_stages_add_up() {
     for threads in [Threads::One, Threads::Two] {
-        let mut config = ClusterConfig { threads, ..config(3) };
+        let mut config = ClusterConfig { threads, ..unicast_config(3) };
         config.client.direct_reads = true;
         config.timing.tolerate_stalls();
         let cluster = start(config, &[]);
         let sum = |status: &Value, pointer: &str| -> f64 {
-            let nodes = status["nodes"].as_array().unwrap().iter();
+            let nodes = items(&status["nodes"]).iter();
             nodes.filter_map(|node| node.pointer(pointer)?.as_f64()).sum()
         };
         ["incr", "incr", "incr", "get"].into_iter().for_each(|command| kv(&cluster, &[], [command, "x"]));
@@ -68,7 +63,7 @@ fn each_operation_is_measured_once_and_its_stages_add_up() {
 #[test]
 fn a_trace_follows_an_operation_through_client_and_nodes() {
     let (variable, exported) = collector();
-    let mut config = config(3);
+    let mut config = unicast_config(3);
     config.telemetry.trace_one_in = 1;
     config.timing.tolerate_stalls();
     let cluster = start(config, &[&variable]);
@@ -94,7 +89,7 @@ fn collector() -> (String, Receiver<Value>) {
             let len = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap();
             let body: Value = serde_json::from_reader(reader.take(len)).unwrap();
             _ = (&stream).write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n");
-            for span in body["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().unwrap() {
+            for span in items(&body["resourceSpans"][0]["scopeSpans"][0]["spans"]) {
                 _ = sender.send(span.clone());
             }
         }
@@ -104,12 +99,12 @@ fn collector() -> (String, Receiver<Value>) {
 
 #[test]
 fn doctor_finds_what_would_keep_a_node_from_starting() {
-    let cluster = Nodes::new(ClusterConfig { durability: Some(Durability::Sync), ..config(1) });
+    let cluster = Nodes::new(ClusterConfig { durability: Some(Durability::Sync), ..unicast_config(1) });
     let problems = |open_files: u32, severity: &str| -> BTreeSet<String> {
         let script = format!("ulimit -Sn {open_files}; exec \"$0\" doctor --before-start --json --config \"$1\"");
         let output = Command::new("sh").args(["-c", &script]).arg(program()).arg(cluster.path()).output().unwrap();
         let report: Value = serde_json::from_slice(&output.stdout).expect("`doctor` prints JSON");
-        let found = report["machine"].as_array().unwrap().iter().filter(|finding| finding["severity"] == severity);
+        let found = items(&report["machine"]).iter().filter(|finding| finding["severity"] == severity);
         found.map(|finding| finding["check"].as_str().unwrap().to_owned()).collect()
     };
     assert_eq!(problems(512, "critical"), BTreeSet::new());
@@ -122,7 +117,7 @@ fn doctor_finds_what_would_keep_a_node_from_starting() {
 
 #[test]
 fn a_node_without_a_majority_feeds_the_watchdog_but_is_not_ready() {
-    let mut cluster = Nodes::new(config(3));
+    let mut cluster = Nodes::new(unicast_config(3));
     let path = cluster.directory().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(HANG)).unwrap();
@@ -143,7 +138,7 @@ fn a_node_without_a_majority_feeds_the_watchdog_but_is_not_ready() {
 
 #[test]
 fn old_backups_are_deleted_only_after_a_successful_drill() {
-    let cluster = start(config(1), &[]);
+    let cluster = start(unicast_config(1), &[]);
     kv(&cluster, &[], ["incr", "x"]);
     let backups = cluster.directory().join("backups");
     let old = backups.join("backup-2020-01-01T000000Z");
@@ -156,7 +151,7 @@ fn old_backups_are_deleted_only_after_a_successful_drill() {
             .args([&cluster.path(), cluster.config.key_file.as_ref().unwrap(), &backups])
             .env("HOVERCRAFT", program())
             .envs([("BACKUPS_KEPT", "1"), ("NODE_OPTIONS", "--app kv --join")])
-            .env("DRILL_PORT", config(1).nodes[0].requests.port().to_string())
+            .env("DRILL_PORT", unicast_config(1).nodes[0].requests.port().to_string())
             .env("DRILL_CHECK", format!("[ $($HOVERCRAFT kv --timeout 60 --config $DRILL_CONFIG get x) = {value} ]"))
             .output()
             .unwrap();

@@ -5,9 +5,9 @@ use std::time::Duration;
 use hovercraft_cli::kv::{Request, Response};
 use hovercraft_core::{Mode, NodeId};
 use hovercraft_runtime::client::{Client, Kind, Outcome, PipelinedClient};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::FanOut;
 use system_tests::nodes::Nodes;
-use system_tests::until;
+use system_tests::{items, local_config, until};
 
 const KEY: &str = "key";
 
@@ -25,13 +25,11 @@ fn a_resumed_leader_serves_no_stale_reads_in_mode_hovercraft() {
 /// leader continues, it still believes that it leads, and these reads are the first packets that it
 /// sees.
 fn pause_the_leader_with_pending_reads(mode: Mode) {
-    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+    let mut config = local_config(3);
     (config.mode, config.fan_out) = (mode, FanOut::Unicast);
     config.client.operation_timeout_ms = 60_000;
     let mut cluster = Nodes::new(config);
-    for id in 1..=3 {
-        cluster.start(id);
-    }
+    cluster.start_each(1..=3);
     let options = cluster.config.client_options();
     let mut writer: Client = Client::connect(&options).expect("a client socket can be opened");
     let mut set = |value: String| {
@@ -67,7 +65,7 @@ fn leader(cluster: &Nodes) -> u16 {
     let mut leader = None;
     until("all nodes name the same leader", || {
         let status = cluster.status();
-        let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+        let nodes = items(&status["nodes"]);
         leader = status["leader"].as_u64();
         leader.is_some() && nodes.iter().all(|node| node["leader"].as_u64() == leader)
     });

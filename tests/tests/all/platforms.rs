@@ -5,13 +5,13 @@ use std::fs;
 use std::process::Command;
 
 use hovercraft_platform::FALLBACKS;
-use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use prerequisites::{require, runs};
 use system_tests::nodes::Nodes;
-use system_tests::{Finished, finish, program, run, until};
+use system_tests::{Finished, finish, local_config, program, run, until};
 
 fn three_nodes() -> Nodes {
-    let config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+    let config = local_config(3);
     Nodes::new(ClusterConfig { durability: Some(Durability::Os), ..config })
 }
 

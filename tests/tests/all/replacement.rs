@@ -6,7 +6,7 @@ use hovercraft_runtime::config::{ClusterConfig, FanOut, GatewaySection, LocalPor
 use hovercraft_runtime::{client, roles};
 use system_tests::load::Load;
 use system_tests::nodes::{Nodes, number};
-use system_tests::{multicast_works, until};
+use system_tests::{items, local_config, multicast_works, until};
 
 #[test]
 fn clients_follow_new_members_with_unicast() {
@@ -39,17 +39,14 @@ fn clients_follow_new_members_in_mode_raft() {
 }
 
 fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
-    let ports = LocalPorts::free(6).expect("there are free ports");
-    let mut config = ClusterConfig::local(6, &ports);
+    let mut config = local_config(6);
     config.client.operation_timeout_ms = 60_000;
     change(&mut config);
     for entry in &mut config.nodes[3..] {
         entry.join = true;
     }
     let mut cluster = Nodes::new(config);
-    for id in 1..=3 {
-        cluster.start(id);
-    }
+    cluster.start_each(1..=3);
     let mut known = cluster.config.clone();
     known.nodes.truncate(3);
     let options = known.client_options();
@@ -64,7 +61,7 @@ fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
         load.answered(50);
     }
     let members = cluster.members();
-    let nodes: Vec<u64> = members["members"].as_array().expect("`members` is a list").iter().map(number).collect();
+    let nodes: Vec<u64> = items(&members["members"]).iter().map(number).collect();
     assert_eq!(nodes, [4, 5, 6]);
     let (answered, epoch) = load.finish();
     assert!(answered >= 3 * 260, "{answered}");

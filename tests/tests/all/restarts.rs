@@ -1,14 +1,9 @@
 //! Nodes without data: they wait until their cluster adds them, or an operator begins one (protocol.md §7.5).
 
 use hovercraft_core::config::Mode;
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::ClusterConfig;
 use system_tests::nodes::Nodes;
-use system_tests::{Scratch, run, until};
-
-fn config(nodes: usize) -> ClusterConfig {
-    let ports = LocalPorts::free(nodes).expect("there are free ports");
-    ClusterConfig { fan_out: FanOut::Unicast, ..ClusterConfig::local(nodes, &ports) }
-}
+use system_tests::{Scratch, run, unicast_config, until};
 
 fn kv(cluster: &Nodes, arguments: &[&str]) -> Option<i32> {
     let config = cluster.path();
@@ -18,7 +13,7 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> Option<i32> {
 
 #[test]
 fn an_unreplicated_node_starts_again() {
-    let mut cluster = Nodes::new(ClusterConfig { mode: Mode::Unreplicated, ..config(1) });
+    let mut cluster = Nodes::new(ClusterConfig { mode: Mode::Unreplicated, ..unicast_config(1) });
     for _ in 0..3 {
         cluster.start(1);
         until("the node serves", || kv(&cluster, &["set", "x", "1"]) == Some(0));
@@ -37,9 +32,9 @@ const ADVICE: &str = "has never run, begin it with `hovercraft cluster init`";
 
 #[test]
 fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
-    let mut cluster = Nodes::new(config(3)).without_init();
+    let mut cluster = Nodes::new(unicast_config(3)).without_init();
     for _ in 0..2 {
-        (1..=3).for_each(|id| cluster.start(id));
+        cluster.start_each(1..=3);
         until("all nodes wait", || said(&cluster, &["status"]).matches(ADVICE).count() == 3);
         until("the log has the advice", || cluster.log(1).contains(ADVICE));
         assert!(said(&cluster, &["doctor", "--json", "--watch", "0.1"]).contains(ADVICE));
@@ -55,8 +50,8 @@ fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
 
 #[test]
 fn an_operator_begins_a_cluster_without_a_lost_node() {
-    let mut cluster = Nodes::new(config(3));
-    (2..=3).for_each(|id| cluster.start(id));
+    let mut cluster = Nodes::new(unicast_config(3));
+    cluster.start_each(2..=3);
     until("both nodes wait", || said(&cluster, &["status"]).matches(ADVICE).count() == 2);
     assert!(cluster.init(&["--timeout", "2"]).bad(1).contains("do not answer, so nothing was changed: n1."));
     assert!(cluster.init(&["--without", "1,2"]).bad(1).contains("no majority"));
@@ -70,10 +65,10 @@ fn an_operator_begins_a_cluster_without_a_lost_node() {
 #[test]
 fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_options() {
     let scratch = Scratch::new();
-    let mut config = ClusterConfig { data_dir: Some(scratch.path("data").into()), ..config(5) };
+    let mut config = ClusterConfig { data_dir: Some(scratch.path("data").into()), ..unicast_config(5) };
     config.nodes[3..].iter_mut().for_each(|entry| entry.join = true);
     let mut cluster = Nodes::new(config);
-    (1..=5).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=5);
     until("all nodes vote", || (1..=5).all(|id| cluster.role(id).as_deref() == Some("voter")));
     cluster.cluster(&["wait"]).good();
     assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
@@ -94,7 +89,7 @@ fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_opti
 #[test]
 fn a_waiting_node_continues_with_a_backup_that_is_restored_under_it() {
     let scratch = Scratch::new();
-    let mut cluster = Nodes::new(ClusterConfig { data_dir: Some(scratch.path("data").into()), ..config(1) });
+    let mut cluster = Nodes::new(ClusterConfig { data_dir: Some(scratch.path("data").into()), ..unicast_config(1) });
     cluster.start(1);
     assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
     cluster.cluster(&["backup", &scratch.path("backup")]).good();

@@ -3,9 +3,10 @@
 
 use hovercraft_core::Mode;
 use hovercraft_runtime::client::ClientOptions;
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
+use system_tests::{items, unicast_config};
 
 #[test]
 #[ignore = "second tier"]
@@ -47,19 +48,13 @@ fn rolling_restart_in_memory_under_saturation() {
 }
 
 fn restart_all_nodes_in_turn(durability: Durability, mode: Mode, start_load: fn(&ClientOptions, u64, usize) -> Load) {
-    let ports = LocalPorts::free(3).expect("there are free ports");
-    let mut config = ClusterConfig {
-        durability: Some(durability),
-        mode,
-        fan_out: FanOut::Unicast,
-        ..ClusterConfig::local(3, &ports)
-    };
+    let mut config = ClusterConfig { durability: Some(durability), mode, ..unicast_config(3) };
     // Only a busy machine makes operations take this long.
     config.client.operation_timeout_ms = 60_000;
     // At most 500 entries.
     config.limits.snapshot_bytes = 40_000;
     let mut cluster = Nodes::new(config);
-    (1..=3).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=3);
     let load = start_load(&cluster.config.client_options(), 3, 4);
     load.answered(50);
     for round in 0..2 {
@@ -68,7 +63,7 @@ fn restart_all_nodes_in_turn(durability: Durability, mode: Mode, start_load: fn(
             load.answered(30);
             // One status for both nodes, because each waits a second for the stopped node.
             let status = cluster.status();
-            let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+            let nodes = items(&status["nodes"]);
             let before = nodes.iter().filter_map(|node| node["applied"].as_u64()).max().expect("two nodes answer");
             cluster.start(id);
             // The command must end before it counts as hung, so that it can print its reason.

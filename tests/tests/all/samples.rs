@@ -12,13 +12,13 @@ use hovercraft::command::from_hex;
 use hovercraft_core::admin::{AdminCommand, AdminReply};
 use hovercraft_core::message::Message;
 use hovercraft_multicast::message::{MessageError, VERSION};
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::keys::{KeySource, Keys};
 use r2p2::Address;
 use r2p2::wire::{Header, Packet};
 use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};
 use serde_json::Value;
-use system_tests::{Scratch, Up, finish, root, run};
+use system_tests::{Scratch, Up, finish, root, run, unicast_config};
 
 /// Environment variable with which the test rewrites the descriptions of datagrams, but never their
 /// bytes.
@@ -44,8 +44,8 @@ fn unpack(release: &Path) -> Scratch {
 
 /// Writes the configuration of a cluster with the sample key, and returns its path.
 fn configure(scratch: &Scratch, nodes: usize, data: &str) -> String {
-    let mut config = ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("there are free ports"));
-    (config.fan_out, config.durability) = (FanOut::Unicast, Some(Durability::Os));
+    let mut config = unicast_config(nodes);
+    config.durability = Some(Durability::Os);
     (config.data_dir, config.key_file) = (Some(scratch.path(data).into()), Some(scratch.path("cluster.key").into()));
     fs::write(scratch.path("cluster.toml"), config.to_toml()).expect("the file can be written");
     config.key_file = Some(scratch.path("alice.key").into());
@@ -58,7 +58,7 @@ fn assert_has_pairs(cluster: &Up, visits: &str) {
     for number in [1, 150, 300] {
         assert_eq!(cluster.kv(&["get", &format!("key-{number}")]).good(), format!("{number:01000}"));
     }
-    assert_eq!(cluster.kv(&["incr", "visits"]).good(), visits);
+    assert_eq!(cluster.incr("visits"), visits);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_node_continues_from_the_data_directory_of_every_release() {
             |arguments: &[&str]| run([&["kv", "--config", &scratch.path("alice.toml")], arguments].concat());
         assert_eq!(as_reader(&["--timeout=60", "get", "visits"]).good(), "4");
         as_reader(&["--timeout=60", "del", "visits"]).bad(1);
-        assert_eq!(cluster.kv(&["get", "visits"]).good(), "4");
+        assert_eq!(cluster.get("visits"), "4");
     }
 }
 

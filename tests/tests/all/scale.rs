@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use prerequisites::{holds, require, runs};
-use system_tests::{Scratch, run};
+use system_tests::{Scratch, items, run};
 
 #[test]
 fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
@@ -20,7 +20,7 @@ fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
         --clients 4 --window 2 --service-time 500 --json --out";
     let report = run(arguments.split(' ').chain([&*out])).json();
 
-    let systems = report["results"]["systems"].as_array().expect("`systems` is a list");
+    let systems = items(&report["results"]["systems"]);
     let names: Vec<_> = systems.iter().map(|system| &system["name"]).collect();
     assert_eq!(names, ["unreplicated, N = 1", "hovercraft, N = 3"]);
     for system in systems {

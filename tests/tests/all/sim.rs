@@ -3,7 +3,7 @@
 use lab::swarm::registers;
 use serde_json::Value;
 use simulator::swarm::{self, Case, Overrides};
-use system_tests::run;
+use system_tests::{items, run};
 
 /// Runs the program with these arguments and returns its JSON output.
 fn json(args: &str) -> Value {
@@ -18,7 +18,7 @@ fn another_process_reproduces_a_run_from_its_seed() {
         let report = lab::swarm::run(swarm::seed_of(5, number));
         let told = json(&format!("sim replay --seed {}", report.seed));
         assert_eq!(told["trace"], format!("{:016x}", report.trace));
-        assert_eq!(told["recent"].as_array().expect("`recent` is a list").len(), report.recent.len());
+        assert_eq!(items(&told["recent"]).len(), report.recent.len());
         assert_eq!(told, json(&format!("sim replay --seed {:#x}", report.seed)), "a second process reports the same");
     }
 }

@@ -3,9 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
 use system_tests::nodes::Nodes;
-use system_tests::{run, until};
+use system_tests::{local_config, run, until};
 
 fn kv(cluster: &Nodes, arguments: &[&str]) -> (Option<i32>, String) {
     let config = cluster.path();
@@ -18,11 +18,10 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> (Option<i32>, String) {
 /// it.
 #[test]
 fn a_stale_store_of_the_data_loses_no_acknowledged_write() {
-    let ports = LocalPorts::free(3).expect("there are free ports");
-    let config = ClusterConfig::local(3, &ports);
+    let config = local_config(3);
     let mut cluster =
         Nodes::new(ClusterConfig { fan_out: FanOut::Unicast, durability: Some(Durability::Sync), ..config });
-    (1..=3).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=3);
     until("the cluster serves", || kv(&cluster, &["set", "x", "old"]).0 == Some(0));
     let data = cluster.config.node_dir(hovercraft_core::NodeId(1)).expect("the nodes are durable");
     let monday = cluster.directory().join("monday");

@@ -13,7 +13,7 @@ use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_multicast::fan_out::TTL_DEFAULT;
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
 use hovercraft_runtime::keys::create_client;
 use hovercraft_runtime::metrics::{MetricsServer, Subject};
 use r2p2::Address;
@@ -21,7 +21,9 @@ use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{Scratch, Up, alive, counter, multicast_works, run, run_in, until};
+use system_tests::{
+    Scratch, Up, alive, counter, items, local_config, multicast_works, run, run_in, unicast_config, until,
+};
 
 /// Time after which no reply is to be expected. The nodes answer within a millisecond.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -54,7 +56,7 @@ fn received(socket: &UdpSocket) -> usize {
 
 /// Terms of the nodes. An election changes them.
 fn terms(up: &Up) -> Vec<u64> {
-    up.status()["nodes"].as_array().unwrap().iter().map(|node| node["term"].as_u64().unwrap_or(0)).collect()
+    items(&up.status()["nodes"]).iter().map(|node| node["term"].as_u64().unwrap_or(0)).collect()
 }
 
 /// A process without the key sends everything that has effects in a cluster without keys. These are
@@ -63,7 +65,7 @@ fn terms(up: &Up) -> Vec<u64> {
 #[test]
 fn a_stranger_changes_nothing_and_gets_no_reply() {
     let up = Up::with_stable_leader(FanOut::Unicast);
-    up.kv(&["set", "balance", "100"]).good();
+    up.set("balance", "100");
     let (config, before) = (up.config(), terms(&up));
     let socket = stranger(&config);
     let own = Address::from(socket.local_addr().expect("the socket has an address"));
@@ -110,7 +112,7 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
     }
     assert!(sent > 1000);
     assert_eq!(received(&socket), 0, "a stranger gets no reply");
-    assert_eq!(up.kv(&["get", "balance"]).good(), "100");
+    assert_eq!(up.get("balance"), "100");
     assert_eq!(terms(&up), before, "no election took place");
     assert!(up.ids().into_iter().all(|id| alive(up.pid(id))));
     let status = up.status();
@@ -144,7 +146,7 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
     }
     // A node that has just started may not have accepted a packet yet. Then it asks for a proof.
     assert!(received(&socket) < sent, "recorded requests cannot be used to flood a victim");
-    assert_eq!(up.kv(&["get", "account"]).good(), "100");
+    assert_eq!(up.get("account"), "100");
 }
 
 /// Another user runs the ordinary program. Without the key file of the cluster, it creates a key of
@@ -152,7 +154,7 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
 #[test]
 fn the_program_of_another_user_has_no_access() {
     let up = Up::start(&["--fan-out", "unicast"]);
-    up.kv(&["set", "secret", "s3cr3t"]).good();
+    up.set("secret", "s3cr3t");
     let scratch = Scratch::new();
     let (temporary, path) = (scratch.path("tmp"), scratch.path("config.toml"));
     std::fs::create_dir(&temporary).expect("the directory can be created");
@@ -188,7 +190,7 @@ fn nothing_is_written_through_the_link_of_another_user() {
     symlink(&target, &link).expect("the link can be created");
     prerequisites::require!("root", std::os::unix::fs::lchown(&link, Some(uid + 1), None));
     let path = scratch.path("config.toml");
-    let config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+    let config = local_config(3);
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
     let result = run_in(temporary.as_ref(), ["node", "--id", "1", "--config", &path]);
     assert!(result.code.is_some_and(|code| code != 0), "{result:?}");
@@ -202,7 +204,7 @@ fn other_users_can_read_no_file_of_a_cluster() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let up = Up::start(&["--fan-out", "unicast", "--data", &data, "--durability", "os"]);
-    up.kv(&["set", "secret", "s3cr3t"]).good();
+    up.set("secret", "s3cr3t");
     for directory in [up.directory.clone(), data.into()] {
         let mode = std::fs::metadata(&directory).expect("the directory is there").permissions().mode();
         assert_eq!(mode & 0o077, 0, "{} has mode {:o}", directory.display(), mode & 0o777);
@@ -213,7 +215,7 @@ fn other_users_can_read_no_file_of_a_cluster() {
 #[test]
 fn a_key_gives_only_its_rights() {
     let up = Up::start(&["--fan-out", "unicast"]);
-    up.kv(&["set", "a", "1"]).good();
+    up.set("a", "1");
     let scratch = Scratch::new();
     let cluster = up.directory.join("run/key");
     let cluster = cluster.to_str().expect("the path is text");
@@ -295,16 +297,14 @@ fn a_configuration_that_another_user_can_write_is_refused() {
 /// with new keys.
 #[test]
 fn keys_are_replaced_under_load() {
-    let ports = LocalPorts::free(3).expect("there are free ports");
-    let mut config =
-        ClusterConfig { durability: Some(Durability::Os), fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
+    let mut config = ClusterConfig { durability: Some(Durability::Os), ..unicast_config(3) };
     config.client.operation_timeout_ms = 60_000;
     let mut cluster = Nodes::new(config);
     let scratch = Scratch::new();
     let (key, old_key, old) = (cluster.config.key_file.clone().unwrap(), scratch.path("key"), scratch.path("old.toml"));
     std::fs::copy(&key, &old_key).unwrap();
     std::fs::write(&old, ClusterConfig { key_file: Some(old_key.into()), ..cluster.config.clone() }.to_toml()).unwrap();
-    (1..=3).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=3);
     let (new, load) = (cluster.path(), Load::pipelined(&cluster.config.client_options(), 2, 2));
     load.answered(10);
     let mut take = |step, is_served: &dyn Fn()| {
@@ -355,7 +355,7 @@ fn a_backup_signs_only_what_it_has_written() {
     let scratch = Scratch::new();
     let backup = scratch.path("backup");
     for up in [&foreign, &own] {
-        up.kv(&["set", "a", "1"]).good();
+        up.set("a", "1");
         up.cluster(&["backup", &backup]).good();
     }
     let keys = own.config().key_source().load().unwrap().unwrap();

@@ -7,20 +7,15 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use system_tests::nodes::Nodes;
-use system_tests::{Process, Scratch, Up, program, signal, until};
-
-fn config() -> ClusterConfig {
-    let ports = LocalPorts::free(3).expect("there are free ports");
-    ClusterConfig { fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) }
-}
+use system_tests::{Process, Scratch, Up, local_config, program, signal, unicast_config, until};
 
 /// The log of node 1 is a pipe without a reader, that of node 2 a pipe whose reader has stopped
 /// reading, and that of node 3 a full disk. All of them must go on, and count the lost lines.
 #[test]
 fn nodes_continue_when_their_log_cannot_be_written() {
-    let mut cluster = Nodes::new(config());
+    let mut cluster = Nodes::new(unicast_config(3));
     let path = cluster.path();
     let (reader, without_reader) = std::io::pipe().expect("a pipe can be opened");
     drop(reader);
@@ -69,7 +64,7 @@ fn up_continues_without_a_reader() {
 #[test]
 fn commands_report_output_that_cannot_be_written() {
     let up = Up::start(&["--nodes", "1"]);
-    up.kv(&["set", "x", "1"]).good();
+    up.set("x", "1");
     let config = up.config_path();
     let config = config.to_str().expect("the path is valid UTF-8");
     for arguments in [
@@ -89,7 +84,7 @@ fn commands_report_output_that_cannot_be_written() {
 /// Each node finds a fresh volume where it keeps its data. A backup goes to a name without a slash.
 #[test]
 fn a_fresh_volume_and_a_bare_name_are_accepted() {
-    let mut cluster = Nodes::new(ClusterConfig { durability: Some(Durability::Sync), ..config() });
+    let mut cluster = Nodes::new(ClusterConfig { durability: Some(Durability::Sync), ..unicast_config(3) });
     for id in 1..=3 {
         let volume = cluster.directory().join(format!("data/node-{id}"));
         fs::create_dir_all(volume.join("lost+found")).expect("the directory can be created");
@@ -108,9 +103,8 @@ fn a_fresh_volume_and_a_bare_name_are_accepted() {
 /// not keep others from asking.
 #[test]
 fn readiness_is_reported_over_http() {
-    let mut config = config();
-    let ports = LocalPorts::free(1).expect("there are free ports");
-    let address = ClusterConfig::local(1, &ports).nodes[0].peers;
+    let mut config = unicast_config(3);
+    let address = local_config(1).nodes[0].peers;
     config.nodes[0].metrics = Some(address);
     let mut cluster = Nodes::new(config);
     let ask = |path: &str| {
@@ -125,6 +119,6 @@ fn readiness_is_reported_over_http() {
     until("the node answers", || ask("livez").as_deref() == Some("200"));
     let _idle: Vec<_> = (0..30).map(|_| TcpStream::connect(address).expect("the node listens")).collect();
     assert_eq!(ask("readyz").as_deref(), Some("503"), "a single node has no leader");
-    (2..=3).for_each(|id| cluster.start(id));
+    cluster.start_each(2..=3);
     until("the node is ready", || ask("readyz").as_deref() == Some("200"));
 }

@@ -4,19 +4,19 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::Durability;
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{Finished, run, until};
+use system_tests::{Finished, run, unicast_config, until};
 
 /// Starts three nodes that take a checkpoint after about 100 entries, and a load with exact
 /// counters.
 fn start() -> (Nodes, Load) {
-    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-    (config.fan_out, config.durability) = (FanOut::Unicast, Some(Durability::Os));
+    let mut config = unicast_config(3);
+    config.durability = Some(Durability::Os);
     (config.limits.snapshot_bytes, config.client.operation_timeout_ms) = (320_000, 600_000);
     let mut cluster = Nodes::new(config);
-    (1..=3).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=3);
     let load = Load::pipelined(&cluster.config.client_options(), 3, 4);
     (cluster, load)
 }
@@ -65,7 +65,7 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
 
     // A majority needs node 1, and its state must be equal to that of node 2.
     cluster.kill_all();
-    (1..=2).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=2);
     load.answered(200);
     load.finish();
     assert_eq!(kv(&cluster, &["get", "cold"]).good(), value);
@@ -96,7 +96,7 @@ fn the_quota_refuses_growth_and_survives_a_restart() {
     kv(&cluster, &["set", "key", "value"]).good();
     assert!(kv(&cluster, &["quota", "0"]).good().ends_with(" of 0 bytes"));
     cluster.kill_all();
-    (1..=3).for_each(|id| cluster.start(id));
+    cluster.start_each(1..=3);
     assert!(kv(&cluster, &["set", "key", "longer value"]).bad(1).contains("kv quota"));
     kv(&cluster, &["del", "key"]).good();
 }

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hovercraft::config::ReplierChoice;
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use serde_json::{Value, json};
 use system_tests::nodes::Nodes;
-use system_tests::{Finished, Scratch, book, counter, finish, program, until};
+use system_tests::{Finished, Scratch, book, counter, finish, items, program, unicast_config, until};
 
 /// The difference between the first program and those with an inserted variant.
 const MOVED: &str = "`Request::Drop` was variant 2 and is now variant 3; append new variants at the end";
@@ -372,9 +372,7 @@ struct Cluster {
 
 impl Cluster {
     fn stopped(durability: Durability) -> Self {
-        let ports = LocalPorts::free(3).expect("there are free ports");
-        let mut config =
-            ClusterConfig { durability: Some(durability), fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
+        let mut config = ClusterConfig { durability: Some(durability), ..unicast_config(3) };
         // Otherwise the leader of an idle cluster gives all replies.
         config.replier_choice = ReplierChoice::Random;
         Self { nodes: Nodes::new(config), jobs: BTreeMap::new(), last_id: 0 }
@@ -536,7 +534,7 @@ impl Cluster {
         let applied = (1..=3).filter_map(|id| self.nodes.applied(id)).max();
         until("all replicas are confirmed", || {
             let status = self.nodes.cluster(&["status", "--json"]).json();
-            let members = status["members"].as_array().expect("`members` is a list");
+            let members = items(&status["members"]);
             assert!(members.iter().all(|member| member["affected_from"].is_null()), "{status}");
             members.iter().all(|member| member["confirmed"].as_u64() >= applied)
         });

@@ -10,7 +10,7 @@ use system_tests::{HANG, Up, program};
 fn a_watch_prints_each_change_once_while_the_leader_dies() {
     const CHANGES: i64 = 120;
     let up = Up::start(&[]);
-    up.kv(&["set", "a/0", "before"]).good();
+    up.set("a/0", "before");
     let watch = Watch::start(&up, "a/");
     for number in 1..=CHANGES {
         if number == CHANGES / 2 {
@@ -27,7 +27,7 @@ fn a_watch_prints_each_change_once_while_the_leader_dies() {
         assert_eq!(watch.next_line(), format!("set\ta/n\t{number}"));
     }
     assert_eq!(watch.next_line(), "del\ta/n");
-    up.kv(&["set", "a/end", "x"]).good();
+    up.set("a/end", "x");
     assert_eq!(watch.next_line(), "set\ta/end\tx", "nothing is repeated later");
 }
 
@@ -41,7 +41,7 @@ fn a_value_expires_although_the_leader_dies() {
     let lines: Vec<String> = (0..3).map(|_| watch.next_line()).collect();
     assert_eq!(lines, ["set\tshort\tx", "set\tlong\tx", "expired\tshort"]);
     up.kv(&["get", "short"]).bad(1);
-    assert_eq!(up.kv(&["get", "long"]).good(), "x");
+    assert_eq!(up.get("long"), "x");
 }
 
 /// A running `hovercraft kv watch`.

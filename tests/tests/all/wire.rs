@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_cli::kv::{Request, Response};
 use hovercraft_multicast::fan_out::TTL_DEFAULT;
-use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
+use hovercraft_runtime::config::ClusterConfig;
 use r2p2::Address;
-use system_tests::{HANG, Up, counter, fresh_directory, multicast_works, until};
+use system_tests::{HANG, Up, counter, fresh_directory, local_config, multicast_works, until};
 
 /// A single-packet request as the C implementation sends it: a header of 8 bytes, then the body.
 fn c_request(policy: u8, rid: u16, body: &[u8]) -> Vec<u8> {
@@ -27,7 +27,7 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
     let directory = fresh_directory();
     std::fs::create_dir(&directory).expect("the directory can be created");
     let path = directory.join("plain.toml");
-    let config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+    let config = local_config(3);
     let mut config = ClusterConfig { sessionless_clients: true, ..config };
     // This client never retransmits, so an election could lose its request.
     config.timing.tolerate_stalls();
@@ -103,7 +103,7 @@ fn garbage_at_every_port_is_counted_and_ignored() {
             continue;
         }
         let up = Up::start(&["--fan-out", fan_out]);
-        up.kv(&["set", "before", "1"]).good();
+        up.set("before", "1");
         let config = up.config();
         let stranger = config.request_fan_out().sender_socket(TTL_DEFAULT).expect("the socket can be opened");
         let mut targets: Vec<Address> = Vec::new();
@@ -128,8 +128,8 @@ fn garbage_at_every_port_is_counted_and_ignored() {
             let status = up.status();
             up.ids().into_iter().all(|id| counter(&status, id, "protector.packets_refused_unsealed") > ENOUGH)
         });
-        assert_eq!(up.kv(&["get", "before"]).good(), "1");
-        up.kv(&["set", "after", "2"]).good();
+        assert_eq!(up.get("before"), "1");
+        up.set("after", "2");
         assert!(up.ids().into_iter().all(|id| system_tests::alive(up.pid(id))));
     }
 }
@@ -146,7 +146,7 @@ fn empty_and_maximum_length_datagrams_are_ignored() {
             }
         }
     }
-    up.kv(&["set", "a", "1"]).good();
-    assert_eq!(up.kv(&["get", "a"]).good(), "1");
+    up.set("a", "1");
+    assert_eq!(up.get("a"), "1");
     assert!(up.ids().into_iter().all(|id| system_tests::alive(up.pid(id))));
 }

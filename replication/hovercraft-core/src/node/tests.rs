@@ -17,7 +17,8 @@ use crate::id::{GroupId, LogIndex, NodeId, Term};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
-    Append, AppendEntries, AppendEntry, Behind, Envelope, Installed, Message, RepairFetch, SnapshotChunk, SnapshotFetch,
+    Append, AppendEntries, AppendEntry, Behind, Envelope, Heartbeat, Installed, Message, RepairFetch, SnapshotChunk,
+    SnapshotFetch,
 };
 use crate::node::output::{Destination, Output};
 use crate::service::Class;
@@ -36,7 +37,7 @@ const SESSIONLESS: Address = Address::v4(Ipv4Addr::LOCALHOST, 999);
 fn a_stale_leader_is_not_followed_behind_a_snapshot() {
     let mut core = Core::new(&[1, 1], 2);
     let (info, mut giving) = snapshot(6, 2, 4);
-    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.hear_behind(6);
     let said = core.transfer(3, info, &mut giving);
     assert!(said.iter().any(|output| matches!(output, Output::Apply(Work::Install(installed)) if *installed == info)));
     let persists: Vec<&Persist> = said
@@ -68,7 +69,7 @@ fn a_stale_leader_is_not_followed_behind_a_snapshot() {
 fn a_snapshot_whose_last_entry_is_in_the_log_leaves_the_log_as_it_is() {
     let mut core = Core::new(&[1, 1, 1, 2, 2, 2, 2, 2], 2);
     let (info, mut giving) = snapshot(6, 2, 2);
-    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.hear_behind(6);
     let said = core.transfer(3, info, &mut giving);
     assert!(!said.iter().any(|output| matches!(output, Output::Apply(Work::Install(_)))));
     let consensus = core.node.consensus();
@@ -86,19 +87,9 @@ fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
     let hard_state = HardState { term: 2, vote: None };
     let node = restarted(config(group()), Stored { hard_state, ..Stored::default() }, (0, 0), vec![old; 3]).unwrap();
     let mut core = Core { node, snapshot_store: MemorySnapshotStore::new(), now: Instant::ZERO };
-    core.receive(
-        2,
-        2,
-        &Message::Heartbeat(crate::message::Heartbeat {
-            is_copy: false,
-            is_optional: false,
-            last: 0,
-            commit: 0,
-            time: Instant::ZERO,
-        }),
-    );
+    core.hear_heartbeat(2);
     let (info, mut giving) = snapshot(6, 2, 2);
-    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.hear_behind(6);
     core.transfer(3, info, &mut giving);
     assert_eq!((core.node.consensus().commit(), core.node.unordered().len()), (6, 0));
 }
@@ -109,13 +100,13 @@ fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
 fn the_next_transfer_waits_until_the_last_snapshot_is_installed() {
     let mut core = Core::new(&[1], 2);
     let (info, mut giving) = snapshot(6, 2, 2);
-    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.hear_behind(6);
     core.transfer(3, info, &mut giving);
-    core.receive(2, 2, &Message::Behind(Behind { min: 90 }));
+    core.hear_behind(90);
     let asks = |core: &mut Core| core.sent().iter().any(|(_, message)| matches!(message, Message::SnapshotFetch(_)));
     assert!(!asks(&mut core));
     core.node.handle_snapshot_store(core.now, SnapshotStoreEvent::Installed(info));
-    core.receive(2, 2, &Message::Behind(Behind { min: 90 }));
+    core.hear_behind(90);
     assert!(asks(&mut core));
 }
 
@@ -124,7 +115,7 @@ fn the_next_transfer_waits_until_the_last_snapshot_is_installed() {
 fn the_journal_is_compacted_only_up_to_its_last_record() {
     let mut core = Core::new(&[1, 1, 1], 2);
     let (info, mut giving) = snapshot(6, 2, 2);
-    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.hear_behind(6);
     let mut held = Vec::new();
     for number in 0..info.chunks() {
         let chunk = giving.read(info.id, number).unwrap().unwrap();
@@ -170,7 +161,7 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
 fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
     let mut core = Core::new(&[1], 2);
     let (info, mut giving) = snapshot(6, 2, 2);
-    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.hear_behind(6);
     core.outputs();
     let chunk = giving.read(info.id, 0).unwrap().unwrap();
     let mut bytes = chunk.bytes.to_vec();
@@ -189,7 +180,7 @@ fn the_window_is_never_exceeded_and_a_silent_source_is_replaced() {
     let mut config = config(group());
     config.limits.snapshots.chunks_in_flight_max = 3;
     let mut core = Core::following(config, &[1], 2);
-    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.hear_behind(6);
     let (mut asked, mut to) = (Vec::new(), Vec::new());
     for _ in 0..400 {
         for (node, message) in core.sent() {
@@ -213,7 +204,7 @@ fn the_window_is_never_exceeded_and_a_silent_source_is_replaced() {
 #[test]
 fn a_new_leader_may_accept_an_older_snapshot() {
     let mut core = Core::new(&[1], 2);
-    core.receive(2, 2, &Message::Behind(Behind { min: 90 }));
+    core.hear_behind(90);
     core.append(3, 3, (1, 1), &[]);
     core.receive(3, 3, &Message::Behind(Behind { min: 6 }));
     core.outputs();
@@ -228,11 +219,7 @@ fn a_new_leader_may_accept_an_older_snapshot() {
 
 #[test]
 fn a_leader_counts_an_installed_snapshot_only_if_its_log_has_the_last_entry() {
-    let mut membership = Membership::of_voters([(member(1), addresses(1))]);
-    let learner = Member { role: MemberRole::Learner { promote: false }, addresses: addresses(2) };
-    membership.members.insert(member(2), learner);
-    let mut core = Core::with(NodeConfig { durable: false, ..config(membership) }, &[1, 1], 1);
-    core.node.campaign(core.now);
+    let mut core = Core::leading_a_learner(&[1, 1]);
     core.outputs();
     assert!(core.node.consensus().is_leader());
     let matched = |core: &Core| core.node.status(core.now).peers[0].matched;
@@ -246,11 +233,7 @@ fn a_leader_counts_an_installed_snapshot_only_if_its_log_has_the_last_entry() {
 
 #[test]
 fn a_leader_steps_down_for_a_damaged_member_of_a_later_term() {
-    let mut membership = Membership::of_voters([(member(1), addresses(1))]);
-    let learner = Member { role: MemberRole::Learner { promote: false }, addresses: addresses(2) };
-    membership.members.insert(member(2), learner);
-    let mut core = Core::with(NodeConfig { durable: false, ..config(membership) }, &[1], 1);
-    core.node.campaign(core.now);
+    let mut core = Core::leading_a_learner(&[1]);
     let fetch = Message::RepairFetch(RepairFetch { poll: 0, index: 9, term: 1, offset: 0, ends_snapshot: false });
     for (term, leads) in [(2, true), (3, false)] {
         core.receive(2, term, &fetch);
@@ -319,7 +302,7 @@ fn an_unknown_record_is_no_damage_behind_the_change_to_a_later_format() {
 fn an_unreplicated_node_takes_no_snapshot_of_another_node() {
     let mut core = Core::following(NodeConfig { mode: Mode::Unreplicated, durable: false, ..config(group()) }, &[], 2);
     let (info, mut giving) = snapshot(6, 2, 2);
-    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.hear_behind(6);
     let said = core.transfer(3, info, &mut giving);
     assert!(!said.iter().any(|output| matches!(output, Output::Apply(Work::Install(_)))), "{said:?}");
     assert_eq!(core.node.consensus().leader(), None);
@@ -357,19 +340,19 @@ impl Core {
         Self::following(config(group()), terms, term)
     }
 
+    /// The only voter, which has campaigned for term 2. Node 2 is its learner.
+    fn leading_a_learner(terms: &[Term]) -> Self {
+        let mut membership = Membership::of_voters([(member(1), addresses(1))]);
+        let learner = Member { role: MemberRole::Learner { promote: false }, addresses: addresses(2) };
+        membership.members.insert(member(2), learner);
+        let mut core = Self::with(NodeConfig { durable: false, ..config(membership) }, terms, 1);
+        core.node.campaign(core.now);
+        core
+    }
+
     fn following(config: NodeConfig, terms: &[Term], term: Term) -> Self {
         let mut core = Self::with(config, terms, term);
-        core.receive(
-            2,
-            term,
-            &Message::Heartbeat(crate::message::Heartbeat {
-                is_copy: false,
-                is_optional: false,
-                last: 0,
-                commit: 0,
-                time: Instant::ZERO,
-            }),
-        );
+        core.hear_heartbeat(term);
         core.outputs();
         core
     }
@@ -388,6 +371,17 @@ impl Core {
             self.node.handle_peer_packet(self.now, addresses(from).peers, &packet);
         })
         .unwrap();
+    }
+
+    /// Node 2 sends a heartbeat as the leader of `term`.
+    fn hear_heartbeat(&mut self, term: Term) {
+        let heartbeat = Heartbeat { is_copy: false, is_optional: false, last: 0, commit: 0, time: Instant::ZERO };
+        self.receive(2, term, &Message::Heartbeat(heartbeat));
+    }
+
+    /// Node 2, the leader of term 2, says that this node needs a snapshot of at least index `min`.
+    fn hear_behind(&mut self, min: LogIndex) {
+        self.receive(2, 2, &Message::Behind(Behind { min }));
     }
 
     fn append(&mut self, from: u16, term: Term, (prev, prev_term): (LogIndex, Term), terms: &[Term]) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_core::Mode;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{Client, ClientOptions, Kind, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{Client, ClientOptions, Kind, Outcome};
 use hovercraft_runtime::config::{FanOut, Threads};
 
 use crate::harness::{Cluster, GUARD, counter, number};
@@ -13,7 +13,7 @@ use crate::ledger::{Gate, Ledger};
 
 #[test]
 fn nodes_with_one_thread_survive_a_leader_failure_with_unicast() {
-    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let cluster = Cluster::start_unicast(3);
     check_failover(cluster);
 }
 
@@ -49,7 +49,7 @@ fn mode_raft_survives_a_leader_failure() {
 
 #[test]
 fn five_nodes_survive_two_failures() {
-    let mut cluster = Cluster::start(5, |config| config.fan_out = FanOut::Unicast);
+    let mut cluster = Cluster::start_unicast(5);
     let mut client = cluster.client();
     for expected in 1..=5 {
         assert_eq!(number(client.write(b"add a 1")), expected);
@@ -91,7 +91,7 @@ fn heartbeats_do_not_wait_for_the_service() {
         },
         || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
     );
-    let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
+    let mut client = cluster.pipelined();
     client.submit(Kind::Write, b"add a 1").unwrap();
     assert_eq!(client.wait(GUARD).unwrap().len(), 1);
     let term = cluster.status(cluster.leader()).term;
@@ -117,7 +117,7 @@ fn heartbeats_do_not_wait_for_the_service() {
 
 #[test]
 fn an_idle_node_blocks_instead_of_polling() {
-    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let cluster = Cluster::start_unicast(3);
     assert_eq!(number(cluster.client().write(b"add a 1")), 1);
     cluster.converge();
     let turns = |status: &StatusReport| (counter(status, "runtime.iterations"), counter(status, "runtime.sleeps"));

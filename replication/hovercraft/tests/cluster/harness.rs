@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{self, Client, ClientOptions, Operator, Outcome, StatusError};
-use hovercraft_runtime::config::{ClusterConfig, LocalPorts, Threads};
+use hovercraft_runtime::client::{self, Client, ClientOptions, Operator, Outcome, PipelinedClient, StatusError};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts, Threads};
 use hovercraft_runtime::keys::create_cluster;
 use hovercraft_runtime::node::RunningNode;
 use r2p2_udp::Clock;
@@ -29,6 +29,10 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterConfig)) -> Self {
         Self::with_service(nodes, adapt, Ledger::default)
+    }
+
+    pub(crate) fn start_unicast(nodes: usize) -> Self {
+        Self::start(nodes, |config| config.fan_out = FanOut::Unicast)
     }
 
     pub(crate) fn start_multicast(nodes: usize, adapt: impl FnOnce(&mut ClusterConfig)) -> Option<Self> {
@@ -72,6 +76,10 @@ impl Cluster {
 
     pub(crate) fn client(&self) -> Client {
         Client::connect(&self.options()).unwrap()
+    }
+
+    pub(crate) fn pipelined(&self) -> PipelinedClient {
+        PipelinedClient::connect(&self.options()).unwrap()
     }
 
     pub(crate) fn status(&self, node: usize) -> StatusReport {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
-use hovercraft_runtime::client::{Client, ClientOptions, Kind, Operator, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{Client, ClientOptions, Kind, Operator, Outcome};
 use hovercraft_runtime::config::{FanOut, Threads};
 use hovercraft_runtime::node::NodeError;
 
@@ -37,7 +37,7 @@ fn many_requests_in_flight_are_each_executed_once() {
         config.fan_out = FanOut::Unicast;
         config.timing.tolerate_stalls();
     });
-    let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
+    let mut client = cluster.pipelined();
     let total = 3000;
     let mut replies = Vec::new();
     let mut submitted = 0;
@@ -86,7 +86,7 @@ fn each_read_is_executed_once() {
 
 #[test]
 fn long_requests_and_replies_use_several_datagrams() {
-    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
     let long = "x".repeat(50_000);
     let Outcome::Ok(reply) = client.write(format!("echo {long}").as_bytes()) else { panic!("no reply") };
@@ -110,7 +110,7 @@ fn requests_survive_lost_and_duplicated_datagrams() {
             config.faults.loss = 0.05;
             config.faults.duplicate = 0.05;
         });
-        let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let mut client = cluster.pipelined();
         let mut replies = Vec::new();
         for _ in 0..500 {
             client.submit(Kind::Write, b"add a 1").unwrap();
@@ -137,7 +137,7 @@ fn requests_survive_lost_and_duplicated_datagrams() {
 
 #[test]
 fn invalid_datagrams_are_counted_and_ignored() {
-    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let cluster = Cluster::start_unicast(3);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let garbage: [&[u8]; 6] = [b"", b"x", &[0xcc; 8], &[0xcc; 64], &[0; 1400], &[0xff; 3000]];
     for entry in &cluster.config.nodes {
@@ -195,7 +195,7 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
         });
         let mut client = cluster.client();
         assert_eq!(number(client.write(b"add a 5")), 5);
-        let mut other = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let mut other = cluster.pipelined();
         other.submit(Kind::Write, b"panic now").unwrap();
         let mut halted = None;
         cluster.until(|| {
@@ -227,7 +227,7 @@ fn a_panic_in_apply_stops_a_node_without_a_group() {
         config.mode = Mode::Unreplicated;
         config.fan_out = FanOut::Unicast;
     });
-    let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
+    let mut client = cluster.pipelined();
     client.submit(Kind::Write, b"panic now").unwrap();
     while !cluster.nodes[0].as_ref().is_some_and(|node| node.is_finished()) {
         assert_eq!(client.wait(Duration::from_millis(10)).unwrap(), []);
@@ -240,7 +240,7 @@ fn a_panic_in_apply_stops_a_node_without_a_group() {
 
 #[test]
 fn a_panic_in_query_becomes_an_error_reply() {
-    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
     let outcome = client.read(b"get panic");
     assert!(matches!(outcome, Outcome::ServiceError(_)), "{outcome:?}");

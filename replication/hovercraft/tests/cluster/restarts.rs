@@ -82,7 +82,7 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
 /// §7.5: a node in memory mode loses its data when it stops, so it returns as a new incarnation.
 #[test]
 fn a_memory_mode_node_returns_as_a_new_incarnation() {
-    let mut cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let mut cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
     assert_eq!(number(client.write(b"add a 1")), 1);
     for (node, voters) in [(2, [(1, 1), (2, 1), (3, 2)]), (0, [(1, 2), (2, 1), (3, 2)]), (2, [(1, 2), (2, 1), (3, 3)])]

@@ -22,7 +22,7 @@ fn runtime() -> Runtime {
 
 #[test]
 fn tasks_share_one_client_and_each_operation_is_executed_once() {
-    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let cluster = Cluster::start_unicast(3);
     // More tasks than operations in flight: the others wait for their turn.
     let options = ClientOptions { outstanding_max: 16, ..cluster.options() };
     runtime().block_on(async {
@@ -144,7 +144,7 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
 
 #[test]
 fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
-    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let cluster = Cluster::start_unicast(3);
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
         // The first message waits for a subscription.

@@ -35,7 +35,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
     for threads in [Threads::One, Threads::Two] {
         let adapt = |config: &mut ClusterConfig| (config.fan_out, config.threads) = (FanOut::Unicast, threads);
         let cluster = Cluster::with_service(3, adapt, Parallel::<Ledger, Bytewise>::default);
-        let mut pipelined = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let mut pipelined = cluster.pipelined();
         let finish = |client: &mut PipelinedClient<Bytes>, count| {
             let mut outcomes = Vec::new();
             cluster.until(|| {

@@ -75,7 +75,7 @@ fn the_store_speaks_json_beside_its_own_encoding() {
     let changes = [json!("Watching"), json!({ "Set": { "key": "a", "value": "grün" } }), json!({ "Deleted": "a" })];
     assert_eq!([(); 3].map(|()| watch.next().2), changes);
 
-    assert_eq!(up.kv(&["get", "b"]).good(), "x");
+    assert_eq!(up.get("b"), "x");
     assert_eq!(server.send("POST /call HTTP/1.1", "\x01\0\0\0\x01b"), (200, "\x01\x01\0\0\0\x01x".to_owned()));
     for (request, why) in [
         (json!({ "Cas": { "key": "a", "expected": "x", "new": "y" } }), "unknown field `expected`"),

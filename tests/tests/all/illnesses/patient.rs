@@ -13,11 +13,11 @@ use hovercraft::{Class, Context, QueryContext};
 use hovercraft_cli::kv::Request;
 use hovercraft_core::service::BoxError;
 use hovercraft_runtime::client::{Kind, PipelinedClient};
-use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts, Threads};
+use hovercraft_runtime::config::{ClusterConfig, Durability, Threads};
 use hovercraft_runtime::node::RunningNode;
 use serde_json::Value;
 use system_tests::nodes::Nodes;
-use system_tests::{fresh_directory, run, until};
+use system_tests::{fresh_directory, local_config, run, until};
 
 use super::prometheus::{firing, scrape};
 use crate::metrics::{free_tcp_ports, has_promtool};
@@ -57,7 +57,7 @@ impl Patient {
     }
 
     fn new(durability: Durability) -> Self {
-        let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+        let mut config = local_config(3);
         (config.durability, config.threads, config.spin_us) = (Some(durability), Threads::Two, 0);
         // The real disk may be slow or full, and the machine busy.
         config.data_dir = Some(PathBuf::from("/dev/shm").join(fresh_directory().file_name().unwrap()));

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use system_tests::nodes::Nodes;
-use system_tests::{Process, finish, program, run, until};
+use system_tests::{Process, finish, program, run, unicast_config, until};
 
 use super::harness::{Client, connect, kill_server};
 
@@ -27,12 +27,7 @@ impl Wrapped {
         let all = env::split_paths(&paths).flat_map(|path| ["redis-server", "valkey-server"].map(|it| path.join(it)));
         let real =
             prerequisites::check("redis", all.into_iter().find(|path| path.is_file()).ok_or("it is not in PATH"))?;
-        let ports = LocalPorts::free(count).unwrap();
-        let config = ClusterConfig {
-            durability: Some(durability),
-            fan_out: FanOut::Unicast,
-            ..ClusterConfig::local(count, &ports)
-        };
+        let config = ClusterConfig { durability: Some(durability), ..unicast_config(count) };
         let cluster = Self { front_ends: Vec::new(), nodes: Nodes::new(config), real };
         cluster.wrap("");
         Some(cluster)

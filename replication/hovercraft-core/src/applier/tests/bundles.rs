@@ -71,10 +71,10 @@ fn operations_run_in_order_and_share_their_reply() {
 #[test]
 fn each_operation_is_executed_once_and_fenced_alone() {
     let mut group = opened();
-    group.apply(group.request(1, Some((1, 2, 2)), "append b"));
+    group.execute(1, Some((1, 2, 2)), "append b");
     let replies = group.apply_bundle(1, &[(1, "append a"), (2, "append b"), (3, "append c")]);
     assert_eq!(replies, [[ok(2, "b")], [ok(3, "bc")]], "the copy names its first entry");
-    let (effects, packets) = group.apply(group.request(1, Some((1, 3, 2)), "append c"));
+    let (effects, packets) = group.execute(1, Some((1, 3, 2)), "append c");
     assert_eq!((effects[0], &only(packets).body[..]), (Effect::Duplicate, &b"bc"[..]));
 }
 
@@ -94,7 +94,7 @@ fn each_write_has_its_own_index_token_and_seed_also_after_a_snapshot() {
     group.nodes[1] = group.applier(2);
     group.nodes[1].restore(&mut &snapshot[..]).unwrap();
     group.apply_bundle(1, &[(4, "context"), (5, "context")]);
-    let [all, restored] = [0, 1].map(|at| group.nodes[at].service().downcast::<Text>().contexts.clone());
+    let [all, restored] = [0, 1].map(|at| group.service(at).contexts.clone());
     assert_eq!(all.iter().map(|at| (at.index(), at.token())).collect::<Vec<_>>(), [2, 3, 4, 5, 6].map(|n| (n, n)));
     assert_eq!(all.iter().map(QueryContext::seed).collect::<std::collections::BTreeSet<_>>().len(), 5);
     assert_eq!((&restored[..], group.nodes[0].applied()), (&all[3..], 3));

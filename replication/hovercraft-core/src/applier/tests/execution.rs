@@ -46,15 +46,15 @@ fn after_a_panic_in_apply_the_applier_ignores_work_until_it_is_reset() {
 fn a_panic_in_query_is_an_error_reply() {
     let mut group = Group::new();
     let session = group.open();
-    let (effects, packets) = group.apply(group.request(2, Some((session, 1, 1)), "read panic"));
+    let (effects, packets) = group.execute(2, Some((session, 1, 1)), "read panic");
     assert_eq!(effects, [Effect::ReadElsewhere, Effect::Queried]);
     let reply = only(packets);
     assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
     assert_eq!(reply.body, b"the service panicked: asked for: read panic");
-    let (_, packets) = group.apply(group.request(2, None, "read panic"));
+    let (_, packets) = group.execute(2, None, "read panic");
     assert!(packets.is_empty(), "the format of the C implementation has no status");
     // The node continues.
-    assert_eq!(only(group.apply(group.request(2, None, "read")).1).body, b"");
+    assert_eq!(only(group.execute(2, None, "read").1).body, b"");
     assert_eq!(group.nodes[1].counters().reads_panicked, 2);
 }
 
@@ -73,12 +73,12 @@ fn an_entry_can_be_skipped() {
     let (effects, packets) = group.apply(group.for_replier(write, 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
     assert_eq!(only(packets).raw, reply.raw);
-    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "");
-    group.apply(group.request(1, Some((session, 2, 2)), "append x"));
-    let (effects, packets) = group.apply(group.request(1, None, "append y"));
+    assert_eq!(group.service(0).text, "");
+    group.execute(1, Some((session, 2, 2)), "append x");
+    let (effects, packets) = group.execute(1, None, "append y");
     assert_eq!(effects, [Effect::Skipped; 2]);
     assert!(packets.is_empty(), "the format of the C implementation has no status");
-    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "x");
+    assert_eq!(group.service(0).text, "x");
 }
 
 #[test]
@@ -101,18 +101,14 @@ fn an_entry_without_its_body_panics() {
 fn the_context_is_the_same_on_all_nodes() {
     let mut group = Group::new();
     group.time = Instant::from_nanos(123);
-    group.apply(group.request(1, None, "context"));
-    group.apply(group.request(2, None, "context"));
-    let [first, second] = group.nodes[0].service().downcast::<Text>().contexts[..] else { panic!() };
-    assert_eq!(group.nodes[1].service().downcast::<Text>().contexts, [first, second], "the same on all nodes");
+    group.execute(1, None, "context");
+    group.execute(2, None, "context");
+    let [first, second] = group.service(0).contexts[..] else { panic!() };
+    assert_eq!(group.service(1).contexts, [first, second], "the same on all nodes");
     assert_eq!((first.index(), first.now()), (1, Instant::from_nanos(123) + TICK));
     assert_eq!((second.index(), second.now()), (2, Instant::from_nanos(123) + TICK + TICK));
     assert_ne!(first.seed(), second.seed());
     let mut other = Group::with(|config| config.settings.seed = 8);
-    other.apply(other.request(1, None, "context"));
-    assert_ne!(
-        other.nodes[0].service().downcast::<Text>().contexts[0].seed(),
-        first.seed(),
-        "another group has other seeds"
-    );
+    other.execute(1, None, "context");
+    assert_ne!(other.service(0).contexts[0].seed(), first.seed(), "another group has other seeds");
 }

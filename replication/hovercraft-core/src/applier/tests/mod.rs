@@ -166,6 +166,16 @@ impl Group {
         (effects, packets)
     }
 
+    /// Applies the entry of a [`request`](Self::request).
+    fn execute(&mut self, replier: u16, session: Option<(u64, u64, u64)>, body: &str) -> (Vec<Effect>, Vec<Received>) {
+        self.apply(self.request(replier, session, body))
+    }
+
+    /// The service of `nodes[at]`.
+    fn service(&self, at: usize) -> &Text {
+        self.nodes[at].service().downcast()
+    }
+
     fn answer_again(&mut self, node: u16, request: &RequestHead) -> (Effect, Vec<Received>) {
         let mut packets = Vec::new();
         let mut send = |to, packet: Bytes| packets.push(receive(node, to, &packet));

@@ -48,8 +48,8 @@ fn a_write_runs_everywhere_and_is_answered_once() {
 fn a_read_runs_on_its_replier_only() {
     let mut group = Group::new();
     let session = group.open();
-    group.apply(group.request(1, Some((session, 1, 1)), "append x"));
-    let (effects, packets) = group.apply(group.request(2, Some((session, 2, 1)), "read"));
+    group.execute(1, Some((session, 1, 1)), "append x");
+    let (effects, packets) = group.execute(2, Some((session, 2, 1)), "read");
     assert_eq!(effects, [Effect::ReadElsewhere, Effect::Queried]);
     let reply = only(packets);
     assert_eq!((reply.from, reply.body.as_slice()), (2, &b"x"[..]));
@@ -63,7 +63,7 @@ fn a_read_ordered_again_is_answered_with_the_later_state() {
     let session = group.open();
     let read = group.request(1, Some((session, 1, 1)), "read");
     assert_eq!(only(group.apply(read.clone()).1).body, b"");
-    group.apply(group.request(1, Some((session, 2, 1)), "append x"));
+    group.execute(1, Some((session, 2, 1)), "append x");
     let again = only(group.apply(group.for_replier(read, 2)).1);
     assert_eq!((again.from, again.body.as_slice()), (2, &b"x"[..]));
     assert_eq!(again.extensions.entry_index, Some(group.index));
@@ -72,20 +72,20 @@ fn a_read_ordered_again_is_answered_with_the_later_state() {
 #[test]
 fn a_sessionless_request_is_answered_in_the_format_of_the_c_implementation() {
     let mut group = Group::new();
-    let (_, packets) = group.apply(group.request(1, None, "append x"));
+    let (_, packets) = group.execute(1, None, "append x");
     assert_eq!(only(packets).raw, b"\xcc\x08\x11\xc0\x00\x05\x00\x01x");
-    let (_, packets) = group.apply(group.request(2, None, "read"));
+    let (_, packets) = group.execute(2, None, "read");
     assert_eq!(only(packets).raw, b"\xcc\x08\x11\xc0\x00\x05\x00\x01x");
     // Sessionless requests are not deduplicated by the applier.
-    group.apply(group.request(1, None, "append x"));
-    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "xx");
+    group.execute(1, None, "append x");
+    assert_eq!(group.service(0).text, "xx");
 }
 
 #[test]
 fn a_long_reply_is_several_packets() {
     let mut group = Group::new();
     let session = group.open();
-    let (_, packets) = group.apply(group.request(1, Some((session, 1, 1)), "long 1000"));
+    let (_, packets) = group.execute(1, Some((session, 1, 1)), "long 1000");
     let body: Vec<u8> = packets.iter().flat_map(|packet| packet.body.clone()).collect();
     assert_eq!(body, vec![b'L'; 1000]);
     assert!(packets.len() > 1 && packets.iter().all(|packet| packet.raw.len() <= PACKET_MAX));
@@ -105,9 +105,9 @@ fn answers_name_the_epoch_of_the_membership() {
     assert_eq!(group.nodes[0].state_hash(), before, "the epoch is not part of the state");
     let again = only(group.answer_again(1, &write.0.request).1);
     assert_eq!(again.extensions.epoch, Some(3), "the present epoch, not that of the execution");
-    let expired = only(group.apply(group.request(1, Some((session + 90, 1, 1)), "append x")).1);
+    let expired = only(group.execute(1, Some((session + 90, 1, 1)), "append x").1);
     assert_eq!((expired.extensions.status, expired.extensions.epoch), (Some(ReplyStatus::Expired), Some(3)));
-    let long = group.apply(group.request(1, Some((session, 2, 1)), "long 1000")).1;
+    let long = group.execute(1, Some((session, 2, 1)), "long 1000").1;
     let epochs: Vec<_> = long.iter().map(|packet| packet.extensions.epoch).collect();
     assert_eq!(epochs, [Some(3), None, None], "only the first packet contains the epoch");
 }
@@ -116,7 +116,7 @@ fn answers_name_the_epoch_of_the_membership() {
 fn reply_length_at_the_limit_and_one_past_it() {
     let mut group = Group::with(|config| config.settings.reply_max = 100);
     let session = group.open();
-    let (_, packets) = group.apply(group.request(1, Some((session, 1, 1)), "long 100"));
+    let (_, packets) = group.execute(1, Some((session, 1, 1)), "long 100");
     assert_eq!(only(packets).body, vec![b'L'; 100]);
     let write = group.request(1, Some((session, 2, 1)), "long 101");
     let (effects, packets) = group.apply(write.clone());
@@ -125,9 +125,9 @@ fn reply_length_at_the_limit_and_one_past_it() {
     assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
     assert_eq!(reply.body, b"executed, but the reply is longer than the limit of 100 bytes");
     assert_eq!(only(group.answer_again(2, &write.0.request).1).contents(), reply.contents());
-    let (_, packets) = group.apply(group.request(1, Some((session, 3, 1)), "read long 101"));
+    let (_, packets) = group.execute(1, Some((session, 3, 1)), "read long 101");
     assert_eq!(only(packets).extensions.status, Some(ReplyStatus::ServiceError));
-    let (_, packets) = group.apply(group.request(1, None, "long 101"));
+    let (_, packets) = group.execute(1, None, "long 101");
     assert!(packets.is_empty(), "a DROP would mean that the write was not executed");
     assert_eq!(group.nodes[0].counters().replies_too_long, 3);
     assert_eq!(group.nodes[0].counters().replies_withheld, 1);
@@ -137,7 +137,7 @@ fn reply_length_at_the_limit_and_one_past_it() {
 fn an_error_message_is_cut_to_the_reply_limit() {
     let mut group = Group::with(|config| config.settings.reply_max = 3);
     let session = group.open();
-    let (_, packets) = group.apply(group.request(1, Some((session, 1, 1)), "long 4"));
+    let (_, packets) = group.execute(1, Some((session, 1, 1)), "long 4");
     assert_eq!(only(packets).body, b"exe");
 }
 

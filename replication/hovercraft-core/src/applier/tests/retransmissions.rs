@@ -7,7 +7,7 @@ fn every_node_answers_a_duplicate_with_the_first_reply() {
     let session = group.open();
     let write = group.request(1, Some((session, 1, 1)), "append x");
     let first = only(group.apply(write.clone()).1);
-    group.apply(group.request(1, Some((session, 2, 1)), "append y"));
+    group.execute(1, Some((session, 2, 1)), "append y");
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
     let second = only(packets);
@@ -18,7 +18,7 @@ fn every_node_answers_a_duplicate_with_the_first_reply() {
         let (effect, packets) = group.answer_again(node, &write.0.request);
         assert_eq!((effect, only(packets).contents()), (Effect::AnsweredAgain, first.contents()));
     }
-    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "xy");
+    assert_eq!(group.service(0).text, "xy");
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn an_evicted_reply_is_answered_with_reply_gone() {
     let session = group.open();
     let write = group.request(1, Some((session, 1, 1)), "append x");
     group.apply(write.clone());
-    group.apply(group.request(1, Some((session, 2, 1)), "append y"));
+    group.execute(1, Some((session, 2, 1)), "append y");
     let gone = |reply: Received| {
         assert_eq!((reply.extensions.status, reply.body.as_slice()), (Some(ReplyStatus::ReplyGone), &b""[..]));
         assert_eq!(reply.extensions.session, write.0.request.session);
@@ -48,7 +48,7 @@ fn an_evicted_reply_is_answered_with_reply_gone() {
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
     gone(only(packets));
-    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "xy");
+    assert_eq!(group.service(0).text, "xy");
     assert_eq!(group.nodes[1].counters().replies_gone, 2);
 }
 
@@ -68,7 +68,7 @@ fn retransmissions_without_a_reply() {
         assert_eq!(group.answer_again(1, &entry.request), (Effect::NothingToAnswer, vec![]), "{what}");
     }
     assert_eq!(group.nodes[0].snapshot(), before, "a retransmission changes nothing");
-    group.apply(group.request(1, Some((session, 2, 2)), "read"));
+    group.execute(1, Some((session, 2, 2)), "read");
     let (entry, _) = group.request(1, Some((session, 1, 1)), "append x");
     assert_eq!(group.answer_again(1, &entry.request), (Effect::NothingToAnswer, vec![]), "the client has given up");
 }
@@ -85,7 +85,7 @@ fn a_write_of_an_expired_session_is_not_executed() {
     let reply = only(packets);
     assert_eq!((reply.from, reply.extensions.status), (2, Some(ReplyStatus::Expired)));
     assert_eq!(reply.extensions.session, write.0.request.session);
-    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "x");
+    assert_eq!(group.service(0).text, "x");
     let (effect, packets) = group.answer_again(1, &write.0.request);
     assert_eq!(effect, Effect::AnsweredAgain);
     assert_eq!(only(packets).extensions.status, Some(ReplyStatus::Expired));
@@ -96,9 +96,9 @@ fn any_entry_expires_old_sessions() {
     let mut group = Group::new();
     group.open();
     group.time += SessionLimits::default().session_expiry - 2 * TICK;
-    group.apply(group.request(1, None, "append x"));
+    group.execute(1, None, "append x");
     assert_eq!(group.nodes[0].sessions().len(), 1);
-    group.apply(group.request(1, None, "append x"));
+    group.execute(1, None, "append x");
     assert_eq!(group.nodes[0].sessions().len(), 0, "an entry without a session expires others too");
 }
 
@@ -107,9 +107,9 @@ fn a_late_copy_of_an_abandoned_write_is_not_executed() {
     let mut group = Group::new();
     let session = group.open();
     let set_1 = group.request(1, Some((session, 1, 1)), "set 1");
-    group.apply(group.request(1, Some((session, 2, 2)), "set 2"));
+    group.execute(1, Some((session, 2, 2)), "set 2");
     assert_eq!(group.apply(group.for_replier(set_1, 1)), (vec![Effect::BelowWindow; 2], vec![]));
-    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "2");
+    assert_eq!(group.service(0).text, "2");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn seqs_may_be_executed_in_any_order() {
     let mut group = Group::new();
     let session = group.open();
     for (seq, text) in [(7, "7"), (6, "76")] {
-        let (effects, packets) = group.apply(group.request(1, Some((session, seq, 6)), &format!("append {seq}")));
+        let (effects, packets) = group.execute(1, Some((session, seq, 6)), &format!("append {seq}"));
         assert_eq!((effects, only(packets).body), (vec![Effect::Wrote; 2], text.into()));
     }
 }
@@ -127,11 +127,11 @@ fn a_seq_above_the_window_is_dropped() {
     let mut group = Group::new();
     let session = group.open();
     let window = SessionLimits::default().seq_window;
-    let (effects, _) = group.apply(group.request(1, Some((session, window, 1)), "append x"));
+    let (effects, _) = group.execute(1, Some((session, window, 1)), "append x");
     assert_eq!(effects, [Effect::Wrote; 2]);
-    let (effects, packets) = group.apply(group.request(2, Some((session, window + 1, 1)), "append y"));
+    let (effects, packets) = group.execute(2, Some((session, window + 1, 1)), "append y");
     assert_eq!(effects, [Effect::AboveWindow; 2]);
     let reply = only(packets);
     assert_eq!((reply.from, reply.kind, reply.rid), (2, MessageType::Drop, 5));
-    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "x");
+    assert_eq!(group.service(0).text, "x");
 }

@@ -5,7 +5,7 @@ use crate::session::SnapshotError;
 fn a_snapshot_is_the_whole_state() {
     let mut group = Group::new();
     let session = group.open();
-    group.apply(group.request(1, Some((session, 1, 1)), "append x"));
+    group.execute(1, Some((session, 1, 1)), "append x");
     let bytes = group.nodes[0].snapshot();
     let mut restored = Applier::new(Text::default(), config(2));
     restored.restore(&mut &bytes[..]).unwrap();
@@ -13,14 +13,14 @@ fn a_snapshot_is_the_whole_state() {
     assert_eq!(restored.applied(), 2);
     assert_eq!(restored.snapshot(), bytes);
     group.nodes[1] = restored;
-    let (effects, packets) = group.apply(group.request(2, Some((session, 1, 1)), "append x"));
+    let (effects, packets) = group.execute(2, Some((session, 1, 1)), "append x");
     assert_eq!((effects, only(packets).body), (vec![Effect::Duplicate; 2], b"x".to_vec()));
 }
 
 #[test]
 fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     let mut group = Group::new();
-    group.apply(group.request(1, None, "append x"));
+    group.execute(1, None, "append x");
     let bytes = group.nodes[0].snapshot();
     let mut node = Applier::new(Text::default(), config(1));
     let before = node.state_hash();
@@ -30,7 +30,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     assert_eq!(refused, Err(SnapshotError::Version { found: 9, expected: 7 }.into()));
     // The format is known, but the snapshot needs a newer version of the service.
     let mut newer = Group::with(|config| config.settings = config.settings.with_service_version(Text::VERSION + 1));
-    newer.apply(newer.request(1, None, "append x"));
+    newer.execute(1, None, "append x");
     let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]).unwrap_err();
     assert_eq!(refused, crate::service::Incompatibility::TooOld { needed: 2, has: 1 }.into());
     assert!(refused.to_string().contains("version 2 of the service, but this program has only version 1"), "{refused}");
@@ -41,7 +41,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
         config.format = needed;
     });
     newer.found();
-    newer.apply(newer.request(1, None, "append x"));
+    newer.execute(1, None, "append x");
     let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]);
     assert_eq!(refused, Err(crate::service::Incompatibility::UnknownFormat { has, needed }.into()));
     let mut later = Applier::new(Text::default(), ApplierConfig { format: needed, ..config(1) });
@@ -55,7 +55,7 @@ fn damaged_and_stale_snapshots_are_refused() {
     let mut group = Group::new();
     group.found();
     let session = group.open();
-    group.apply(group.request(1, Some((session, 1, 1)), "append x"));
+    group.execute(1, Some((session, 1, 1)), "append x");
     let bytes = group.nodes[0].snapshot();
     let restore = |bytes: &[u8]| Applier::new(Text::default(), config(1)).restore(&mut &*bytes);
     for len in 0..bytes.len() {
@@ -75,7 +75,7 @@ fn damaged_and_stale_snapshots_are_refused() {
     assert_eq!(restored.settings(), group.nodes[0].settings());
     // A snapshot older than the state is refused and changes nothing. One at the same index is
     // accepted.
-    group.apply(group.request(1, Some((session, 2, 1)), "append y"));
+    group.execute(1, Some((session, 2, 1)), "append y");
     let stale = Err(RestoreError::Stale { found: 3, applied: 4 });
     assert_eq!(group.nodes[0].restore(&mut &bytes[..]), stale);
     assert_eq!(group.nodes[0].state_hash(), group.nodes[1].state_hash());
@@ -86,17 +86,17 @@ fn damaged_and_stale_snapshots_are_refused() {
 #[test]
 fn errors_of_the_service_while_restoring_are_reported() {
     let mut group = Group::new();
-    group.apply(group.request(1, None, "append unrestorable"));
+    group.execute(1, None, "append unrestorable");
     let bytes = group.nodes[0].snapshot();
     let mut restored = Applier::new(Text::default(), config(1));
     assert_eq!(restored.restore(&mut &bytes[..]), Err(RestoreError::Service("the state is invalid".into())));
     let mut group = Group::new();
-    group.apply(group.request(1, None, "append unspeakable"));
+    group.execute(1, None, "append unspeakable");
     let bytes = group.nodes[0].snapshot();
     let mut restored = Applier::new(Text::default(), config(1));
     assert_eq!(restored.restore(&mut &bytes[..]), Err(RestoreError::Service("it panicked: (no message)".into())));
     let mut group = Group::new();
-    group.apply(group.request(1, None, "append forgettable"));
+    group.execute(1, None, "append forgettable");
     let bytes = group.nodes[0].snapshot();
     let mut restored = Applier::new(Text::default(), config(1));
     assert!(matches!(restored.restore(&mut &bytes[..]), Err(RestoreError::StateHash { .. })));

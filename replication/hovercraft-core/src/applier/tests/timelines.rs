@@ -42,7 +42,7 @@ proptest! {
         for (at, (which, replier, pause)) in order.into_iter().enumerate() {
             let (key, body) = &operations[which.index(operations.len())];
             group.time += TICK * (pause * pause) as u32;
-            let (_, packets) = group.apply(group.request(replier, Some(*key), body));
+            let (_, packets) = group.execute(replier, Some(*key), body);
             prop_assert!(packets.iter().all(|packet| packet.from == replier), "only the replier answers");
             prop_assert!(packets.len() <= 1);
             for packet in packets {
@@ -72,7 +72,7 @@ proptest! {
             }
         }
         prop_assert!(replies.values().all(|replies| replies.len() == 1), "all replies to one write are equal");
-        let text = &group.nodes[0].service().downcast::<Text>().text;
+        let text = &group.service(0).text;
         let executed: Vec<&str> = text.split_terminator(',').collect();
         let once: BTreeSet<&str> = executed.iter().copied().collect();
         prop_assert_eq!(executed.len(), once.len(), "{}", text);

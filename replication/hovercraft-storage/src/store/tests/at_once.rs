@@ -130,8 +130,7 @@ fn a_batch_that_does_not_fit_is_not_written() {
     open_window(&mut store);
     store.write(&batch(1, &[1], 10)).unwrap();
     assert!(!store.write_nonblocking(&batch(2, &[1], 10)).unwrap());
-    store.write(&batch(2, &[1], 10)).unwrap();
-    store.sync().unwrap();
+    write_synced(&mut store, 2, &[1], 10);
     let copy = directory.copy();
     assert_eq!(terms(&load(&copy).unwrap().1), [1, 1]);
 }

@@ -26,8 +26,7 @@ fn batches_in_the_spare_file_never_return() {
     drop(directory.load());
     directory.file("spare").write(other_life.segment(2).read());
     let (mut store, _) = directory.load();
-    store.write(&batch(1, &[1], 3000)).unwrap();
-    store.sync().unwrap();
+    write_synced(&mut store, 1, &[1], 3000);
     directory.0.run_background();
     assert!(directory.segment(2).exists(), "the next segment is prepared");
     assert_eq!(directory.copy().try_load().map(|contents| contents.log.last()), Ok(1));
@@ -62,8 +61,7 @@ fn a_crash_at_any_moment_leaves_a_prefix_of_the_written_batches() {
 fn an_incomplete_group_never_reappears() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
-    store.write(&batch(1, &[1], 100)).unwrap();
-    store.sync().unwrap();
+    write_synced(&mut store, 1, &[1], 100);
     resize(&mut store, u64::MAX);
     let begin = store.current_mut().len();
     // The batch ends at a page boundary, so writing another one of the same length does not add
@@ -74,8 +72,7 @@ fn an_incomplete_group_never_reappears() {
     store.write(&batch(2, &[2], len)).unwrap();
     let end = store.current_mut().len();
     assert_eq!(end % PAGE, 0);
-    store.write(&batch(3, &[3], 100)).unwrap();
-    store.sync().unwrap();
+    write_synced(&mut store, 3, &[3], 100);
     let copy = directory.copy();
     drop(store);
     change_file(&copy.segment(1), |bytes| bytes[begin as usize..end as usize].fill(0));
@@ -83,8 +80,7 @@ fn an_incomplete_group_never_reappears() {
     assert_eq!(terms(&stored), [1]);
     // The new batch is as long as the missing one. The record behind it must not become valid
     // again.
-    store.write(&batch(2, &[4], len)).unwrap();
-    store.sync().unwrap();
+    write_synced(&mut store, 2, &[4], len);
     assert_eq!(store.current_mut().len(), end);
     let copy = copy.copy();
     drop(store);

@@ -169,8 +169,7 @@ fn a_missing_batch_is_damage_if_a_later_one_states_that_it_was_safe() {
         if synced {
             store.sync().unwrap();
         }
-        store.write(&batch(3, &[3], 100)).unwrap();
-        store.sync().unwrap();
+        write_synced(&mut store, 3, &[3], 100);
         let copy = directory.copy();
         drop(store);
         let (_, starts) = records_in(&copy.segment(1));
@@ -221,8 +220,7 @@ fn a_damaged_last_batch_is_repaired_if_it_is_marked() {
     for (is_marked, expected) in [(false, vec![]), (true, vec![1])] {
         let directory = TestStore::new();
         let (mut store, _) = directory.load();
-        store.write(&batch(1, &[1], 100)).unwrap();
-        store.sync().unwrap();
+        write_synced(&mut store, 1, &[1], 100);
         if is_marked {
             store.mark_safe().unwrap();
         }

@@ -205,6 +205,13 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
     }
 }
 
+/// Writes a [`batch`] and makes it safe.
+#[track_caller]
+fn write_synced(store: &mut DiskStorage, first: u64, terms: &[u64], len: usize) {
+    store.write(&batch(first, terms, len)).unwrap();
+    store.sync().unwrap();
+}
+
 fn compaction(index: LogIndex, term: u64) -> Persist {
     Persist { compacted: Some((index, term)), hard_state: None, boot_ids: Vec::new(), ..batch(index + 1, &[], 0) }
 }
@@ -247,8 +254,7 @@ fn synced_batches_are_there_after_reopening() {
     assert_eq!(stored.hard_state, HardState { term: 2, vote: Some(N1) });
     assert_eq!(stored.records()[1].body.len(), 30_000);
     assert_eq!(stored.boot_ids, [(N1, 1), (N1, 2), (N1, 4)]);
-    store.write(&batch(5, &[3], 0)).unwrap();
-    store.sync().unwrap();
+    write_synced(&mut store, 5, &[3], 0);
     drop(store);
     assert_eq!(terms(&directory.load().1), [1, 2, 2, 2, 3]);
 }
@@ -377,8 +383,7 @@ fn a_sync_reaches_the_disk_only_if_the_policy_requires_it() {
         let mut store = DiskStorage::create(data(), identity(), &directory.config(safety)).unwrap();
         store.load().unwrap();
         for n in 1..20 {
-            store.write(&batch(n, &[1], 500)).unwrap();
-            store.sync().unwrap();
+            write_synced(&mut store, n, &[1], 500);
             let kept = |copy: TestStore| copy.try_load().is_ok_and(|stored| stored.log.last() == n);
             let without_power = directory.copy();
             without_power.0.lose_power(Loss::Everything);
