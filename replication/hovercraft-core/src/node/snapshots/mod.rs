@@ -500,10 +500,11 @@ impl Snapshots {
         self.retry_at = self.retry_at.max(Some(now + self.config.limits.snapshots.retry_after));
     }
 
-    /// Notes that the applier freezes no state from the entry `halted` on, because the service has
-    /// panicked there.
+    /// Stops waiting for a snapshot or checkpoint that includes the entry `halted`, on which the
+    /// service has panicked. The applier ignores the request for it. A snapshot of an earlier index
+    /// was frozen before the panic, and the snapshot store is still writing it.
     pub(super) fn forget_taking(&mut self, halted: LogIndex) {
-        self.taking.take_if(|_| !self.progress.0);
+        self.taking.take_if(|(index, _)| *index >= halted && !self.progress.0);
         self.checkpoints.forget_from(halted);
     }
 }
@@ -966,6 +967,17 @@ mod tests {
         assert_eq!([START, START].map(|now| begins(&mut parts, now)), [true, false]);
         parts.snapshots.handle_not_taken(START, 3, &mut parts.out);
         assert_eq!([9999, 10_000].map(|millis| begins(&mut parts, at(millis))), [false, true]);
+    }
+
+    /// Seed 578460175607: each panic began another snapshot while the first was being written.
+    #[test]
+    fn a_panic_ends_only_the_snapshot_that_includes_its_entry() {
+        for (halted, begins_again) in [(3, true), (4, false)] {
+            let mut parts = executed(3);
+            assert!(begins(&mut parts, START));
+            parts.snapshots.forget_taking(halted);
+            assert_eq!(begins(&mut parts, START), begins_again);
+        }
     }
 
     #[test]
