@@ -34,10 +34,10 @@ fn releases() -> Vec<PathBuf> {
     folders
 }
 
-/// The files of the cluster of a release, in a new directory.
-fn unpack(release: &Path) -> Scratch {
+/// Unpacks a `.tar.gz` file into a new directory.
+fn unpack(file: &Path) -> Scratch {
     let (scratch, mut tar) = (Scratch::new(), Command::new("tar"));
-    tar.args(["--no-same-owner", "-C", &scratch.path(""), "-xzf"]).arg(release.join("cluster.tar.gz"));
+    tar.args(["--no-same-owner", "-C", &scratch.path(""), "-xzf"]).arg(file);
     finish(tar, b"").good();
     scratch
 }
@@ -64,7 +64,7 @@ fn assert_has_pairs(cluster: &Up, visits: &str) {
 #[test]
 fn a_node_continues_from_the_data_directory_of_every_release() {
     for release in releases() {
-        let scratch = unpack(&release);
+        let scratch = unpack(&release.join("cluster.tar.gz"));
         let cluster = Up::start(&["--config", &configure(&scratch, 1, "data")]);
         // The last two increments are only in the journal.
         assert_has_pairs(&cluster, "4");
@@ -79,7 +79,7 @@ fn a_node_continues_from_the_data_directory_of_every_release() {
 #[test]
 fn the_backup_of_every_release_is_restored_and_the_json_of_commands_keeps_its_fields() {
     for release in releases() {
-        let scratch = unpack(&release);
+        let scratch = unpack(&release.join("cluster.tar.gz"));
         let config = configure(&scratch, 3, "restored");
         run(["cluster", "restore", &scratch.path("backup"), "--config", &config]).good();
         let cluster = Up::start(&["--config", &config]);
@@ -94,6 +94,21 @@ fn the_backup_of_every_release_is_restored_and_the_json_of_commands_keeps_its_fi
             assert!(missing.is_empty(), "`{command} --json` has lost {missing:?}");
         }
     }
+}
+
+/// Restores the backup of `app` from before the first release. Returns the directory of the
+/// restored cluster, and the path of its configuration.
+pub(crate) fn restore_earlier_backup(app: &str) -> (Scratch, String) {
+    let scratch = unpack(&root().join("tests/samples/earlier-backups.tar.gz"));
+    let config = configure(&scratch, 3, "restored");
+    run(["cluster", "restore", &scratch.path(app), "--app", app, "--config", &config]).good();
+    (scratch, config)
+}
+
+#[test]
+fn a_backup_of_commit_6e648bc2_is_restored() {
+    let (_scratch, config) = restore_earlier_backup("kv");
+    assert_has_pairs(&Up::start(&["--config", &config]), "2");
 }
 
 /// Collects the paths of all fields, as `jq` writes them.
@@ -151,7 +166,8 @@ fn describe(layer: &str, bytes: &Bytes, scratch: &Scratch) -> String {
 fn the_datagrams_of_every_release_keep_their_meaning() {
     let mut messages = BTreeMap::new();
     for release in releases() {
-        let (file, scratch, mut described) = (release.join("datagrams.txt"), unpack(&release), String::new());
+        let (file, scratch, mut described) =
+            (release.join("datagrams.txt"), unpack(&release.join("cluster.tar.gz")), String::new());
         for line in read(&file).lines() {
             let [layer, hex, ..] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
             let bytes = Bytes::from(from_hex(hex).unwrap());

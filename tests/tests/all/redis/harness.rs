@@ -18,9 +18,7 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Returns `None` if Redis is not installed.
     pub(super) fn start(options: &[&str]) -> Option<Self> {
-        let trial =
-            prerequisites::runs("valkey-server --version").or_else(|_| prerequisites::runs("redis-server --version"));
-        prerequisites::check("redis", trial)?;
+        require_server()?;
         Some(Self { up: Up::start(&[&["--app", "redis"], options].concat()), others: Vec::new() })
     }
 
@@ -89,6 +87,13 @@ impl Cluster {
         let status = self.up.status();
         self.up.ids().into_iter().map(|id| system_tests::counter(&status, id, name)).sum()
     }
+}
+
+/// Returns `None` if neither Redis nor Valkey is installed, so that the test is skipped.
+pub(super) fn require_server() -> Option<()> {
+    let trial =
+        prerequisites::runs("valkey-server --version").or_else(|_| prerequisites::runs("redis-server --version"));
+    prerequisites::check("redis", trial).map(drop)
 }
 
 /// The name of a program of Redis, or of the same one of Valkey.

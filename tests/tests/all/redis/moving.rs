@@ -63,6 +63,16 @@ fn await_digest(nodes: &[u32], digest: &str) {
 }
 
 #[test]
+fn a_backup_in_the_previous_format_is_restored_with_its_scripts() {
+    let Some(()) = super::harness::require_server() else { return };
+    let (_scratch, config) = crate::samples::restore_earlier_backup("redis");
+    let Some(cluster) = Cluster::start(&["--config", &config]) else { return };
+    let mut client = cluster.connect();
+    client.expect("GET greeting", "hello");
+    client.expect("EVALSHA 59b6ab2fbe0ee4b25733de0f62e6cda4899ef8e9 0", "7");
+}
+
+#[test]
 fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
     let scratch = Scratch::new();
     let Some(mut cluster) = Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"]) else { return };
