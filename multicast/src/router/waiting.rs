@@ -57,15 +57,16 @@ impl Waiting {
     /// Other bytes under the same index belong to a new request, whose client has given up the
     /// waiting one and uses its id again. The new request takes the place of the old one.
     pub(super) fn push(&mut self, now: Instant, rpc: RpcId, order: u16, packet: Bytes) -> Result<(), Full> {
+        // A duplicate needs no room, so it must not get its request refused in a full queue.
+        if self.requests.get(&rpc).is_some_and(|request| request.packets.contains(&packet)) {
+            return Err(Full::Copy);
+        }
         let bytes = self.bytes + packet.len();
         if bytes > self.bytes_max {
             return Err(Full::Bytes);
         }
         if let Some(request) = self.requests.get_mut(&rpc) {
             if let Some(at) = request.orders.iter().position(|known| *known == order) {
-                if request.packets[at] == packet {
-                    return Err(Full::Copy);
-                }
                 let replaced = std::mem::replace(&mut request.packets[at], packet);
                 self.bytes = bytes - replaced.len();
                 return Ok(());
@@ -111,5 +112,20 @@ impl Waiting {
 
     pub(super) fn next_old(&self) -> Option<Instant> {
         self.requests.next_end()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use r2p2::Address;
+
+    use super::*;
+
+    #[test]
+    fn a_full_queue_still_recognises_a_duplicate() {
+        let mut waiting = Waiting::new(2, 4, Duration::from_secs(1), 0);
+        let rpc = RpcId { client: Address::new([10, 0, 0, 1], 9), rid: 1 };
+        let mut push = |order, packet| waiting.push(Instant::ZERO, rpc, order, Bytes::from_static(packet));
+        assert_eq!([push(0, b"full"), push(0, b"full"), push(1, b"x")], [Ok(()), Err(Full::Copy), Err(Full::Bytes)]);
     }
 }

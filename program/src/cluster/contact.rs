@@ -98,7 +98,7 @@ pub(super) fn parse_node(text: &str) -> Result<NodeId, String> {
 pub(super) fn name(id: MemberId) -> String {
     match id.incarnation() {
         Incarnation(1) => id.node().to_string(),
-        Incarnation(boot_id) => format!("{}.{boot_id}", id.node()),
+        Incarnation(number) => format!("{}.{number}", id.node()),
     }
 }
 

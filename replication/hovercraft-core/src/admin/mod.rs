@@ -5,7 +5,7 @@
 //! A command is the body of a request with the extension *admin* (protocol.md §3.3), sent to a
 //! node's `requests` address. It does not go through the log, but the changes that it causes do.
 //!
-//! | command | body | answer |
+//! | command | body | reply |
 //! |---|---|---|
 //! | status | empty, or the word `status` | [`StatusReport`](crate::node::StatusReport) |
 //! | members | the word `members` | [`MembersReport`] |
@@ -14,9 +14,10 @@
 //! | chunk | protobuf, as below | [`ChunkReport`], or an [`AdminReply`] that refuses |
 //! | all others | protobuf: version, name of the command, arguments | [`AdminReply`] |
 //!
-//! Any node answers the first five commands. The others are for the leader, and the refusal of
-//! another node names the leader. A node that [waits](crate::start) for its identity answers only
-//! `status` and `init`.
+//! Any node answers the first five commands. A change of the membership or of the settings is for
+//! the leader, and the refusal of another node names the leader. A command about one node, such as
+//! `snapshot` or `recover`, acts on the node that receives it. A node that [waits](crate::start)
+//! for its identity answers only `status` and `init`.
 //!
 //! Datagrams can be lost or duplicated, and so can commands. Therefore a command describes the
 //! desired state and not an action. If that state is reached already, the command is accepted, so
