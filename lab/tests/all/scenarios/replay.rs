@@ -180,7 +180,6 @@ fn nodes_that_accept_one_after_the_other_end_with_equal_states() {
 }
 
 #[test]
-#[ignore = "second tier"]
 fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise() {
     let mut c = Cluster::new(3, |_| {});
     let [_, follower, _] = c.s.cast();
@@ -198,6 +197,10 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
         c.factor.set(2);
         c.all().for_each(|id| c.s.kill(id));
         c.all().for_each(|id| c.s.start(id));
+        let term = c.s.term(1);
+        c.s.run_for(SECOND);
+        // No replica has a better state, so no leader transfer could help.
+        assert!(nodes == 1 || c.s.term(1) <= term + 3, "from term {term} to {}", c.s.term(1));
         assert!(!c.until_one_stops().is_by_upgrade());
     }
 }

@@ -550,15 +550,18 @@ impl Leader {
         Some(to)
     }
 
-    /// Returns the follower that has executed most, for a leader whose state has diverged. Other
-    /// diverged nodes execute nothing, so they are chosen last.
+    /// Chooses the successor of a leader whose state has diverged or is lost: the follower that has
+    /// executed most. `own` is this leader's applied index, or 0 if its state is lost.
     ///
-    /// A leader whose state `is_lost` stays while no follower has one, because it may have to bring one up to
-    /// date. If that needs entries which its journal lacks, it lets another member try.
-    pub(super) fn abdicate(&self, now: Instant, is_lost: bool, raft: &Consensus) -> Option<MemberId> {
+    /// A leader that has diverged in its own term hands over at once. A leader that was elected
+    /// without a usable state waits until a follower has executed more than it has. Otherwise nodes
+    /// that have all diverged would elect each other in every tick. It also lets another member
+    /// try if a follower needs entries that its journal lacks.
+    pub(super) fn abdicate(&self, now: Instant, own: LogIndex, raft: &Consensus) -> Option<MemberId> {
         let (to, applied) = self.replicator.most_applied(now, raft)?;
+        let was_sound = raft.log().term_at(own) == Some(raft.term());
         let is_stuck = || self.replicator.has_follower_out_of_reach() && now >= self.elected + LOST_LEADS_FOR;
-        (!raft.is_transferring() && (!is_lost || applied > 0 || is_stuck())).then_some(to)
+        (!raft.is_transferring() && (was_sound || applied > own || is_stuck())).then_some(to)
     }
 
     /// Returns a follower that keeps up and `has_room`, for a leader whose disk is full.
