@@ -16,7 +16,8 @@ fn of_package() -> Option<String> {
     Some(recorded.split_once("\"sha1\"")?.1.split('"').nth(1)?.to_owned())
 }
 
-/// The commit that is checked out. A repository that does not track this file is another project.
+/// Returns the commit that git has checked out. `None` if git fails, or if the repository does not
+/// track this file and so belongs to another project.
 fn of_checkout() -> Option<String> {
     let git = |arguments: &[&str]| {
         let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;

@@ -1,5 +1,5 @@
-//! Compiles `module/` to a shared library, which the program contains. Stable cargo cannot make one
-//! crate depend on the shared library of another.
+//! Compiles `module/` to a shared library, which is embedded in the program. Stable cargo cannot
+//! make one crate depend on the shared library of another.
 
 use std::env;
 use std::process::Command;

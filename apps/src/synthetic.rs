@@ -12,7 +12,8 @@ use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
 pub struct Request {
     /// Whether the request changes the state (by counting), so that every replica executes it.
     pub write: bool,
-    /// The partition that the request needs, below 64.
+    /// Number of the partition of the service's state that the request accesses, below 64. Requests
+    /// for different partitions can run in parallel.
     pub partition: u8,
     /// Computing time in steps of [`spin`]. The load generator measures how many steps take a
     /// microsecond.

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 
 use hovercraft_program::output::Failure;
 
-/// Period in which a process may use its share, in µs. A process that has used its share stalls
-/// until the next period. The default of 100 ms would make followers suspect their leader.
+/// Scheduling period of the CPU quota, in µs. A process that has used up its quota stalls until the
+/// next period. The default of 100 ms would make followers suspect their leader.
 const PERIOD_US: u32 = 10_000;
-/// Start of the name of each cgroup. The id of this program and that of the limited process follow.
+/// Prefix of each cgroup's name. The process ids of this program and of the limited process follow.
 const PREFIX: &str = "hovercraft-bench-";
 
 /// The hierarchy of cgroups that has the controller of a resource.
@@ -60,7 +60,8 @@ impl Controller {
         Ok(found)
     }
 
-    /// Chooses a line of `/proc/self/mounts`. If v1 has the controller, v2 cannot have it.
+    /// Finds the cgroup hierarchy with the controller for `resource` in `mounts`, the text of
+    /// `/proc/self/mounts`. Tries v1 first: if v1 has the controller, v2 cannot have it.
     fn among(mounts: &str, resource: Resource) -> Option<Self> {
         let find = |version| {
             mounts.lines().find_map(|line| {

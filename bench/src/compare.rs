@@ -87,12 +87,12 @@ pub struct Args {
 pub struct Extras {
     /// Further members of the results in the JSON document.
     pub json: Vec<(&'static str, Value)>,
-    /// Table before those of the systems.
+    /// A table to print before the tables of the compared systems.
     pub before: Option<Table>,
-    /// Table after those of the systems.
+    /// A table to print after the tables of the compared systems.
     pub after: Option<Table>,
-    /// Named processor times in µs, if they are known. The report divides those of the systems by
-    /// each of them.
+    /// Reference processor times, as (name, µs if known). The report shows each system's processor
+    /// time as a multiple of each reference.
     pub baselines: Vec<(&'static str, Option<f64>)>,
 }
 

@@ -125,7 +125,7 @@ pub fn save(directory: &Path, name: &str, document: &Value, chart: Result<String
     Ok(())
 }
 
-/// Creates the directory for a result, so that a wrong path shows before a long measurement.
+/// Creates the directory for a result, so that a wrong path is reported before a long measurement.
 fn prepare(directory: &Path) -> Result<(), Failure> {
     trusted::create_directory(directory)
         .map_err(|error| Failure::new(format!("cannot create {}: {error}", directory.display())))

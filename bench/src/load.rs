@@ -90,13 +90,14 @@ impl LoadArgs {
         Options { threads: self.load_threads as usize, warm_up: self.warm_up, seed: self.seed, ..base }
     }
 
-    /// The pace for the options `--rate` and `--window`.
+    /// Returns an open loop at `rate` if that is given. Otherwise returns a closed loop with
+    /// `window` operations per client, by default 4.
     pub fn pace(&self, rate: Option<f64>, window: Option<u64>) -> Pace {
         let closed = Pace::Closed { window: window.unwrap_or(4) as usize };
         rate.map_or(closed, |rate| Pace::Open { process: self.arrivals, rate })
     }
 
-    /// The share of the load that the thread with this number has.
+    /// Returns the share of the load for the generator thread `number`.
     pub fn part(&self, number: usize) -> Part {
         Part { number: number as u64, parts: self.load_threads, clients: self.clients, seed: self.seed }
     }

@@ -7,7 +7,7 @@ use hovercraft_platform::{has_linux, thread};
 use hovercraft_program::output::Failure;
 use hovercraft_program::up::FanOutArg;
 
-/// Number of cores that the system can name.
+/// Exclusive upper bound on core numbers, which is the most that the system can address.
 const CORES_MAX: usize = 1024;
 
 /// Where and how the processes and the load run.
@@ -52,7 +52,8 @@ impl PlacementArgs {
         self.pin_load.as_ref().or(self.pin.as_ref()).map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
-    /// Gives the threads of a load their cores, their priority and their time to spin.
+    /// Returns `options` with the cores, the priority and the spin time for the threads of the load
+    /// generator.
     pub(crate) fn place(&self, options: Options) -> Options {
         Options { cores: self.load(), realtime: self.realtime, spin: self.spin(), ..options }
     }

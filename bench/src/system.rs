@@ -64,7 +64,8 @@ pub struct GroupArgs {
 }
 
 impl GroupArgs {
-    /// Creates the options of such a cluster, with the defaults of the command line.
+    /// Creates the options of a cluster with this mode, size and durability. The other options get
+    /// the defaults of the command line.
     pub fn new(mode: ModeArg, nodes: u16, durability: DurabilityArg) -> Self {
         Self {
             mode,
@@ -94,7 +95,8 @@ impl GroupArgs {
         usize::from(self.nodes.unwrap_or(default))
     }
 
-    /// The configuration of such a cluster, with its data in `files`.
+    /// Returns the configuration of a local cluster with these options, and its block of ports. The
+    /// nodes keep their data in `files`.
     pub fn config(
         &self,
         fan_out: Option<FanOutArg>,
@@ -162,7 +164,7 @@ impl System {
         Ok(Self { name, target: Target::Cluster(Box::new(options)), cluster: None })
     }
 
-    /// A server without sessions.
+    /// Creates a system for the plain R2P2 server at `address`, which has no sessions.
     pub(crate) fn plain(address: Address, give_up: Duration) -> Self {
         Self { name: format!("R2P2 server {address}"), target: Target::Server { address, give_up }, cluster: None }
     }
@@ -182,8 +184,8 @@ impl System {
         self.cluster.as_mut().map_or(Ok(()), |cluster| cluster.expect_all_alive("under load"))
     }
 
-    /// Resource usage of the nodes so far. `answered` is the number of operations that the load has
-    /// completed for it.
+    /// Reads the resource usage of the nodes so far. `answered` is the number of operations that
+    /// the load generator has completed by now.
     pub(crate) fn usage(&self, answered: u64) -> Usage {
         let Some(options) = self.target.cluster() else { return Usage { answered, ..Usage::default() } };
         // Processor times are read first, because they must match `answered`.
@@ -255,10 +257,10 @@ pub(crate) struct Usage {
     reports: Vec<StatusReport>,
 }
 
-/// Cost per operation between two usages.
+/// Cost per operation between two readings of the nodes' resource usage.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Costs {
-    /// Number of operations between the two usages.
+    /// Number of operations answered between the two readings of the resource usage.
     pub(crate) operations: u64,
     /// Processor time of the leader per operation, µs.
     pub(crate) leader_us: Option<f64>,
@@ -285,7 +287,7 @@ pub(crate) struct NodeCosts {
     pub(crate) leads: bool,
     /// Processor time, µs.
     pub(crate) us: Option<f64>,
-    /// Traffic of its sockets; `None` if it did not report its counters in time.
+    /// Traffic of the node's sockets; `None` if the node did not report its counters in time.
     pub(crate) traffic: Option<Traffic>,
 }
 
@@ -296,10 +298,10 @@ pub(crate) struct Traffic {
     pub(crate) packets_out: f64,
     pub(crate) bytes_in: f64,
     pub(crate) bytes_out: f64,
-    /// Number of times that its network thread blocked.
+    /// Number of times per operation that the node's network thread blocked.
     pub(crate) sleeps: f64,
-    /// Datagrams dropped by its receive buffers, in total. `None` if its datapath does not count
-    /// them.
+    /// Total number of datagrams that the node's receive buffers have dropped. `None` if its
+    /// datapath does not count them.
     pub(crate) kernel_drops: Option<u64>,
 }
 

@@ -23,7 +23,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// Upper bound on the duration of a load that ends for another reason than time.
 pub const ENDLESS: Duration = Duration::from_secs(86_400);
 
-/// Explains the mark of [`marked`], below a table that has one.
+/// Footnote that explains the `~` of [`marked`]. It is printed below tables that have uncertain
+/// values.
 pub(crate) const UNCERTAIN: &str = "~ uncertain: measured in a run that failed a check";
 
 /// Parameters of all runs on one system.
@@ -34,7 +35,7 @@ pub struct Bench<'a> {
     pub placement: &'a PlacementArgs,
     /// Events of this process. A request to stop ends a run.
     pub events: &'a Events,
-    /// Checks that a usable run passes.
+    /// The precision that a run must reach to count as usable.
     pub demands: Demands,
 }
 
@@ -190,7 +191,7 @@ impl Bench<'_> {
     }
 }
 
-/// Formats a latency with so many `digits` after the point. An uncertain one begins with `~`.
+/// Formats a latency with `digits` decimal places. An uncertain latency begins with `~`.
 pub fn marked(latency: f64, digits: usize, is_uncertain: bool) -> String {
     format!("{}{latency:.digits$}", if is_uncertain { "~" } else { "" })
 }
@@ -247,7 +248,8 @@ pub fn failure(error: GeneratorError) -> Failure {
 
 #[cfg(test)]
 impl Trial {
-    /// A run in which all percentiles are `us`, or without any reply.
+    /// Creates a trial for tests, in which all latency percentiles are `us`. With `None`, the trial
+    /// has no replies.
     pub(crate) fn with_latency(us: Option<f64>, usable: bool) -> Self {
         let summary = |us| Summary { count: 1000, p50_us: us, p99_us: us, p999_us: us, ..Summary::default() };
         let latency = us.map(summary).unwrap_or_default();

@@ -13,16 +13,16 @@ use rand::{Rng, SeedableRng};
 #[doc(no_inline)]
 pub use crate::measure::generator::{Ended, Request, Requests};
 
-/// A kind of operations for `bench`.
+/// A workload for `bench`: a generator of requests for one service.
 pub trait Workload: Send + Sync {
-    /// Value of `--workload` that selects it.
+    /// Value of `--workload` that selects this workload.
     fn name(&self) -> &str;
 
     /// One sentence for the help.
     fn about(&self) -> &str;
 
-    /// Names of the fields of [`WorkloadOptions`] that it reads. The help shows only options that a
-    /// workload of the program reads.
+    /// Names of the fields of [`WorkloadOptions`] that this workload reads. The help shows only
+    /// options that some workload of the program reads.
     fn options(&self) -> &'static [&'static str] {
         &[]
     }
@@ -30,7 +30,7 @@ pub trait Workload: Send + Sync {
     /// Checks the options. The command calls this first, on the main thread.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// The options are invalid for this workload.
     fn prepare(&self, _: &WorkloadOptions) -> Result<(), BoxError> {
         Ok(())
     }
@@ -50,7 +50,7 @@ pub trait Workload: Send + Sync {
     }
 }
 
-/// One thread of a load.
+/// Describes one thread of the load generator, and so its share of the load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part {
     /// Number of the thread, from 0.
@@ -120,7 +120,7 @@ impl WorkloadOptions {
         value_size: None,
     };
 
-    /// Returns these options with values of so many bytes.
+    /// Returns these options with the size of a value set to `bytes`.
     #[doc(hidden)]
     pub const fn with_value_size(self, bytes: usize) -> Self {
         Self { value_size: Some(bytes), ..self }
@@ -135,9 +135,10 @@ impl WorkloadOptions {
 /// The workloads of a program.
 #[derive(Default)]
 pub struct Workloads {
-    /// Name of the workload that `bench` uses without `--workload`. With `None` it is the first.
+    /// Name of the workload that `bench` uses without `--workload`. `None` selects the first
+    /// workload.
     pub default: Option<String>,
-    /// Every workload, after the name of the service that executes it.
+    /// Every workload, as (name of the service that executes it, workload).
     pub of_apps: Vec<(String, Box<dyn Workload>)>,
 }
 

@@ -1,11 +1,12 @@
-//! Fuzzing with valid input that is changed in a few places. Random bytes are refused by the first
-//! check; a genuine packet or file with one other number gets much further.
+//! Fuzzing by mutation of valid input. Random bytes are rejected by the first check, but a valid
+//! packet or file with one changed number gets much further.
 
 use bytes::Bytes;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Changes one to three places of a packet or a file. `other` is another genuine one.
+/// Returns a copy of a packet or file with one to three random mutations. `other` is a second valid
+/// input, from which a mutation may take the tail.
 pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
     let mut bytes = packet.to_vec();
     for _ in 0..rng.random_range(1..=3) {
@@ -51,8 +52,8 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// Calls `run` with `count` seeds from the environment variable `FUZZ_SEED` on (default 1), or with
-/// as many as fit into `FUZZ_SECONDS`.
+/// Calls `run` with `count` consecutive seeds, starting at the environment variable `FUZZ_SEED`
+/// (default 1). If `FUZZ_SECONDS` is set, runs seeds for that long instead.
 ///
 /// # Panics
 /// If `run` has panicked for any seed. The message names the seeds, at most ten.

@@ -1,6 +1,6 @@
-//! Tools that only this project uses: its own swarm, the harness of its scenarios, and the
-//! benchmarks behind its figures. The program `hovercraft` and the tests link them, and the programs
-//! of users do not.
+//! Tools that only this project uses: its swarm (randomized simulation runs), the harness for its
+//! scripted scenarios, and the benchmarks that produce its published figures. The program
+//! `hovercraft` and the tests link them, but users' programs do not.
 //!
 //! The modules of the feature `sim` are as deterministic as the simulator.
 

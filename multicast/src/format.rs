@@ -2,24 +2,24 @@
 
 use std::fmt;
 
-/// The generation of the layouts of messages between nodes, log entries, snapshots and files
+/// The version of the data layouts of messages between nodes, log entries, snapshots and files
 /// (protocol.md §7.11).
 ///
-/// One format is in force in a cluster. A program that knows a later one continues to write that in
-/// force, until all members have the program. docs/compatibility.md says how a release adds a
-/// format.
+/// A cluster has one active format. A program that knows a later format keeps writing the active
+/// one until all members run that program. docs/compatibility.md says how a release adds a format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Format(u8);
 
 impl Format {
-    /// Format 1, that of release 0.1.
+    /// The first version of the data layouts for messages, log entries, snapshots and files: format
+    /// 1, that of release 0.1.
     pub const FIRST: Self = Self(0);
 
-    /// The earliest format that this program writes. A new cluster begins with it, because its
-    /// first members may have programs of the previous release.
+    /// The earliest version of the message and storage layouts that this program writes. A new
+    /// cluster begins with it, because its first members may run the previous release.
     pub const OLDEST: Self = Self::FIRST;
 
-    /// The latest format that this program knows.
+    /// The latest version of the message, log and file formats that this program supports.
     pub const NEWEST: Self = Self::FIRST;
 
     /// The format with this number; `None` unless it is from 1 to 64. An acknowledgement has six
@@ -33,7 +33,7 @@ impl Format {
         self.0 + 1
     }
 
-    /// The format after this one. Tests make up a later program with it.
+    /// Returns the format after this one. Tests use it to simulate a later release.
     ///
     /// # Panics
     /// If this is format 64.

@@ -12,7 +12,8 @@ pub type Term = u64;
 pub struct NodeId(pub u16);
 
 impl NodeId {
-    /// No node: the replier of an entry without a reply, such as the first entry of a term.
+    /// Stands for no node. A log entry that needs no reply, such as the first entry of a term,
+    /// names it as the node that replies.
     pub const NONE: Self = Self(0);
     /// Highest valid node id.
     pub const MAX: u16 = 255;
@@ -24,9 +25,9 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Number of a node's storage. A restarted node with `durability = "memory"` has lost its vote and
-/// its acknowledgements, so it must return under a new identity: the same node id with the next
-/// incarnation (protocol.md §7.5).
+/// Generation number of a node's storage. A restarted node with `durability = "memory"` has lost
+/// its vote and its acknowledgements. So it must rejoin under a new identity: the same node id with
+/// the next incarnation (protocol.md §7.5).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u32);
 
@@ -87,13 +88,14 @@ impl ClusterId {
     /// No cluster is known yet.
     pub const UNKNOWN: Self = Self(0);
 
-    /// The id of a restored node before its cluster has had a leader.
+    /// Returns the incomplete id of a restored node whose cluster has had no leader yet. `origin`
+    /// is the upper half, and identifies the backup.
     pub const fn of_origin(origin: u32) -> Self {
         Self((if origin == 0 { 1 } else { origin } as u64) << 32)
     }
 
-    /// The complete id of a cluster that begins now. It keeps the origin, if there is one. `random`
-    /// was drawn at random.
+    /// Returns the complete id for a cluster that starts now. It keeps the upper half (the origin)
+    /// of `self`, if that is set, and takes the rest from the random number `random`.
     #[must_use]
     pub const fn drawn(self, random: u64) -> Self {
         let origin = if self.0 >> 32 == 0 { Self::of_origin((random >> 32) as u32) } else { self };
@@ -101,12 +103,15 @@ impl ClusterId {
         Self(origin.0 >> 32 << 32 | if lower == 0 { 1 } else { lower } as u64)
     }
 
-    /// Whether a leader has drawn this id. Only such an id names one cluster.
+    /// Whether the first leader has chosen the lower half of this id. Only a complete id identifies
+    /// a single cluster.
     pub const fn is_complete(self) -> bool {
         self.0 as u32 != 0
     }
 
-    /// Whether both ids can belong to the same cluster, as far as they are known.
+    /// Whether both ids can belong to the same cluster. An id of 0 is unknown and agrees with any
+    /// id. If an id still lacks the lower half, which the first leader chooses, only the upper
+    /// halves are compared.
     pub const fn agrees_with(self, other: Self) -> bool {
         let same_origin = self.0 >> 32 == other.0 >> 32;
         self.0 == other.0 || self.0 == 0 || other.0 == 0 || same_origin && !(self.is_complete() && other.is_complete())

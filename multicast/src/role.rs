@@ -1,4 +1,5 @@
-//! The trait of all roles: the interface between a core and the code that runs it.
+//! The trait of the aggregator, the gateway and the router: the interface between their state
+//! machines and the code that does their I/O.
 
 use std::sync::Arc;
 
@@ -33,33 +34,33 @@ pub trait Role: Send + 'static {
     /// Processes everything that is due at `now`. The call has no effect if nothing is due.
     fn handle_timeout(&mut self, now: Instant);
 
-    /// Returns the next action for the shell.
+    /// Returns the next action for the shell (the caller, which does the I/O).
     fn poll_output(&mut self, now: Instant) -> Output;
 
     /// Returns all counters since the start. Their names consist of words and underscores, and
     /// later versions keep them.
     fn counters(&self) -> Vec<(String, u64)>;
 
-    /// Returns current values, which can decrease.
+    /// Returns the name and current value of each gauge. Unlike counters, gauges can decrease.
     fn gauges(&self) -> Vec<(String, u64)> {
         Vec::new()
     }
 }
 
-/// Action for the shell.
+/// An action that a role's state machine asks of its shell (the code that does the I/O).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Output {
     /// Send a UDP payload. Packets must be sent in the order of the outputs.
     Send {
-        /// Destination.
+        /// Destination of the packet.
         to: To,
         /// The complete UDP payload.
         packet: Bytes,
     },
-    /// Send a UDP payload with another sender address. This requires the shell's option
-    /// `send_as_clients`.
+    /// Send a UDP payload with a source address other than this process's own. This requires the
+    /// I/O option `send_as_clients`.
     SendAs {
-        /// Address of the stated sender.
+        /// Source address to put into the packet instead of the role's own address.
         from: Address,
         /// Destination.
         to: Address,
@@ -71,17 +72,18 @@ pub enum Output {
     Timeout(Instant),
 }
 
-/// Destination of a packet. The core decides about fan-out, and the shell only sends the copies.
+/// Destination of a packet. The role's state machine decides about fan-out, and the I/O code only
+/// sends the copies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum To {
     /// One address, which may be a multicast address.
     One(Address),
-    /// All of these addresses, with one copy each.
+    /// Send one copy of the packet to each of these addresses.
     Each(Arc<[Address]>),
 }
 
 impl To {
-    /// Returns the addresses.
+    /// Returns the addresses to which the packet is sent.
     pub fn addresses(&self) -> &[Address] {
         match self {
             Self::One(address) => std::slice::from_ref(address),

@@ -12,13 +12,14 @@ pub struct RoleStatus {
     /// Counters by name, in the form `part.name` or `part.name.socket`.
     #[prost(message, repeated, tag = "15")]
     pub counters: Vec<CounterValue>,
-    /// Id of the role's group, or 0 if it belongs to none.
+    /// Id of the replication group that this gateway, router or aggregator serves; 0 if it serves
+    /// none.
     #[prost(uint32, tag = "18")]
     pub group: u32,
-    /// Current values by name, in the form `part.name` or `part.name.worker`.
+    /// Gauges (current values) by name, in the form `part.name` or `part.name.worker`.
     #[prost(message, repeated, tag = "40")]
     pub gauges: Vec<CounterValue>,
-    /// Address of the role.
+    /// Address of the gateway, router or aggregator that sends this report.
     #[prost(string, tag = "41")]
     pub address: String,
 }

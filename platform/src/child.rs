@@ -5,15 +5,16 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-/// The script of a guardian. It reads the id of a process, and kills that process when its input
-/// ends.
+/// Shell script of the guardian process, which kills a child when its parent ends. It reads a
+/// process id from standard input, and kills that process at end of file.
 const GUARDIAN: &str = "read pid && { read nothing; kill -9 $pid; }";
 
-/// The means by which a child is killed when its parent ends. Drop it as soon as the child has been
-/// waited for, because another process may then get the id of the child.
+/// Guard that gets a child process killed when its parent ends. Drop it as soon as the child has
+/// been waited for, because another process may then get the child's id.
 #[derive(Debug)]
 pub struct Tether {
-    /// A shell whose input is a pipe of this process. `None` if the kernel kills the child.
+    /// A shell process that reads a pipe from this process, and kills the child when the pipe
+    /// closes. `None` if the kernel kills the child.
     guardian: Option<Child>,
 }
 
@@ -64,8 +65,9 @@ fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     Ok((command.spawn()?, tether))
 }
 
-/// Repeats in a child what [`spawn`] has asked of Linux, which forgets it for a program with file
-/// capabilities (`setcap`). Returns `false` if the process `parent` has already ended.
+/// Called in a child to ask Linux again to kill it when its parent ends. Linux clears the setting
+/// of [`spawn`] for a program with file capabilities (`setcap`). Returns `false` if the process
+/// `parent` has already ended.
 pub fn stay_tethered(parent: u32) -> bool {
     prefer_linux!(process::die_with(parent).err().is_none_or(|error| error.raw_os_error() != Some(libc::ESRCH)));
     _ = parent;
@@ -78,8 +80,9 @@ pub fn this_program() -> Command {
     Command::new(std::env::current_exe().unwrap_or_else(|_| std::env::args_os().next().unwrap_or_default().into()))
 }
 
-/// Makes this process the parent of all its descendants whose own parent ends. So
-/// [`descendants`](crate::process::descendants) finds every process that it has caused.
+/// Makes this process the parent of all its orphaned descendants. So
+/// [`descendants`](crate::process::descendants) finds every process that it has started, directly
+/// or indirectly.
 ///
 /// # Errors
 /// On every system but Linux.

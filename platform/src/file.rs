@@ -52,8 +52,8 @@ pub fn create_unnamed(directory: &Path) -> io::Result<File> {
     by_removal()
 }
 
-/// Asks the system to drop its copies of these bytes of a file, so that the next read reaches the
-/// disk. If the system refuses, the next read sees a copy.
+/// Asks the system to evict this byte range of `file` from the page cache, so that the next read
+/// reaches the disk. If the system refuses, the next read is served from the cache.
 pub fn drop_cache(file: &File, offsets: Range<u64>) {
     prefer_linux!(file::drop_cache(file, offsets));
     // SAFETY: the call accesses no memory.
@@ -70,11 +70,12 @@ pub fn drop_cache(file: &File, offsets: Range<u64>) {
     }
 }
 
-/// Checks that writes to mapped pages of this file need no new space on the disk. On other file
-/// systems, such as btrfs and APFS, a full disk would end the process with SIGBUS.
+/// Checks that the file system overwrites in place, so that writes to mapped pages of `file` need
+/// no new disk space. Otherwise, as on btrfs and APFS, a full disk would end the process with
+/// SIGBUS.
 ///
 /// # Errors
-/// If that is not known to be so, which includes every system but Linux.
+/// If the file system is not known to overwrite in place, and on every system but Linux.
 pub fn check_overwrites_in_place(file: &File) -> io::Result<()> {
     prefer_linux!(file::check_overwrites_in_place(file));
     _ = file;
@@ -92,8 +93,8 @@ pub fn prepare_for_writing(pages: &mut [u8]) -> io::Result<()> {
     Err(needs_linux("writing to mapped pages"))
 }
 
-/// Returns whether a file may have a POSIX access control list. The permissions of its group then
-/// apply to all users in that list. Without Linux that is always assumed.
+/// Returns whether a file may have a POSIX access control list. The group permissions then apply to
+/// all users in that list. Always `true` on systems other than Linux.
 pub fn may_have_posix_acl(path: &Path) -> bool {
     prefer_linux!(file::has_posix_acl(path));
     _ = path;
@@ -109,8 +110,8 @@ pub enum Access {
     Write,
 }
 
-/// Returns why other users may have this access although owner and permissions do not show it, and
-/// what to do. Only macOS has such ways.
+/// Checks whether other users may have this `access` to `path`, although its owner and permission
+/// bits do not show it. If so, returns the reason and a remedy. Always `None` except on macOS.
 pub fn hidden_access(path: &Path, access: Access) -> Option<&'static str> {
     #[cfg(target_os = "macos")]
     return crate::macos::hidden_access(path, access);

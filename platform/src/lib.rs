@@ -41,10 +41,12 @@ pub fn has_linux() -> bool {
     cfg!(target_os = "linux") && *IS_WANTED
 }
 
-/// Checks that this process uses the features of Linux. `subject` names what needs them.
+/// Checks that this process uses the features of Linux. `subject` names the operation that needs
+/// them.
 ///
 /// # Errors
-/// A sentence with the subject, of the kind [`Unsupported`](io::ErrorKind::Unsupported).
+/// An error of the kind [`Unsupported`](io::ErrorKind::Unsupported), which says that `subject`
+/// needs Linux.
 pub fn require_linux(subject: &str) -> io::Result<()> {
     if has_linux() { Ok(()) } else { Err(needs_linux(subject)) }
 }
@@ -63,12 +65,13 @@ fn check(result: libc::c_int) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Reads a clock that every system of its kind has.
+/// Reads `clock` with `clock_gettime`. The caller must pass a clock that exists on this operating
+/// system.
 fn read_clock(clock: libc::clockid_t) -> std::time::Duration {
     std::time::Duration::from_nanos(read_nanos(clock) as u64)
 }
 
-/// The same in nanoseconds.
+/// Reads `clock` with `clock_gettime`, and returns its value in nanoseconds.
 #[inline]
 #[allow(clippy::unnecessary_cast, reason = "the fields have 32 bits on some targets")]
 fn read_nanos(clock: libc::clockid_t) -> i64 {

@@ -4,8 +4,8 @@ use std::ffi::CStr;
 use std::io;
 use std::time::Duration;
 
-/// Returns the time since this machine has started. Unlike [`std::time::Instant`] it includes
-/// suspensions, so a laptop that wakes up sees no jump of the time of day against it.
+/// Returns the time since this machine has booted. Unlike [`std::time::Instant`] it includes time
+/// spent suspended. So the time of day does not jump relative to it when a laptop wakes up.
 pub fn uptime() -> Duration {
     prefer_linux!(machine::uptime());
     // On macOS this clock continues during a suspension.
@@ -44,8 +44,8 @@ pub fn is_clock_synchronised() -> Option<bool> {
     None
 }
 
-/// Returns unpredictable bytes of the kernel. They do not come from the memory of this process, so
-/// they differ on two machines that are resumed from one snapshot. It opens no file.
+/// Returns `N` random bytes from the kernel, without opening a file. They do not come from the
+/// memory of this process, so they differ on two machines that are resumed from one snapshot.
 ///
 /// # Panics
 /// If a sandbox forbids the system call.

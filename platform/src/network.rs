@@ -17,8 +17,8 @@ pub const BUFFER_LIMITS: [&str; 2] = match cfg!(target_os = "linux") {
     false => ["kern.ipc.maxsockbuf"; 2],
 };
 
-/// Factor by which the sizes that a socket reports exceed those that were set. Linux doubles them
-/// for its own bookkeeping.
+/// Factor by which the buffer sizes that a socket reports exceed the sizes that were set. Linux
+/// doubles them for its own bookkeeping.
 pub const BUFFER_OVERSTATEMENT: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 
 /// Returns the values of [`BUFFER_LIMITS`] in bytes, or `None` if the system hides them.
@@ -27,14 +27,15 @@ pub fn buffer_limits() -> Option<[usize; 2]> {
     None
 }
 
-/// Returns the name of an interface for joining and leaving an IPv4 group. macOS would ignore the
-/// index, and use the interface of the default route.
+/// Returns the value that identifies an interface when a socket joins or leaves an IPv4 group:
+/// `index` on Linux, otherwise `address`. macOS would ignore the index, and use the interface of
+/// the default route.
 pub fn multicast_interface(index: u32, address: Ipv4Addr) -> InterfaceIndexOrAddress {
     if crate::has_linux() { InterfaceIndexOrAddress::Index(index) } else { InterfaceIndexOrAddress::Address(address) }
 }
 
-/// Keeps the multicast that only other sockets of this machine have joined away from a socket. Only
-/// Linux would deliver it.
+/// Stops `socket` from receiving multicast for groups that only other sockets of this machine have
+/// joined. Only Linux delivers such datagrams by default.
 ///
 /// # Errors
 /// If the system refuses the option.
@@ -49,8 +50,9 @@ pub fn receive_only_joined_groups(socket: &Socket, is_ipv4: bool) -> io::Result<
     }
 }
 
-/// Makes the system close a TCP connection whose peer takes no bytes for this long, because it does
-/// not read or has vanished. POSIX has no such option, so Linux uses its own with fallbacks too.
+/// Makes the system close a TCP connection whose peer accepts no bytes for `limit`, because it does
+/// not read or has vanished. POSIX has no such option, so on Linux this uses the Linux option even
+/// if the POSIX fallbacks are forced.
 ///
 /// # Errors
 /// If the system refuses, and on every system but Linux and macOS.
@@ -66,8 +68,8 @@ pub fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io::Result
     }
 }
 
-/// Makes the system take no further bytes for a TCP connection while it has this many that it
-/// cannot send yet. Other systems than Linux keep their own limit, the size of the send buffer.
+/// Makes the system accept no more bytes for a TCP connection while `limit` bytes wait unsent. On
+/// systems other than Linux this does nothing, and the size of the send buffer is the limit.
 ///
 /// # Errors
 /// If the system refuses.
@@ -89,13 +91,15 @@ pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, limit: u32) -> io::Result<()> 
 #[derive(Debug)]
 #[repr(C)]
 pub struct SourceControl {
-    /// Room for the longest case: a header of 16 bytes, an `in6_pktinfo`, and padding.
+    /// The encoded control message. The array fits the longest one: a `cmsghdr` of 16 bytes, an
+    /// `in6_pktinfo`, and padding.
     bytes: [u8; 40],
     len: usize,
 }
 
 impl SourceControl {
-    /// Creates the message without an allocation, because each datagram may need one.
+    /// Creates the socket control message that sets a datagram's source address to `source`. It
+    /// does not allocate, because each datagram may need one.
     pub fn new(source: IpAddr) -> Self {
         let (level, kind, value_len) = match source {
             IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<libc::in_pktinfo>()),
@@ -147,8 +151,9 @@ impl InterfaceWatch {
         None
     }
 
-    /// Returns whether anything may have changed since the last call. Where the system does not tell,
-    /// that is always so. `removed` gets the index of each interface that has gone, even if it is back.
+    /// Returns whether an interface, address or route may have changed since the last call. Always
+    /// `true` if the system does not report changes. Calls `removed` with the index of each removed
+    /// interface, even if it has reappeared.
     pub fn has_changed(&mut self, removed: &mut dyn FnMut(u32)) -> bool {
         if let Some(socket) = &self.0 {
             prefer_linux!(network::read_changes(socket, removed));

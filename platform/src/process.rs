@@ -5,7 +5,8 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-/// Limit on open files that macOS grants if it states none (`OPEN_MAX`).
+/// The limit on open files that macOS really grants if it reports the limit as unlimited
+/// (`OPEN_MAX`).
 const OPEN_FILES_UNLIMITED: libc::rlim_t = 10_240;
 
 /// Returns whether a process with this id exists, whichever user runs it.
@@ -29,8 +30,8 @@ pub fn children(pid: u32) -> Vec<u32> {
     String::from_utf8_lossy(&found.unwrap_or_default()).lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-/// Returns the ids of the children of this process, of their children, and so on. Without Linux the
-/// result is empty, and [`adopt_orphans`](crate::child::adopt_orphans) has failed.
+/// Returns the ids of all descendants of this process. On systems other than Linux the result is
+/// empty; [`adopt_orphans`](crate::child::adopt_orphans) fails there too.
 pub fn descendants() -> Vec<u32> {
     prefer_linux!(process::descendants());
     Vec::new()
@@ -50,8 +51,8 @@ pub fn processor_time(pid: u32) -> io::Result<Duration> {
     Err(crate::needs_linux(&format!("measuring the processor time of process {pid}")))
 }
 
-/// Returns the resident memory of this process in bytes, without blocking. Without Linux it is the
-/// highest value so far.
+/// Returns the resident memory of this process in bytes, without blocking. On systems other than
+/// Linux it returns the peak value so far.
 pub fn own_memory() -> u64 {
     prefer_linux!(process::own_memory());
     // SAFETY: the structure consists of integers, and the call writes only to it.
@@ -75,7 +76,7 @@ pub fn memory(pid: u32) -> io::Result<u64> {
     kib.map(|kib| kib << 10).map_err(|_| io::Error::other(format!("`ps` states no memory of process {pid}")))
 }
 
-/// Returns the bytes that a process has given to the disk so far.
+/// Returns the number of bytes that a process has written to disk so far.
 ///
 /// # Errors
 /// The process does not exist, or the system is not Linux.

@@ -15,8 +15,9 @@ pub enum Priority {
     /// The thread runs soon after it wakes. It gets as much processor time as before, but in
     /// smaller pieces. Linux before 6.12 ignores this.
     Prompt,
-    /// The thread does not interrupt others when it wakes, and they interrupt it. It keeps its share
-    /// of a core, or the other programs of a busy machine would starve a service that runs on it.
+    /// The thread does not preempt other threads when it wakes, and they may preempt it. It keeps
+    /// its share of a core, because otherwise other programs on a busy machine would starve a
+    /// service that runs on this thread.
     Background,
     /// The thread gets a tenth of a core that it shares with a busy thread.
     Low,

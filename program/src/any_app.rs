@@ -29,40 +29,43 @@ pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
 /// A command of the program that serves clients on a TCP port.
 #[derive(Clone, Copy, Debug)]
 pub struct FrontEnd {
-    /// Name of the command.
+    /// Name of the subcommand that starts this front end, a server for clients on a TCP port.
     pub command: &'static str,
-    /// Returns the command line of a client for this port.
+    /// Returns the command line of a client that connects to the front end at the given port.
     pub client: fn(u16) -> String,
 }
 
-/// Creates the load of `demo` for clients that together keep this many operations in flight.
+/// Creates the load of `demo`. The argument is the number of operations that all clients together
+/// keep in flight.
 pub type NewCheckedLoad = Box<dyn Fn(usize) -> Box<dyn CheckedLoad> + Send + Sync>;
 
-/// Requests to a counter that the service has under some name. `bench failover` counts with them
-/// whether a write was lost or executed twice.
+/// The requests that increment and read one named counter in the service. `bench failover` uses
+/// them to detect writes that were lost or executed twice.
 #[derive(Clone, Debug)]
 pub struct CounterRequests {
     /// The write that adds one. Its reply is the new value.
     pub increment: Bytes,
-    /// The read of the value.
+    /// The request that reads the counter's value.
     pub read: Bytes,
-    /// Decodes a reply to either. `None` if it is no value.
+    /// Decodes the counter's value from the reply to `increment` or `read`. Returns `None` if the
+    /// reply holds no value.
     pub value: fn(&Bytes) -> Option<i128>,
 }
 
 /// Starts a node with a new copy of the service.
 pub(crate) type Start = Box<dyn Fn(&ClusterConfig, NodeId) -> Result<RunningNode, StartError> + Send + Sync>;
 
-/// Creates a copy of the service with its resources, as the start of a node does.
+/// Creates an instance of the service with its resources, as a starting node does. It is used to
+/// test whether stored state loads.
 pub(crate) type NewTrial = Box<dyn Fn(&ClusterConfig) -> Result<TrialService, String> + Send + Sync>;
 
 /// Converts between the text that clients use and the bytes that nodes exchange. An error is a
 /// sentence that says what is wrong with the input.
 #[derive(Debug)]
 pub struct Codec {
-    /// Media type of the text.
+    /// Media type of the text form of requests and replies, such as `application/json`.
     pub media_type: &'static str,
-    /// Encodes a request.
+    /// Converts the text of a request to the bytes that nodes exchange.
     pub parse: fn(&[u8]) -> Result<Bytes, String>,
     /// Tells whether an encoded request reads or writes.
     pub kind: fn(&Bytes) -> Kind,
@@ -71,34 +74,37 @@ pub struct Codec {
     pub with_key: fn(&[u8], &str) -> Option<Bytes>,
     /// Returns a reply as text.
     pub show_reply: fn(&Bytes) -> Result<Bytes, String>,
-    /// Returns a message of the service as text.
+    /// Returns an event (a message that the service sends to a client on its own) as text.
     pub show_event: fn(&Bytes) -> Result<Bytes, String>,
-    /// The schemas of requests, replies and messages, if the text is JSON.
+    /// The schemas of the service's requests, replies and events, in this order. `None` unless this
+    /// codec's text format is JSON.
     pub schemas: LazyLock<Option<[Schema; 3]>>,
 }
 
-/// JSON for a service that exchanges bytes. An error is a sentence that says what is wrong with
-/// the input.
+/// A JSON interface for a service whose requests and replies are raw bytes. An error is a sentence
+/// that says what is wrong with the input.
 ///
-/// The service's own encoding stays usable beside it. So no encoded request may
-/// [look like text](AnyApp::codec_for).
+/// Callers can still use the service's own encoding. So no encoded request may [look like
+/// text](AnyApp::codec_for).
 pub trait JsonForm {
-    /// A request as JSON has it.
+    /// The JSON representation of a request.
     type Request: DeserializeOwned;
-    /// A reply as JSON has it.
+    /// The JSON representation of a reply.
     type Reply: Message;
-    /// A message of the service as JSON has it.
+    /// The JSON representation of an event (a message that the service sends to a client on its
+    /// own).
     type Event: Message;
 
     /// Encodes a request for the nodes.
     fn encode(request: Self::Request) -> Result<Bytes, String>;
     /// Decodes a reply of the nodes.
     fn decode_reply(reply: &Bytes) -> Result<Self::Reply, String>;
-    /// Decodes a message of the service.
+    /// Decodes an event: a message that the service sends to a client outside of a reply.
     fn decode_event(event: &Bytes) -> Result<Self::Event, String>;
 }
 
-/// A service that a program runs, without its type.
+/// A type-erased service, with everything that the program's commands need to run it and to talk to
+/// it.
 pub struct AnyApp {
     /// Name in `--app` and in status reports.
     pub name: String,
@@ -106,7 +112,8 @@ pub struct AnyApp {
     pub about: String,
     /// Arguments of the command that `up` suggests when the cluster is ready.
     pub suggestion: Option<String>,
-    /// The load of `demo`.
+    /// Creates the requests that `demo` sends and the check of their replies. `None` if the service
+    /// does not support `demo`.
     pub checked: Option<NewCheckedLoad>,
     /// Returns the requests to the counter with the given name, for `bench failover`.
     pub counter: Option<fn(&str) -> CounterRequests>,
@@ -116,19 +123,22 @@ pub struct AnyApp {
     pub examine: fn() -> Vec<Finding>,
     /// The front end that `up` starts beside the nodes.
     pub front_end: Option<FrontEnd>,
-    /// The form of requests and replies that follows from the service's trait.
+    /// The default conversion of requests and replies to and from text. It depends on the trait
+    /// that the service implements.
     codec: Codec,
     /// The [`JsonForm`] of a service that exchanges bytes.
     json: Option<Codec>,
     /// Draws random requests. `up` suggests one if there is no `suggestion`.
     pub requests: Option<Draw>,
-    /// The service as `record` executes it, without a node and without resources.
+    /// The service in the form that the command `record` executes: without a node and without
+    /// external resources.
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
     client_hello: fn() -> Result<ClientHello, String>,
     pub(crate) start: Start,
     new_trial: NewTrial,
-    /// Starts a node that records all writes, if `demo` needs such nodes.
+    /// Starts a node that records all writes to its service, so that `demo` can check them
+    /// afterwards. `None` if `demo` needs no such nodes.
     pub(crate) start_recording: Option<Start>,
 }
 
@@ -172,9 +182,9 @@ impl AnyApp {
         }
     }
 
-    /// Sets the random requests; `new` creates the initial state of the service. Unless the service
-    /// has a [load of its own](Self::set_checked), `demo` sends them, and compares the replies with
-    /// the log of the nodes.
+    /// Sets `draw` as the generator of random requests; `new` creates the initial state of the
+    /// service. Unless the service has a [load of its own](Self::set_checked), `demo` sends these
+    /// requests, and checks the replies against the log of the nodes.
     pub fn set_requests<K: 'static, S: Runnable<K> + 'static>(
         &mut self,
         new: Arc<dyn Fn() -> S + Send + Sync>,
@@ -200,7 +210,8 @@ impl AnyApp {
         }));
     }
 
-    /// Lets callers use JSON with a service that exchanges bytes.
+    /// Adds a JSON interface to a service whose requests and replies are raw bytes. `F` converts
+    /// between the two forms.
     pub fn set_json<F: JsonForm>(&mut self) {
         self.json = Some(Codec {
             media_type: "application/json",
@@ -215,14 +226,15 @@ impl AnyApp {
         });
     }
 
-    /// Returns the form of requests and replies, which is JSON if the service has that form.
+    /// Returns the codec for requests and replies: the JSON codec if one is set, otherwise the
+    /// service's default.
     pub fn codec(&self) -> &Codec {
         self.json.as_ref().unwrap_or(&self.codec)
     }
 
-    /// Returns the form of this request. With a [`JsonForm`], a request is JSON if it is empty, or
-    /// if its first byte after any white space is printable, or begins a byte order mark. Otherwise
-    /// it is already encoded.
+    /// Returns the codec for this request. With a [`JsonForm`], a request counts as JSON if it is
+    /// empty or starts with a byte order mark, or if its first byte after any white space is
+    /// printable. Otherwise it counts as already encoded.
     pub fn codec_for(&self, request: &[u8]) -> &Codec {
         let is_text = request.trim_ascii_start().first().map_or(request.is_empty(), u8::is_ascii_graphic);
         if is_text || request.starts_with("\u{feff}".as_bytes()) { self.codec() } else { &self.codec }
@@ -239,7 +251,8 @@ impl AnyApp {
         Ok(())
     }
 
-    /// Gives `demo` a load with a check of its own, for which the nodes record nothing.
+    /// Gives `demo` a load that checks the replies itself, so that the nodes need not record their
+    /// writes.
     pub fn set_checked(&mut self, new: NewCheckedLoad) {
         (self.checked, self.start_recording) = (Some(new), None);
     }
@@ -253,11 +266,11 @@ impl AnyApp {
         (self.start, self.new_trial) = (start, new_trial);
     }
 
-    /// Returns the first of `apps` with which `node` can start from `state`, and its descriptor.
-    /// If one of them has the name of the stored service, no other is tried.
+    /// Returns the first of `apps` with which `node` can start from `state`, and its descriptor. If
+    /// one of them has the name of the stored service, no other is tried.
     ///
     /// # Errors
-    /// Why the first of them cannot.
+    /// No app can load the state. The text gives the reason for the first app that was tried.
     pub(crate) fn first_to_load<'a>(
         apps: impl IntoIterator<Item = &'a Self>,
         config: &ClusterConfig,
@@ -280,7 +293,8 @@ impl AnyApp {
         Err(first_error.unwrap_or_else(|| "this program has no such service".to_owned()))
     }
 
-    /// Arguments of a command to try with a new cluster.
+    /// Returns the arguments of a command that the user can try on a new cluster, such as `call`
+    /// with a sample request.
     pub(crate) fn suggest(&self) -> String {
         let sample = || {
             let (_, request) = self.requests.as_ref()?(&mut SmallRng::seed_from_u64(1), 0);

@@ -8,7 +8,8 @@ use crate::any_app::AnyApp;
 use crate::command_line::Command;
 use crate::output::Failure;
 
-/// Everything that tells one program from another.
+/// The parts in which programs built on HovercRaft differ: help texts, version, services and
+/// additional commands.
 #[derive(Default)]
 pub struct Catalog {
     /// Description at the top of the help.
@@ -23,17 +24,19 @@ pub struct Catalog {
     pub commands: Vec<Command>,
 }
 
-/// Set once, when the program starts.
+/// The services and additional commands that this program offers. It is set once, when the program
+/// starts.
 pub(crate) static CATALOG: OnceLock<Catalog> = OnceLock::new();
 
-/// The catalog of this process.
+/// Returns the services and additional commands that the running program offers.
 pub fn catalog() -> &'static Catalog {
     // Unit tests run without a program.
     CATALOG.get_or_init(Catalog::default)
 }
 
 impl Catalog {
-    /// The service with this name, or the first one.
+    /// Returns the service with this name. If there is none, returns the first service of the
+    /// program.
     pub fn find_app(&'static self, name: &str) -> Option<&'static AnyApp> {
         self.apps.iter().find(|app| app.name == name).or(self.apps.first())
     }
@@ -54,7 +57,8 @@ impl Catalog {
     }
 }
 
-/// The failure of a command that needs random requests, in a program that has none.
+/// Returns the error for a `command` that needs random requests, in a program that defines no
+/// generator for them.
 pub fn missing_requests(command: &str) -> Failure {
     Failure::usage(format!("`hovercraft {command}` needs requests to send, and this program draws none"))
         .means("Only the author of a service knows which requests make sense.")

@@ -39,7 +39,8 @@ pub struct ClientArgs {
     timeout: Duration,
 }
 
-/// A client that explains every outcome except a reply.
+/// A client for commands. It turns every outcome other than a reply into a `Failure` that explains
+/// it to the user.
 #[derive(Debug)]
 pub struct Connection {
     client: Client,
@@ -112,7 +113,8 @@ impl Connection {
     /// Sends a request, and waits for the reply.
     ///
     /// # Errors
-    /// Any other outcome: what it means, and whether the request may be repeated.
+    /// The request got no successful reply. The failure says what that means, and whether it is
+    /// safe to retry.
     pub fn send(&mut self, kind: Kind, request: Bytes) -> Result<Bytes, Failure> {
         const LOOK: &str = "Read the state before you repeat the command.";
         let outcome = match self.client.run(kind, &request) {
@@ -156,7 +158,8 @@ impl Connection {
         })
     }
 
-    /// Waits for at most `timeout` until the service has sent a message.
+    /// Waits for at most `timeout` for an event (a message from the service to this client).
+    /// Returns `None` if no event arrives in time.
     ///
     /// # Errors
     /// The socket has failed.
@@ -201,8 +204,8 @@ pub fn refused(reason: &str) -> Failure {
     failure.means("The command was not executed.").todo(todo)
 }
 
-/// Runs the part of a command that looks up names, so that it counts towards the command's time
-/// limit. Returns its result, and the rest of the time.
+/// Runs `work`, the part of a command that resolves host names, within the command's `timeout`.
+/// Returns its result and the remaining time.
 pub(crate) fn within<T>(
     timeout: Duration,
     work: impl FnOnce() -> Result<T, Failure>,

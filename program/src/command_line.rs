@@ -43,8 +43,8 @@ impl Command {
         Self { adapt, ..self }
     }
 
-    /// Creates the placeholder for a command that the feature of the same name brings. The help
-    /// does not list it. With any arguments it fails, and names the feature.
+    /// Creates a hidden placeholder for a command whose cargo feature, of the same name, is
+    /// disabled. It accepts any arguments, and fails with a message that names the feature.
     fn left_out(name: &'static str) -> Self {
         let fail = move |_: &ArgMatches| {
             Err(Failure::usage(format!("this program was built without the command `{name}`"))
@@ -127,12 +127,12 @@ fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Fail
     })
 }
 
-/// Returns the command line of the program that runs.
+/// Returns the clap definition of the running program's command line.
 pub(crate) fn own_definition() -> clap::Command {
     definition(COMMANDS.get().map_or(&[], Vec::as_slice))
 }
 
-/// Returns the command line of a program with these commands.
+/// Builds the clap definition of the command line for a program with these commands.
 fn definition(commands: &[Command]) -> clap::Command {
     let catalog = catalog();
     let version = catalog.version.as_ref().map_or_else(String::new, |version| format!("{version} "));
@@ -152,7 +152,7 @@ fn definition(commands: &[Command]) -> clap::Command {
     naming::own_help(command.after_help(examples()))
 }
 
-/// The end of the help.
+/// Returns the text at the end of the help: the examples and the exit codes.
 fn examples() -> String {
     let catalog = catalog();
     let built_in = [("up", "run 3 nodes on this machine until Ctrl-C"), ("status", "the state of every node")];

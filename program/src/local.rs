@@ -24,7 +24,7 @@ use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
-/// Interval between two status requests.
+/// Interval between two status requests while waiting for the nodes of a local cluster.
 const PACE: Duration = Duration::from_millis(5);
 
 /// A running cluster. Dropping it kills all processes and removes all files.
@@ -33,21 +33,23 @@ pub struct LocalCluster {
     // Fields are dropped in this order: the processes before the directory.
     /// The processes of the nodes by their ids, including those that have ended.
     pub nodes: BTreeMap<u16, Process>,
-    /// Present in mode `hovercraft++`.
+    /// The process of the aggregator. `None` unless the mode is `hovercraft++`.
     pub aggregator: Option<Process>,
-    /// Present if the configuration has a gateway.
+    /// The process of the gateway. `None` unless the configuration has a gateway.
     pub(crate) gateway: Option<Process>,
     pub(crate) files: ClusterFiles,
     /// The configuration that all processes have read.
     pub config: ClusterConfig,
     node: NodeCommand,
-    /// Whether the nodes were not asked yet if they have data.
+    /// Whether `wait_ready` may still initialise a new cluster, if no node has data. `false` after
+    /// its first call.
     may_be_new: bool,
     _ports: Option<PortBlock>,
 }
 
 impl LocalCluster {
-    /// Options of a client that names the service of the nodes, if they run this program.
+    /// Returns the options for a client of this cluster. If the nodes run this program, the options
+    /// include the name of their service.
     pub fn client_options(&self) -> ClientOptions {
         let service = match self.node {
             NodeCommand::Own(name) | NodeCommand::Recording(name) => Some(name.to_owned()),
@@ -89,8 +91,8 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Starts a process for every node without a running one. With durability `memory` the node
-    /// rejoins as its next incarnation.
+    /// Starts a process for every node that has no running process. With durability `memory` the
+    /// node has lost its data, so it rejoins under a new identity (its next incarnation).
     pub fn start_missing(&mut self) -> Result<(), Failure> {
         for id in self.config.nodes.iter().map(|entry| entry.id) {
             if !self.nodes.get(&id).is_some_and(Process::alive) {
@@ -218,7 +220,8 @@ impl LocalCluster {
     }
 }
 
-/// Starts a process of the cluster whose files these are.
+/// Starts the process for `role` with `command`, and appends its output to a log in the cluster's
+/// directory.
 pub(crate) fn launch(role: Role, command: &mut Command, files: &ClusterFiles) -> Result<Process, Failure> {
     Process::launch(role, command, files.directory())
         .map_err(|error| Failure::new(format!("cannot start the process of {role}: {error}")))
@@ -243,8 +246,11 @@ pub fn leader_of(reports: &[StatusReport]) -> Option<u16> {
     u16::try_from(leader.node).ok()
 }
 
-/// A configuration for a new cluster. The ports stay reserved as long as the second value lives.
-/// Without `fan_out`, multicast is used if it works here; else the third value says why not.
+/// Creates the configuration of a new local cluster. Returns it with a reservation that holds its
+/// ports until it is dropped, and an optional note for the user.
+///
+/// If `fan_out` is `None`, multicast is used if it works here. Otherwise unicast is used, and the
+/// note says why.
 pub fn new_config(
     nodes: usize,
     fan_out: Option<FanOut>,
@@ -275,8 +281,8 @@ pub fn new_config(
 #[derive(Debug)]
 pub struct PortBlock {
     ports: LocalPorts,
-    /// Listener on the TCP port with the first number of the block. It accepts no connections: it
-    /// is a lock, because only one process can bind the port.
+    /// Listener on the first port of this cluster's range of ports. It accepts no connections: it
+    /// reserves the range, because only one process can bind the TCP port.
     _reserved: TcpListener,
 }
 
@@ -316,7 +322,8 @@ pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
     }
 }
 
-/// Default directory for the report of a demo: a new one that is not removed.
+/// Returns the default directory for the report of a demo. It is new for each process, and is not
+/// removed at the end.
 pub(crate) fn report_directory() -> PathBuf {
     std::env::temp_dir().join(format!("{}-demo-{}", program_name(), std::process::id()))
 }

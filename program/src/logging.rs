@@ -20,8 +20,8 @@ pub fn start() {
     subscribe(LevelFilter::INFO);
 }
 
-/// Starts to pass on log lines and spans. `level` applies without `RUST_LOG`. Later calls do
-/// nothing.
+/// Installs the `tracing` subscriber for log lines and spans. `level` applies if `RUST_LOG` is not
+/// set. Later calls do nothing.
 pub(super) fn subscribe(level: LevelFilter) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| install(level));
@@ -54,7 +54,8 @@ fn install(level: LevelFilter) {
     }
 }
 
-/// A log line that is being composed. The commands that it names get the name of this program.
+/// Buffer for one log line, which is written when it is dropped. In commands that the line quotes,
+/// `hovercraft` is replaced by this program's name.
 #[derive(Debug, Default)]
 struct Line(Vec<u8>);
 

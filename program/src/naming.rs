@@ -43,7 +43,7 @@ pub fn program_name() -> &'static str {
     PROGRAM_NAME.get().map_or("hovercraft", String::as_str)
 }
 
-/// Returns a text with the name of this program in the commands that it quotes.
+/// Replaces `hovercraft` by this program's name in the commands that `text` quotes.
 pub(crate) fn own(text: &str) -> Cow<'_, str> {
     rename(text, program_name())
 }

@@ -21,8 +21,8 @@ use crate::watchdog::Watchdog;
 /// Time to wait until the host names in the configuration can be looked up.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum number of restarts for damage, and the time in which they count. A disk that damages more
-/// needs an operator.
+/// Maximum number of times within `REPAIRS_WITHIN` that a node restarts to repair damaged data. A
+/// disk that damages data more often needs an operator.
 const REPAIRS_MAX: usize = 3;
 const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
 

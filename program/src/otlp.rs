@@ -27,7 +27,8 @@ use crate::naming::program_name;
 const QUEUE_MAX: usize = 4096;
 /// Maximum number of spans in a request.
 const BATCH_MAX: usize = 512;
-/// Time limit for a request, and for the last spans of a process that ends.
+/// Time limit for one HTTP request to the collector, and for flushing the last spans when the
+/// process ends.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 static QUEUE: OnceLock<SyncSender<Item>> = OnceLock::new();
@@ -42,7 +43,8 @@ enum Item {
     },
 }
 
-/// The layer that collects the spans.
+/// The `tracing` layer that collects the spans of sampled operations for export to an OpenTelemetry
+/// collector.
 pub(crate) struct Exporter(&'static SyncSender<Item>);
 
 impl Exporter {
@@ -63,7 +65,7 @@ impl Exporter {
     }
 }
 
-/// Waits until the collector has the spans so far, for at most [`TIMEOUT`].
+/// Waits until all queued spans have been sent to the collector, for at most [`TIMEOUT`].
 pub(crate) fn flush() {
     let (done, is_done) = mpsc::sync_channel(0);
     if QUEUE.get().is_some_and(|queue| queue.try_send(Item::Flush { _done: done }).is_ok()) {

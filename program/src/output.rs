@@ -16,7 +16,7 @@ use crate::naming::own;
 pub const EXIT_FAILED: u8 = 1;
 /// Exit code of invalid arguments or configuration; the same as clap's.
 pub(crate) const EXIT_USAGE: u8 = 2;
-/// Exit code of a node whose program does not fit its data or its cluster: `EX_CONFIG` of
+/// Exit code of a node whose program is incompatible with its data or its cluster: `EX_CONFIG` of
 /// sysexits.h. The systemd unit does not restart such a node.
 const EXIT_INCOMPATIBLE: u8 = 78;
 
@@ -27,12 +27,14 @@ pub struct Failure {
     what: String,
     means: Option<String>,
     todo: Option<String>,
-    /// Whether the output before the failure is a stream of lines, and not the result.
+    /// Whether the failure ends a command that prints a stream of lines instead of one result. With
+    /// `--json`, the failure is then printed even after earlier output.
     ends_stream: bool,
 }
 
 impl Failure {
-    /// A failure during the command.
+    /// Creates the error for a command that has failed while it ran. `what` is the message for the
+    /// user.
     pub fn new(what: impl fmt::Display) -> Self {
         Self { code: EXIT_FAILED, what: what.to_string(), means: None, todo: None, ends_stream: false }
     }
@@ -42,7 +44,8 @@ impl Failure {
         Self { code: EXIT_USAGE, ..Self::new(what) }
     }
 
-    /// A node cannot run with this program, however often it is started.
+    /// Creates the failure of a node whose program is incompatible with its data or its cluster. A
+    /// restart does not help.
     pub(crate) fn incompatible(what: impl fmt::Display) -> Self {
         Self { code: EXIT_INCOMPATIBLE, ..Self::new(what) }
     }
@@ -74,7 +77,9 @@ impl Failure {
         &self.what
     }
 
-    /// Prints the failure as the result of a command with `--json`, unless that has printed one.
+    /// Prints the failure as a JSON object, for a command with `--json`. Does nothing if the
+    /// command has already printed its result, unless that output is a stream which this failure
+    /// ends.
     pub(crate) fn say_as_json(&self) {
         if self.ends_stream || !HAS_OUTPUT.load(Ordering::Relaxed) {
             say(serde_json::json!({ "error": self.what }));
@@ -202,8 +207,8 @@ pub fn terminal_width() -> usize {
     size.map_or(100, |size| size.ws_col.into())
 }
 
-/// Breaks long lines at spaces. A continued line begins where the text of its first line does:
-/// behind the indentation, or in the second column of a table.
+/// Wraps the lines of `text` at spaces, to `width` columns. A continuation line is aligned with the
+/// text of its first line: after the indentation, or in the second column of a table.
 pub(crate) fn wrapped(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
     for mut line in text.split('\n').map(str::to_owned) {
@@ -248,7 +253,8 @@ fn hanging_indent(line: &str) -> usize {
     indent
 }
 
-/// Position of the last space at which a line can end. `None` if it fits, or has no such space.
+/// Returns the byte position of the last space at which `line` can be wrapped to `width` columns.
+/// `None` if the line is short enough, or has no such space.
 fn break_at(line: &str, indent: usize, width: usize) -> Option<usize> {
     visible(line).nth(width)?;
     let fits = visible(line).take_while(|(_, column, _)| *column <= width);

@@ -16,7 +16,8 @@ use crate::processes::Role;
 /// File name of the configuration.
 const CONFIG_NAME: &str = "default.toml";
 
-/// A directory that belongs to one running cluster.
+/// The directory with the configuration, logs and key of one cluster that runs on this machine. It
+/// is removed with the cluster.
 #[derive(Debug)]
 pub struct ClusterFiles {
     path: PathBuf,
@@ -65,12 +66,12 @@ impl ClusterFiles {
         self.path.join(CONFIG_NAME)
     }
 
-    /// The directory, which also has the [logs](Role::log).
+    /// Returns the cluster's directory, which also holds the [logs](Role::log).
     pub(crate) fn directory(&self) -> &Path {
         &self.path
     }
 
-    /// Directory for the key of the cluster.
+    /// Directory that holds the key file of this local cluster.
     pub fn runtime_dir(&self) -> PathBuf {
         self.path.join("run")
     }

@@ -79,7 +79,8 @@ impl fmt::Display for Role {
 #[derive(Debug)]
 pub struct Process {
     child: Child,
-    /// `None` once the process has been waited for.
+    /// The guard that gets the child killed when this program ends. `None` once the child has been
+    /// waited for.
     tether: Option<Tether>,
     /// Path of the log, and its length when this process started.
     log: Option<(PathBuf, u64)>,
@@ -140,7 +141,8 @@ impl Process {
         self.child.stderr.take()
     }
 
-    /// Whether no method has noticed the end of the process yet. Asks the kernel nothing.
+    /// Returns `true` until another method has noticed that the process has ended. Makes no system
+    /// call, so the result may be stale.
     pub fn alive(&self) -> bool {
         self.ended.is_none()
     }
@@ -205,8 +207,9 @@ impl Process {
         whole_lines.trim_end().to_owned()
     }
 
-    /// Tells the user if the process has just ended, and returns whether a signal has ended it. A
-    /// process that ended with an exit code would do so again, so it stays down.
+    /// Tells the user if the process has just ended, and returns whether a signal ended it, so that
+    /// it should be restarted. A process that ended with an exit code would do so again, so it
+    /// stays down.
     pub(crate) fn needs_replacement(&mut self, role: Role) -> bool {
         let Some(status) = self.just_ended() else { return false };
         let next = match status.code() {
@@ -243,11 +246,12 @@ pub fn wrapped(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
 /// How a node is started.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NodeCommand {
-    /// By this program, with this service.
+    /// This program runs the node, with the service of this name.
     Own(&'static str),
-    /// The same, and the node records all writes for `demo`.
+    /// This program runs the node, with the service of this name, and the node records all writes
+    /// for `demo`.
     Recording(&'static str),
-    /// By another program: its path and arguments.
+    /// Another program runs the node. The strings are its path and its arguments.
     Other(Vec<String>),
 }
 

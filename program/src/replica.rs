@@ -6,7 +6,7 @@ use hovercraft_core::service::{Descriptor, Effects, Machine, Reply, SessionEnd, 
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use serde::{Deserialize, Serialize};
 
-/// Longest reply of a replica; no cluster allows longer ones.
+/// Maximum length of a reply from a `Replica`, in bytes. No cluster allows longer replies.
 const REPLY_MAX: usize = 16 << 20;
 
 /// A call that a node makes to its service.
@@ -37,12 +37,14 @@ impl Replica {
         Self { machine: machine.into(), effects: Effects::default() }
     }
 
-    /// The pending timers, and the messages of the last call.
+    /// Returns the pending timers, and the messages that the service sent to clients in the last
+    /// call.
     pub(crate) fn effects(&self) -> &Effects {
         &self.effects
     }
 
-    /// Returns the call with which a node executes `request` while `version` is in force.
+    /// Classifies `request` as a read or a write, as a node does while `version` is the service's
+    /// active version. Returns the corresponding call.
     pub(crate) fn classify(&self, version: u32, request: &[u8]) -> Call {
         match self.machine.classifier()(version, request) {
             Class::Read => Call::Read(request.to_vec()),
@@ -50,7 +52,7 @@ impl Replica {
         }
     }
 
-    /// Executes a call, and returns its reply. Only a request has one that is not empty.
+    /// Executes a call, and returns its reply. The reply is empty for timers and session callbacks.
     pub(crate) fn execute(&mut self, at: QueryContext, call: &Call) -> Reply {
         let mut reply = Reply::new(REPLY_MAX);
         self.effects.messages.clear();
@@ -81,7 +83,7 @@ impl Replica {
         self.machine.restore_from(&mut &snapshot.state[..])
     }
 
-    /// Executes the log entry that puts the version `to` into force.
+    /// Switches the service to the version `to`, as the log entry of an upgrade does.
     pub(crate) fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
         self.machine.upgrade(to)
     }

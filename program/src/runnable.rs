@@ -8,10 +8,11 @@ use hovercraft_core::service::{Bytewise, ClientHello, StateMachine, Valuewise, d
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// A [`Service`] or a [`StateMachine`], with its requests and replies as text.
+/// A [`Service`] or a [`StateMachine`], with conversions of its requests and replies to and from
+/// text.
 ///
-/// Values are written as JSON, and bytes as they are. The parameter only tells the two apart, and
-/// the compiler finds it.
+/// Typed values are written as JSON, and raw bytes stay unchanged. The parameter `Kind` only tells
+/// the two traits apart, and the compiler infers it.
 pub trait Runnable<Kind>: Subject<Kind> {
     /// Media type of requests and replies in the form that people and programs can read.
     #[doc(hidden)]
@@ -24,7 +25,8 @@ pub trait Runnable<Kind>: Subject<Kind> {
     #[doc(hidden)]
     fn parse(text: &[u8]) -> Result<Bytes, String>;
 
-    /// Writes a request in the same form. `None` for bytes.
+    /// Formats an encoded request as the text that `parse` accepts. `None` for a service whose
+    /// requests are raw bytes.
     #[doc(hidden)]
     fn show_request(request: &[u8]) -> Option<String>;
 
@@ -35,10 +37,11 @@ pub trait Runnable<Kind>: Subject<Kind> {
     #[doc(hidden)]
     fn show_reply(reply: &Bytes) -> Result<Bytes, String>;
 
-    /// Returns a message of the service in the same form.
+    /// Converts an event (a message from the service to a client) to a form that people and
+    /// programs can read.
     ///
     /// # Errors
-    /// The bytes are not a message of this service.
+    /// The bytes are not an event of this service.
     #[doc(hidden)]
     fn show_event(event: &Bytes) -> Result<Bytes, String>;
 
@@ -46,14 +49,16 @@ pub trait Runnable<Kind>: Subject<Kind> {
     #[doc(hidden)]
     fn with_key(request: &[u8], key: &str) -> Option<Bytes>;
 
-    /// Returns the types that a client of the service exchanges; none for bytes.
+    /// Returns the description of the types that a client exchanges with the service. It is empty
+    /// for a service that uses raw bytes.
     ///
     /// # Errors
     /// A sentence that names a type which the encoding cannot carry.
     #[doc(hidden)]
     fn client_hello() -> Result<ClientHello, String>;
 
-    /// Returns the schemas of requests, replies and events in JSON; `None` for bytes.
+    /// Returns the JSON schemas of requests, replies and events, in this order. `None` for a
+    /// service that uses raw bytes.
     #[doc(hidden)]
     fn schemas() -> Option<[Schema; 3]>;
 }
@@ -132,8 +137,8 @@ pub(crate) fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> 
     serde_json::to_string(value).map_err(|error| format!("this value has no JSON form: {error}"))
 }
 
-/// Parses a value from JSON. Text that is no JSON stands for itself, so that the variant `Show` of
-/// an enum and the string `hello` need no quotes.
+/// Parses a value from JSON. If that fails, the text is taken as a JSON string. So the enum variant
+/// `Show` and the string `hello` need no quotes.
 pub(crate) fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
     let error = match serde_json::from_slice(text) {
         Ok(value) => return Ok(value),

@@ -42,7 +42,7 @@ pub(crate) struct Args {
     /// Print everything as one JSON object.
     #[arg(long)]
     json: bool,
-    /// Print all counters instead of the drops.
+    /// Print all counters, and not only those of dropped packets and requests.
     #[arg(long)]
     counters: bool,
     /// Time limit for the reply of a node in seconds, at most 3600.
@@ -266,7 +266,7 @@ fn peers(reports: &[StatusReport]) -> Option<String> {
     Some(format!("n{} leads and reports:\n{}", leader.node, lines.join("\n")))
 }
 
-/// Describes the version of the service in force, and what its next change waits for. `None` if no
+/// Describes the active version of the service, and what its next change waits for. `None` if no
 /// report names a version.
 pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<String> {
     let known = reports.into_iter().filter(|report| report.version_in_force > 0);

@@ -116,7 +116,8 @@ pub enum DurabilityArg {
 }
 
 impl DurabilityArg {
-    /// Parser of the values that are possible with a data directory.
+    /// Returns a command-line parser for the durability modes that use a data directory: all except
+    /// `memory`.
     fn on_disk() -> impl TypedValueParser<Value = Self> {
         let all = Self::value_variants().iter().filter(|durability| **durability != Self::Memory);
         PossibleValuesParser::new(all.filter_map(Self::to_possible_value)).try_map(|name| Self::from_str(&name, false))
@@ -246,8 +247,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 }
 
-/// Prints a line to stdout on another thread, because a reader that has stopped reading must not
-/// block this one. The channel closes when the line is written.
+/// Prints a line to stdout on another thread, so that a reader that has stopped reading cannot
+/// block the caller. The returned channel closes when the line is written.
 fn say_aside(line: String) -> Result<Receiver<()>, Failure> {
     let (done, said) = mpsc::channel();
     let write = move || {

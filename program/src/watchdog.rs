@@ -19,16 +19,17 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Begins to report. The unit counts as started when the node is ready, so `systemctl restart`
-    /// returns when the node has its vote and the committed data.
+    /// Starts to report the node's readiness and liveness to systemd. The unit counts as started
+    /// when the node is ready, so `systemctl restart` returns when the node may vote and has the
+    /// committed data.
     ///
-    /// Neither the time limit of the start nor the watchdog ends a node that waits for other nodes
-    /// or for `cluster init`, because a restart brings neither.
+    /// Neither systemd's start timeout nor its watchdog ends a node that waits for other nodes or
+    /// for `cluster init`, because a restart would not help.
     pub(crate) fn start(pulse: Pulse) -> Result<Self, Failure> {
         Self::spawn(move |stopped| report(pulse, stopped))
     }
 
-    /// Begins to report that the process lives, while a damaged node starts again.
+    /// Starts telling systemd that the process is alive, while a damaged node restarts.
     pub(crate) fn waiting() -> Result<Self, Failure> {
         Self::spawn(|stopped| {
             while stopped.recv_timeout(START_PACE) == Err(RecvTimeoutError::Timeout) {

@@ -1,12 +1,14 @@
-//! Takes bundles apart, so that each operation is judged as if it had come alone (protocol.md §3.8).
+//! Splits bundles (requests or replies that carry several operations), so that the checkers judge
+//! each operation as if it had been sent alone (protocol.md §3.8).
 
 use bytes::Bytes;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, Header, Items, MessageType, Packet, Session};
 
-/// Returns the header and the payload that each operation in a packet would have alone.
+/// Returns the header and the payload that each operation in a packet would have if it were sent
+/// alone.
 ///
-/// A packet that is no valid bundle counts as one operation, and a malformed packet as none.
+/// A packet that is not a valid bundle counts as one operation. A malformed packet yields nothing.
 pub fn operations(packet: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
     let parsed = Packet::new_checked(packet).and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
     parsed.into_iter().flat_map(|(header, payload)| {
@@ -20,7 +22,7 @@ pub fn operations(packet: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
     })
 }
 
-/// Returns the packets that the operations in `packet` would have alone.
+/// Splits a bundle into one packet for each of its operations. Returns any other packet unchanged.
 pub fn packets(packet: Bytes) -> Vec<Bytes> {
     if header(&packet).is_none_or(|header| header.extensions.bundle.is_none()) {
         return vec![packet];
@@ -33,7 +35,8 @@ pub fn packets(packet: Bytes) -> Vec<Bytes> {
     all
 }
 
-/// Returns whether a packet from the flush of an applier has answers, and not FEEDBACK.
+/// Returns whether a packet that an applier has flushed is a response to a client, and not a
+/// FEEDBACK message.
 pub(crate) fn has_answers(packet: &[u8]) -> bool {
     header(packet).is_some_and(|header| header.kind == MessageType::Response)
 }

@@ -1,4 +1,4 @@
-//! Events of a simulated run, as the recording and the page show them.
+//! Events of a simulated run, as the recording and its HTML page show them.
 
 use std::fmt;
 use std::time::Duration;
@@ -37,9 +37,10 @@ pub enum EventKind {
     Datagram { id: u64, from: Party, to: Party, what: &'static str, len: usize, fate: Fate },
     /// A node starts.
     Started(u16),
-    /// Something happens to the process of a node that does not run yet.
+    /// A step in the startup of a node's process, before the node runs: the node id and a
+    /// description.
     Start(u16, &'static str),
-    /// A host gets the program of this number, whose service has this version.
+    /// The host of node `id` gets the program `number`, whose service has the version `version`.
     Installed { id: u16, number: usize, version: u32 },
     /// A node is killed.
     Killed(u16),
@@ -76,7 +77,7 @@ pub enum EventKind {
     Command { client: usize, name: &'static str, node: Option<u16> },
     /// An invariant is violated.
     Violated,
-    /// A node's disk becomes full, breaks, or works again.
+    /// The disk of the node with this id becomes full or breaks, or (`None`) works again.
     Disk(u16, Option<DiskFault>),
 }
 

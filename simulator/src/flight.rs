@@ -11,8 +11,9 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 
 /// Names of all kinds of datagrams, as in [`Flight::what`]: messages between clients and nodes
 /// first, then internal messages with their codes (protocol.md §4). A datagram that arrives with a
-/// flipped bit counts as garbage, whatever it looks like. The kind `protector` stands for
-/// challenges, proofs, and the packets that a packet protector repeats after a proof (§3.5).
+/// flipped bit counts as garbage, whatever it looks like. The kind `protector` stands for the
+/// encryption layer's challenges and proofs, and the packets that it retransmits after a proof
+/// (§3.5).
 pub const KINDS: [(&str, &[u8]); 37] = [
     ("request", &[]),
     ("response", &[]),
@@ -90,20 +91,21 @@ impl fmt::Display for Party {
 /// A datagram on its way to one receiver.
 #[derive(Clone, Copy, Debug)]
 pub struct Flight<'a> {
-    /// Time at which it was sent.
+    /// Time at which the datagram was sent.
     pub at: Instant,
     /// Sender.
     pub from: Party,
     /// Receiver.
     pub to: Party,
-    /// Whether it was sent to a group.
+    /// Whether the datagram was sent by unicast or to a multicast group.
     pub via: Via,
     /// Kind of the datagram: `request`, `response`, `ack`, `drop`, or the name of an internal
     /// message such as `append`. `garbage` if it does not parse.
     pub what: &'static str,
-    /// The packet as its sender's core has written it.
+    /// The plaintext packet, as its sender's core has written it.
     pub packet: &'a Bytes,
-    /// UDP payload: the packet, with its seal if it has one.
+    /// UDP payload: the packet as it travels, encrypted and authenticated if the run protects
+    /// packets.
     pub wire: &'a Bytes,
 }
 
@@ -152,7 +154,7 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
     KINDS.iter().find(|(_, codes)| codes.contains(code)).map_or("fragment", |(name, _)| name)
 }
 
-/// Returns the datagrams of an encoded internal message, for forgeries.
+/// Splits an encoded internal message into datagrams, for tests that forge messages.
 pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
     let extensions = Extensions::default();
     let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };

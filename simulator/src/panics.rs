@@ -1,5 +1,5 @@
-//! Panics as verdicts: with message and source location, and without a backtrace on the terminal
-//! for each.
+//! Catches panics so that a run can report them as its verdict, with message and source location.
+//! No backtrace is printed.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, set_hook, take_hook};

@@ -11,12 +11,12 @@ use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 /// A request to [`Registers`]. All numbers are unsigned. An unset register has the value 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Request {
-    /// Returns the value of a register. Zeros fill the reply up to the length that the upper 32 bits
-    /// of the register's number state, so that tests can have replies of any length.
+    /// Returns the value of a register. The upper 32 bits of the register's number give the length
+    /// to which the reply is padded with zeros. So tests can have replies of any length.
     Get(u64),
     /// Sets a register to a value. Returns the value before.
     Set(u64, u64),
-    /// Sets a register to the second value if it has the first. Returns the value before.
+    /// Compare-and-set with (register, expected value, new value). Returns the previous value.
     Cas(u64, u64, u64),
     /// Adds to a register. Returns the value after the addition.
     Add(u64, u64),
@@ -63,11 +63,11 @@ pub fn describe_reply(bytes: &[u8]) -> String {
     decode_reply(bytes).map_or_else(|| format!("malformed ({} B)", bytes.len()), |value| value.to_string())
 }
 
-/// The registers. See the module documentation.
+/// A test service with numbered `u64` registers, which supports get, set, compare-and-set and add.
 #[derive(Clone, Debug, Default)]
 pub struct Registers {
     values: BTreeMap<u64, u64>,
-    /// Hash of all pairs, independent of their order, updated with every change.
+    /// Hash of all registers and their values, independent of their order. Every change updates it.
     hash: u64,
     queries: Arc<AtomicU64>,
 }

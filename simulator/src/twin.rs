@@ -1,4 +1,5 @@
-//! A replica with workers that must agree with one without: [`Twin`].
+//! [`Twin`]: a replica that executes on parallel workers, and must agree with a replica that
+//! executes sequentially.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +14,7 @@ use rand::rngs::SmallRng;
 use crate::bundles;
 use crate::checkers::{Result, Violation, self_check};
 
-/// An applier with workers, which gets the same work as an original without.
+/// An applier with parallel workers, which gets the same work as a sequential *original* applier.
 ///
 /// It lags behind by a random amount, and its jobs end in random order. It must send exactly the
 /// packets of the original, in any order, and reach the same hashes and snapshots. Only the way in
@@ -22,18 +23,19 @@ use crate::checkers::{Result, Violation, self_check};
 pub struct Twin {
     applier: Applier,
     backlog: VecDeque<Work>,
-    /// The first jobs run, one on each worker. The others wait.
+    /// Dispatched jobs. The first `workers` of them count as running; the others wait.
     jobs: VecDeque<Box<Job>>,
     workers: usize,
     rng: SmallRng,
     /// Probability that a running job ends in one step of the twin.
     haste: f64,
-    /// Probability that the twin works when it gets work. A low one fills the scheduler's window.
+    /// Probability that the twin processes its backlog when it receives work. A low value fills the
+    /// scheduler's window.
     diligence: f64,
     expected: Expected,
 }
 
-/// The results of the original that the twin still owes.
+/// The results of the original applier that the twin has yet to reproduce.
 #[derive(Debug)]
 struct Expected {
     node: NodeId,
@@ -59,8 +61,9 @@ impl Twin {
         &self.applier
     }
 
-    /// Takes packets that the original has sent. Those for a pull must not be among them: a real pull
-    /// follows a reply that was sent, but the twin may not have sent that answer yet.
+    /// Records packets that the original has sent, which the twin must send too. Packets for a
+    /// client's pull must be left out: a real pull follows a reply, but the twin may not have sent
+    /// that reply yet.
     pub fn expect(&mut self, packets: &[(Address, Bytes)]) {
         for (to, packet) in packets {
             for alone in bundles::packets(packet.clone()) {
@@ -69,11 +72,12 @@ impl Twin {
         }
     }
 
-    /// Takes work that the original has executed, with the digest that it has caused. The twin must
-    /// [expect](Self::expect) all packets of that work already.
+    /// Queues work that the original has executed. `digest` is the state digest that this work has
+    /// caused, if any. All packets of the work must already have been passed to
+    /// `expect`.
     ///
     /// # Errors
-    /// The twin has got another result, for this work or earlier one.
+    /// The twin has got a different result, for this or earlier work.
     pub fn follow(&mut self, work: Work, digest: Option<StateDigest>) -> Result {
         self.expected.digests.extend(digest);
         self.backlog.push_back(work);
@@ -87,14 +91,16 @@ impl Twin {
         self.expected.verdict(self.workers)
     }
 
-    /// Takes the entry on which the service of the original has panicked, or a later one.
+    /// Queues the entry on which the original's service has panicked, or a later entry. The twin
+    /// may then send replies that the original has not sent.
     pub fn follow_halted(&mut self, work: Work) {
         self.expected.early.get_or_insert_default();
         self.backlog.push_back(work);
     }
 
-    /// Returns the replies to requests that have overtaken a panic, after the twin has
-    /// [caught up](Self::catch_up). From now on it must agree with the original again.
+    /// Returns the replies that only the twin has sent, because it executed their requests ahead of
+    /// a panic. Call it after the twin has [caught up](Self::catch_up). From then on the twin must
+    /// agree with the original again.
     pub fn take_early_packets(&mut self) -> Vec<Bytes> {
         self.expected.early.take().unwrap_or_default()
     }
@@ -158,7 +164,7 @@ impl Twin {
         }
     }
 
-    /// Returns whether there was anything to do.
+    /// Takes one scheduling or execution step. Returns whether there was anything to do.
     fn step(&mut self) -> std::result::Result<bool, ApplyPanic> {
         let send = &mut |to, packet| self.expected.sent(to, packet);
         self.applier.look_ahead(&self.backlog);

@@ -1,7 +1,8 @@
-//! `hovercraft demo` as a program of its own, for the first command of the README.
+//! `hovercraft demo` as a separate program, for the first command of the README.
 //!
-//! It has only the basic commands and the key-value store, so it builds much sooner than the whole
-//! program. It does not use the crate `hovercraft`: in this workspace that has all its features.
+//! It has only the basic commands and the key-value store, so it builds much faster than the whole
+//! program. It does not use the crate `hovercraft`, because this workspace builds that crate with
+//! all its features.
 
 #![forbid(unsafe_code)]
 

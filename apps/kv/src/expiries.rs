@@ -5,18 +5,20 @@ use hovercraft_core::table::ByteTable;
 use hovercraft_core::{Context, Instant};
 use serde::{Deserialize, Serialize};
 
-/// Id of the one timer of a partition. Timers are in memory, so the keys have none of their own.
+/// Id of the single expiry timer of a partition. Timers are kept in memory, so there is no timer
+/// per key.
 const TIMER: u64 = 0;
 
 /// The keys whose values expire. A deadline is a log time in nanoseconds, as 8 bytes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Expiries {
-    /// The deadline of each key.
+    /// Maps each expiring key to the log time at which its value expires.
     deadlines: ByteTable,
-    /// The same pairs as keys without a value, with the deadline in front.
+    /// The expiring keys in deadline order. Each table key is the deadline followed by the key, and
+    /// the value is empty.
     queue: ByteTable,
-    /// No deadline is earlier than this one. A search from the beginning of the queue would pass
-    /// all keys that were deleted since the last checkpoint.
+    /// Lower bound on all deadlines, at which searches of `queue` start. A search from the
+    /// beginning would have to skip all keys that were deleted since the last checkpoint.
     earliest: u64,
 }
 
@@ -61,7 +63,8 @@ impl Expiries {
         !self.deadlines.is_empty() && self.earliest <= now.as_nanos()
     }
 
-    /// Removes and returns a key that has expired, if there is one. Sets the timer for the next.
+    /// Removes and returns a key that has expired, if there is one. Sets the timer for the next
+    /// expiry.
     pub(super) fn take_due(&mut self, context: &mut Context<'_>) -> Option<Bytes> {
         let (first, _) = self.queue.range(&self.earliest.to_be_bytes()[..]..).next()?;
         self.earliest = u64::from_be_bytes(*first.first_chunk()?);
@@ -80,12 +83,13 @@ impl Expiries {
         }
     }
 
-    /// Returns a copy for a long read, if that is cheap.
+    /// Returns a read-only copy for a long-running read. `None` if the tables cannot be copied
+    /// cheaply.
     pub(super) fn read_view(&self) -> Option<Self> {
         Some(Self { deadlines: self.deadlines.read_view()?, queue: self.queue.read_view()?, ..*self })
     }
 
-    /// Length of all stored bytes.
+    /// Bytes that the tables of expiry times occupy, counting their keys and values.
     pub(super) fn size(&self) -> u64 {
         self.deadlines.size() + self.queue.size()
     }

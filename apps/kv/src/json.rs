@@ -1,5 +1,5 @@
-//! The requests, replies and changes of the store as JSON, for `http` and `call`. Nodes never see
-//! this form.
+//! The requests, replies and changes of the store as JSON, for the commands `http` and `call`.
+//! Nodes never see this form.
 
 use std::fmt;
 use std::ops::Deref;

@@ -30,9 +30,9 @@ pub type Kv = Parallel<Partition, Bytewise>;
 /// The [quota](Request::Quota) of a new store, in bytes.
 pub const QUOTA_DEFAULT: u64 = 8 << 30;
 
-/// Maximum number of values that a partition deletes within one log entry. Checkpoints happen only
-/// between entries, so millions of equal deadlines would fill the memory. Requests treat the other
-/// expired values as deleted.
+/// Maximum number of expired values that a partition deletes within one log entry. Checkpoints
+/// happen only between entries, so deleting millions of keys with the same deadline would fill the
+/// memory. Requests treat the remaining expired values as deleted.
 const EXPIRED_PER_TIMER_MAX: usize = 256;
 
 /// One partition of the store. A key's hash decides to which partition it belongs. Each partition
@@ -60,7 +60,8 @@ impl Default for Partition {
 }
 
 impl Partition {
-    /// Executes a write. The error says why it has changed nothing.
+    /// Executes a write. On an error, the write has changed nothing and the message gives the
+    /// reason.
     fn change(&mut self, request: Request<&[u8]>, context: &mut Context<'_>) -> Result<Response, String> {
         Ok(match request {
             Request::Set { key, value } => {
@@ -98,7 +99,8 @@ impl Partition {
         })
     }
 
-    /// Adds to a number. Its expiry stays as it is.
+    /// Adds `delta` to the number stored at `key`, and returns the sum. The key's expiry is
+    /// unchanged.
     fn incr(&mut self, key: &[u8], delta: i64, context: &mut Context<'_>) -> Result<i64, String> {
         let number = self.pairs.get_pinned(key).map_or(Some(0), |value| number(&value));
         let number = number.ok_or("the value is not a decimal number of 64 bits")?;
@@ -128,7 +130,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Deletes the value of a key. `change` tells the watching clients why.
+    /// Deletes the value of a key, and returns whether it existed. `change` builds the notification
+    /// for watching clients, which tells a deletion from an expiry.
     fn del(&mut self, key: &[u8], change: fn(Bytes) -> Change, context: &mut Context<'_>) -> bool {
         let existed = self.pairs.delete(key).is_some();
         if existed && !self.watches.is_empty() {
@@ -161,10 +164,12 @@ fn usage(parts: &Parts<Partition>) -> Response {
 }
 
 impl ParallelMachine for Partition {
-    /// A scan searches each partition, so more of them would slow short scans down.
+    /// Number of partitions. A scan searches every partition, so a higher number would slow down
+    /// short scans.
     const PARTITIONS: usize = 8;
 
-    /// A write copies and hashes its bytes, and a scan merges and copies pairs.
+    /// Estimates the execution time of a request. A write copies and hashes its bytes, and a scan
+    /// merges and copies pairs.
     #[inline]
     fn cost(request: &[u8]) -> Duration {
         Duration::from_nanos(request.len() as u64 / 4 + Request::limit_in(request) * 200)
@@ -188,7 +193,9 @@ impl ParallelMachine for Partition {
         })
     }
 
-    /// Sets the quota, or adds a watch. All partitions give the same reply to the latter.
+    /// Executes a write that spans all partitions of the store: sets the storage quota, or
+    /// subscribes a client to changes of keys (a watch). All partitions give the same reply to a
+    /// watch.
     fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         if let Ok(Request::Quota { bytes: Some(bytes) }) = Request::decode(request) {
             parts.iter_mut().for_each(|partition| partition.quota = bytes);
@@ -214,7 +221,8 @@ impl ParallelMachine for Partition {
 }
 
 impl StateMachine for Partition {
-    /// Bytes that are no request count as a write, so that their refusal is kept.
+    /// Classifies a request as a read or a write. A malformed request counts as a write, so that
+    /// its rejection is cached like the reply to any write.
     fn classify(request: &[u8]) -> Class {
         if Request::is_valid_read(request) { Class::Read } else { Class::Write }
     }

@@ -12,13 +12,14 @@ use siphasher::sip::SipHasher13;
 #[serde(from = "Stored", into = "Stored")]
 pub(super) struct Watches {
     clients: BTreeMap<ClientId, Bytes>,
-    /// The same pairs, by the length and the bytes of the prefix.
+    /// Reverse index of `clients`: the watching clients, by prefix length and then by prefix.
     prefixes: BTreeMap<usize, BTreeMap<Bytes, BTreeSet<ClientId>>>,
     /// Sum of the hashes of all watches.
     hash: u64,
 }
 
-/// The watches in a snapshot.
+/// The watches as a snapshot stores them: each watching client with the key prefix whose changes it
+/// receives.
 type Stored = Vec<(ClientId, Vec<u8>)>;
 
 impl Watches {
@@ -52,8 +53,8 @@ impl Watches {
         self.clients.is_empty()
     }
 
-    /// Returns the clients that watch a key. This takes one search for each length of a prefix,
-    /// however many clients watch other keys.
+    /// Returns the clients that watch a prefix of `key`. This takes one lookup for each length of a
+    /// watched prefix, however many clients watch other keys.
     pub(super) fn of<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = ClientId> + 'a {
         let prefixes = self.prefixes.range(..=key.len());
         prefixes.filter_map(|(len, same_length)| same_length.get(&key[..*len])).flatten().copied()

@@ -8,7 +8,7 @@ use std::ffi::{CStr, c_char, c_int};
 use crate::api::Handle;
 
 const HIDDEN: &CStr = c"hidden";
-/// The type of a pointer among the arguments of `printf`.
+/// The C library's code for a `printf` argument of pointer type.
 const PA_POINTER: c_int = 5;
 
 unsafe extern "C" {
@@ -29,7 +29,7 @@ unsafe extern "C" fn print(stream: Handle, _: Handle, _: Handle) -> c_int {
     if unsafe { fputs(HIDDEN.as_ptr(), stream) } < 0 { -1 } else { HIDDEN.count_bytes() as c_int }
 }
 
-/// Says that the conversion takes one pointer.
+/// Tells `printf` that the conversion `%p` takes one argument, a pointer.
 extern "C" fn describe(_: Handle, room: usize, kind: Option<&mut c_int>, _: Handle) -> c_int {
     kind.filter(|_| room > 0).into_iter().for_each(|kind| *kind = PA_POINTER);
     1

@@ -19,7 +19,7 @@ type OnEvent = extern "C" fn(Context, ServerEvent, u64, Handle);
 #[derive(Clone, Copy)]
 pub(crate) struct Context(Handle);
 
-/// A command before its execution.
+/// A command that Redis passes to the module's command filter before it executes the command.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub(crate) struct Filter(Handle);
@@ -30,7 +30,7 @@ pub(crate) struct ServerEvent {
     version: u64,
 }
 
-/// A reply.
+/// A reply to a Redis command.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Value {
     Null,
@@ -41,7 +41,7 @@ pub(crate) enum Value {
     Error(Vec<u8>),
     Array(Vec<Self>),
     Set(Vec<Self>),
-    /// Keys and values in turn.
+    /// A map, as alternating keys and values.
     Map(Vec<Self>),
 }
 
@@ -119,7 +119,7 @@ fn api() -> &'static Functions {
 }
 
 impl Context {
-    /// Finds the functions of the server. The error names one that is missing.
+    /// Looks up the functions of the Redis module API. The error is the name of a missing function.
     pub(crate) fn load(self) -> Result<(), &'static str> {
         // SAFETY: the first field of a context is the function that finds all others.
         let functions = Functions::find(unsafe { *self.0.cast() })?;
@@ -128,8 +128,8 @@ impl Context {
         Ok(())
     }
 
-    /// Adds commands with their flags, and a filter that sees all commands but those of
-    /// [`Self::call`].
+    /// Registers `commands`, given as (name, flags), with `run` as their handler. Also registers
+    /// `filter`, which sees all commands except those sent through [`Self::call`].
     pub(crate) fn register(
         self,
         commands: &[(&CStr, &CStr)],
@@ -254,7 +254,8 @@ pub(crate) fn parse<T: FromStr>(text: &[u8]) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Where [`symbol`] searches: everywhere, or in the libraries behind this one.
+/// Makes [`symbol`] search the program and all its libraries. `BEHIND` searches only the libraries
+/// that were loaded after this library.
 pub(crate) const ANYWHERE: isize = 0;
 pub(crate) const BEHIND: isize = -1;
 
@@ -270,6 +271,8 @@ pub(crate) unsafe fn symbol<F>(place: isize, name: &CStr) -> Option<F> {
     unsafe { std::mem::transmute_copy(&dlsym(place as Handle, name.as_ptr())) }
 }
 
+/// Returns the bytes of a string of the Redis module API.
+///
 /// # Safety
 /// The handle is a string that lives for `'a`.
 pub(crate) unsafe fn string<'a>(handle: Handle) -> &'a [u8] {
@@ -278,13 +281,18 @@ pub(crate) unsafe fn string<'a>(handle: Handle) -> &'a [u8] {
     unsafe { std::slice::from_raw_parts((api().StringPtrLen)(handle, &raw mut len), len) }
 }
 
+/// Returns the bytes of each string in an array of Redis module strings.
+///
 /// # Safety
+///
 /// `handles` points to `count` strings that live for `'a`.
 pub(crate) unsafe fn strings<'a>(handles: *const Handle, count: c_int) -> Vec<&'a [u8]> {
     // SAFETY: the caller guarantees it.
     (0..count as usize).map(|at| unsafe { string(*handles.add(at)) }).collect()
 }
 
+/// Copies a reply of the Redis server into an owned value.
+///
 /// # Safety
 /// The handle is a reply that has not been freed.
 unsafe fn copy(reply: Handle) -> Value {

@@ -1,9 +1,10 @@
-//! The clocks of the server's main thread. Other threads keep the real ones, because they sleep by
-//! them.
+//! Deterministic clocks for the main thread of the Redis server. Other threads keep the real
+//! clocks, because they need them to sleep.
 //!
-//! The time of day is that of the log entry. The monotonic clock stands still during a script. Lua
-//! reads it every 100 000 instructions, so the readings measure the script's work alike on all
-//! replicas. When the budget is used up, the clock jumps, and the server kills the script.
+//! The time of day is the time of the log entry. The monotonic clock stands still during a script.
+//! Lua reads that clock every 100 000 instructions, so the number of readings measures the script's
+//! work identically on all replicas. When the script's budget is used up, the clock jumps forward,
+//! and the server kills the script.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_long};
@@ -12,13 +13,17 @@ use std::sync::OnceLock;
 use crate::api::{self, Handle};
 use crate::table::{Kind, Spec};
 
-/// Work after which a script is killed unless it has written. A command counts as 1.
+/// Units of work after which a script is killed, unless it has already written data. A Redis
+/// command counts as one unit.
 const BUDGET: u64 = 2_000_000;
-/// Work after which a script that has written ends the server.
+/// Units of work after which a script aborts the Redis server. This bounds scripts that cannot be
+/// killed because they have written data.
 const WORK_MAX: u64 = 100 * BUDGET;
-/// Work of 100 000 Lua instructions.
+/// Units of work charged to a script for each clock reading. Lua reads the clock once per 100 000
+/// instructions.
 const READING: u64 = 1000;
-/// Jump of the clock in seconds: more than the server's `busy-reply-threshold`.
+/// Seconds by which the monotonic clock jumps when a script has used up its budget. This is more
+/// than the server's `busy-reply-threshold`.
 const JUMP: c_long = 6;
 
 const CLOCK_REALTIME: c_int = 0;
@@ -32,20 +37,23 @@ struct Script {
     began: Time,
     work: u64,
     is_overdue: bool,
-    /// Whether Lua was running at the last reading.
+    /// Whether Lua was running when the server last read the monotonic clock.
     is_running: bool,
 }
 
 thread_local! {
     static MICROS: Cell<Option<u64>> = const { Cell::new(None) };
     static SCRIPT: Cell<Option<Script>> = const { Cell::new(None) };
-    /// Whether a script has come since the last `MULTI`.
+    /// Whether a command that runs Lua has arrived since the last `MULTI`, so that `EXEC` may run a
+    /// script.
     static IS_QUEUED: Cell<bool> = const { Cell::new(false) };
-    /// Sum of all jumps in seconds.
+    /// Seconds that the emulated monotonic clock adds to the real one. It jumps ahead when a Lua
+    /// script has used up its budget, so that Redis treats the script as running too long.
     static AHEAD: Cell<c_long> = const { Cell::new(0) };
 }
 
-/// Sets the time to 1970, so that no key expires while the server loads its data.
+/// Sets the emulated clock of the Redis server to 1970, so that no key expires while the server
+/// loads its data.
 pub(crate) fn take_over() {
     set(1_000_000);
 }
@@ -59,12 +67,13 @@ pub(crate) fn end_script() {
     SCRIPT.set(None);
 }
 
-/// A cheap check that comes before [`api::is_in_script`].
+/// Whether a Lua script may be running. Callers make this cheap check before [`api::is_in_script`].
 pub(crate) fn may_be_in_script() -> bool {
     SCRIPT.get().is_some()
 }
 
-/// Counts a command as work of the running script. Returns whether it starts a script instead.
+/// Counts a command as work of the running script, if there is one. Returns true if the command
+/// itself starts a script, which then gets a fresh budget.
 pub(crate) fn count_command(spec: &Spec) -> bool {
     let runs_lua = match spec.name {
         "evalsha_ro" | "fcall_ro" | "function|load" | "function|restore" => true,
@@ -80,7 +89,8 @@ pub(crate) fn count_command(spec: &Spec) -> bool {
     runs_lua
 }
 
-/// Takes back the reading that the server makes before it calls the module.
+/// Subtracts the cost of one clock reading from the running script's work. The server reads the
+/// clock before it calls the module, and that reading is not Lua's work.
 pub(crate) fn refund_reading() {
     SCRIPT.set(SCRIPT.get().map(|script| Script { work: script.work.saturating_sub(READING), ..script }));
 }

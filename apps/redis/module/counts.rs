@@ -1,4 +1,5 @@
-//! Counts what a front end cannot see: hits and misses, and the commands of scripts.
+//! Counts statistics that are only visible inside the Redis server: keyspace hits and misses, and
+//! the commands that scripts call.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,13 +9,14 @@ use crate::table::{Kind, Spec};
 use crate::{api, clock};
 
 thread_local! {
-    /// Number of keys that the reads of this batch have named.
+    /// Number of keys that the read commands of the current batch have looked up.
     static LOOKUPS: Cell<u64> = const { Cell::new(0) };
     static MISSES: Cell<u64> = const { Cell::new(0) };
     static SCRIPT_CALLS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Counts a command with so many arguments, including its name.
+/// Counts the key lookups of a command, and its call if a script has issued it. `arguments` is the
+/// number of arguments, including the command's name.
 pub(crate) fn note_command(spec: &Spec, arguments: usize) {
     if clock::may_be_in_script() && api::is_in_script() {
         SCRIPT_CALLS.with_borrow_mut(|calls| *calls.entry(spec.name).or_default() += 1);
@@ -32,15 +34,16 @@ pub(crate) fn note_miss() {
     MISSES.set(MISSES.get() + 1);
 }
 
-/// Calls a function whose misses do not count. A scan also misses the expired keys that only this
-/// replica has not removed yet, and the counts of a write are replicated state.
+/// Runs `call` without counting its keyspace misses. A scan also misses expired keys that only this
+/// replica has not removed yet. The counts of a write are replicated state, so they must not
+/// differ.
 pub(crate) fn without_misses<T>(call: impl FnOnce() -> T) -> T {
     let (before, result) = (MISSES.get(), call());
     MISSES.set(before);
     result
 }
 
-/// Appends the counts of this batch to its events.
+/// Appends the counters of the current batch of commands to `events`, and resets the counters.
 pub(crate) fn take(events: &mut Vec<u8>) {
     // The server also reports misses of some writes, and of this library's own commands.
     let lookups = LOOKUPS.take();

@@ -1,7 +1,7 @@
 //! Collects the events of a write: changed keys and published messages.
 //!
-//! A server removes expired keys when it likes, and a read does so on one replica only. So expiry
-//! is no event.
+//! The expiry of a key is not an event, because replicas would disagree on it. A server removes
+//! expired keys at arbitrary times, and a read removes them on one replica only.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,12 +12,15 @@ use crate::api::{self, Context, Handle, ServerEvent, Value};
 use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
 use crate::{clock, counts, random, write};
 
-/// A batch whose seed lacks these bits has a digest.
+/// Selects 1 in 16 batches of commands for sampling. If these bits of the batch's random seed are
+/// 0, the module reports the digest of one changed value.
 const SAMPLE_MASK: u64 = 15;
-/// Maximum number of elements in a sampled value, which bounds the cost of its digest.
+/// Maximum number of elements in a changed Redis value that is sampled and hashed to compare the
+/// replicas. It bounds the cost of the hash.
 const SAMPLE_LEN_MAX: i64 = 256;
 
-/// Classes of keyspace notifications.
+/// Flag for notifications on `__keyspace@…` channels. This constant and the following ones are bits
+/// of the setting `notify-keyspace-events`.
 const KEYSPACE: c_int = 1;
 const KEYEVENT: c_int = 1 << 1;
 const CHANGES: c_int = 0b1111_1100 | 1 << 10;
@@ -28,7 +31,7 @@ const NEW: c_int = 1 << 14;
 const EVENT_FLUSH: u64 = 2;
 const EVENT_SWAP: u64 = 11;
 
-/// A key that exists only during one command.
+/// Name of a temporary key, which exists only while the module executes one command.
 pub(crate) const SCRATCH: &[u8] = b"\xff\0hovercraft scratch";
 
 type Matches = unsafe extern "C" fn(*const u8, c_int, *const u8, c_int, c_int) -> c_int;
@@ -40,14 +43,16 @@ thread_local! {
     static IS_WRITING: Cell<bool> = const { Cell::new(false) };
     static IS_SAMPLED: Cell<bool> = const { Cell::new(false) };
     static HAS_SCRIPT_WRITTEN: Cell<bool> = const { Cell::new(false) };
-    /// Bytes of the messages in this batch.
+    /// Bytes of the messages that the current batch of commands has published.
     static PUBLISHED: Cell<usize> = const { Cell::new(0) };
-    /// The topics and names whose subscribers have missed a message of this batch.
+    /// The subscriptions, as (topic, name), that have missed a message because the current batch
+    /// has exceeded `PUBLISHED_MAX`.
     static MISSED: RefCell<BTreeSet<(u8, Vec<u8>)>> = const { RefCell::new(BTreeSet::new()) };
     static EVENTS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-    /// Number of subscribers by topic and name.
+    /// Number of subscribers, by topic (channel, pattern or shard channel) and then by name.
     static LISTENERS: RefCell<[BTreeMap<Vec<u8>, i64>; 3]> = RefCell::default();
-    /// Name for the next notification, if the module executes one command by means of another.
+    /// Event name that overrides the name in the next keyspace notification. It is set when the
+    /// module implements one command with another, such as `SPOP` with `SREM`.
     pub(crate) static ALIAS: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
 }
 

@@ -1,4 +1,4 @@
-//! Replaces two files that the server reads at its start.
+//! Redirects two files that the Redis server opens at startup: `/dev/urandom` and `/proc/cpuinfo`.
 
 use std::ffi::{CStr, c_char};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,8 @@ use crate::api::{self, Handle};
 
 static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
-/// Whether the server has read the seed of its hash tables from the node's file.
+/// Whether the Redis server has read the seed of its hash tables from the file that the node
+/// substitutes for `/dev/urandom`.
 pub(crate) fn is_seeded() -> bool {
     IS_SEEDED.load(Ordering::Relaxed)
 }

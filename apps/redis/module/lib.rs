@@ -82,7 +82,8 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
     loaded.inspect_err(|missing| eprintln!("this server does not offer {missing}")).is_err().into()
 }
 
-/// Redirects the commands that the server must not execute as they are.
+/// Command filter of the module. Redirects a command to the module if the Redis server must not
+/// execute it unchanged.
 extern "C" fn on_filter(filter: Filter) {
     let spec = Spec::find(filter.argument(0).unwrap_or_default(), filter.argument(1));
     // The server knows more names than the table: newer commands, and names with a zero byte.
@@ -178,7 +179,8 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
     Some(Value::Null)
 }
 
-/// Executes a command in place of the server.
+/// Executes a command that the filter has redirected to the module. Returns `None` for a syntax
+/// error.
 fn redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
     let spec = Spec::find(command.first()?, command.get(1).copied());
     let Some(spec) = spec.filter(|spec| spec.kind != Kind::Container && spec.accepts(command.len())) else {

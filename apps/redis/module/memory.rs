@@ -1,14 +1,15 @@
-//! Ends a server that gets no memory with an exit code of its own.
+//! Makes a Redis server that runs out of memory exit with a dedicated exit code.
 //!
-//! The server would abort, as it does for a bug, and its node would blame the command. A line in
-//! the log could not tell the two apart, because scripts can write any line.
+//! By default the server aborts, as it does for a bug, and its node would blame the command. A log
+//! message could not tell the two cases apart, because scripts can log any text.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
 use crate::handover::OUT_OF_MEMORY;
 use crate::{api, process};
 
-/// An allocation of so many bytes would fail on every replica, so it is the fault of the command.
+/// Allocation size in bytes from which a failure is blamed on the command, because the allocation
+/// would fail on every replica.
 const ABSURD: usize = 1 << 40;
 
 /// Replaces the server's reaction to a failed allocation.
@@ -28,7 +29,8 @@ extern "C" fn on_failure(len: usize) {
     process::_exit(OUT_OF_MEMORY)
 }
 
-/// The allocator of this library: that of the system, with the same reaction.
+/// The allocator of this library. It wraps the system allocator, and handles a failed allocation in
+/// the same way as for the Redis server.
 struct Watched;
 
 #[global_allocator]

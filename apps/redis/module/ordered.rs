@@ -1,7 +1,8 @@
-//! Deterministic forms of the commands that depend on the layout of hash tables or on chance.
+//! Deterministic versions of the Redis commands that depend on the layout of hash tables or on
+//! random numbers.
 //!
-//! Each result depends only on the contents of the keys. Their encoding differs between a replica
-//! that has loaded a snapshot and one that has not.
+//! Each result depends only on the values of the keys, not on their internal encoding. That
+//! encoding differs between a replica that has loaded a snapshot and a replica that has not.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -14,12 +15,14 @@ use crate::{counts, random};
 /// A reply, or the message of an error.
 type Reply<T = Value> = Result<T, Vec<u8>>;
 
-/// Number of members above which `SPOP` does not sort the set, and a scan takes several steps.
+/// Maximum number of members in a small collection. `SPOP` sorts a small set, and a scan returns a
+/// small collection in one step.
 const SORTED_MAX: i64 = 128;
 
 type Hash = unsafe extern "C" fn(*const u8, usize) -> u64;
 
-/// The hash function of tables, in the versions whose scans are known to follow its reversed bits.
+/// The hash function of the server's hash tables. It is `Some` only for server versions that are
+/// known to scan in the order of the bit-reversed hash.
 static HASH: LazyLock<Option<Hash>> = LazyLock::new(|| {
     // SAFETY: this is the type of the first function up to version 8. The second is never called.
     let [hash, of_valkey] =
@@ -45,7 +48,7 @@ pub(crate) fn execute(context: Context, name: &str, command: &[&[u8]]) -> Reply 
     })
 }
 
-/// Cuts an array into rows, and sorts them.
+/// Splits an array into rows of `width` items, and sorts the rows.
 fn rows(array: Value, width: usize) -> Vec<Vec<Value>> {
     let mut rows: Vec<_> = array.items().chunks(width).map(<[Value]>::to_vec).collect();
     rows.sort_unstable();
@@ -56,7 +59,8 @@ fn first(items: Vec<Value>) -> Value {
     items.into_iter().next().unwrap_or(Value::Null)
 }
 
-/// Draws rows. With a negative count, a row may come several times.
+/// Draws up to `count` distinct random rows. A negative `count` draws `-count` rows, and may draw a
+/// row several times.
 fn choose(mut rows: Vec<Vec<Value>>, count: i64) -> Vec<Vec<Value>> {
     if count < 0 && !rows.is_empty() {
         return (count..0).map(|_| rows[random::below(rows.len())].clone()).collect();
@@ -64,8 +68,9 @@ fn choose(mut rows: Vec<Vec<Value>>, count: i64) -> Vec<Vec<Value>> {
     (0..count.min(rows.len() as i64)).map(|_| rows.swap_remove(random::below(rows.len()))).collect()
 }
 
-/// Returns the next `COUNT` elements in the order of their positions. The cursor is the position
-/// at which the next page begins, so it means the same for every size of the table.
+/// Executes `SCAN`, `SSCAN`, `HSCAN` or `ZSCAN` deterministically. Returns the next `COUNT`
+/// elements, ordered by position (the bit-reversed hash). The cursor is the position at which the
+/// next page begins, so it does not depend on the table's size.
 fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     // The server checks the arguments.
     context.call(command)?;
@@ -115,11 +120,12 @@ fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     Ok(Value::Array(vec![Value::String(next.reverse_bits().to_string().into()), Value::Array(items)]))
 }
 
-/// An element with its value, if it has one, behind its position: its hash in reversed bits.
+/// A scanned element, as (position, element followed by its value if it has one). The position is
+/// the element's bit-reversed hash.
 type Placed = (u64, Vec<Value>);
 
-/// Makes one step of the scan that begins with `head`. Returns all elements from the position
-/// `from` up to some later one, in order, and that later position. It is 0 at the end.
+/// Runs one step of a scan; `head` is the command name and its key, if any. Returns the ordered
+/// elements from position `from` up to some later position, and that later position (0 at the end).
 fn step(context: Context, head: &[&[u8]], from: u64, count: usize) -> Reply<(Vec<Placed>, u64)> {
     // Without the server's hash function, only all elements together have a known order.
     let (cursor, count) = if HASH.is_some() { (from.reverse_bits(), count.min(1 << 40)) } else { (0, 1 << 40) };
@@ -185,7 +191,8 @@ fn pop(context: Context, command: &[&[u8]]) -> Reply {
     Ok(if command.len() == 2 { first(members) } else { Value::Set(members) })
 }
 
-/// Draws members of a set.
+/// Returns up to `count` distinct random members of the Redis set `key`, the same on every replica.
+/// A negative `count` returns `-count` members, which may repeat.
 fn draw(context: Context, key: &[u8], count: i64) -> Reply<Vec<Value>> {
     match *HASH {
         Some(_) if count >= 0 && context.call(&[b"scard", key])? > Value::Integer(SORTED_MAX.max(count)) => {
@@ -195,8 +202,8 @@ fn draw(context: Context, key: &[u8], count: i64) -> Reply<Vec<Value>> {
     }
 }
 
-/// Returns the members that follow a random position in the order of `SSCAN`. That order is the
-/// same for every size of the table, and the cost does not grow with the set.
+/// Returns members of the set `key` that follow a random position in the order of `SSCAN`. That
+/// order is the same for every size of Redis's hash table, and the cost does not grow with the set.
 fn neighbours(context: Context, key: &[u8], count: usize) -> Reply<Vec<Value>> {
     let (mut members, mut from) = (Vec::new(), random::next());
     while members.len() < count {
@@ -208,8 +215,9 @@ fn neighbours(context: Context, key: &[u8], count: usize) -> Reply<Vec<Value>> {
     Ok(members)
 }
 
-/// With `BY`, members of equal weight keep the order of their hash table. So this sorts a list of
-/// them.
+/// Executes `SORT` or `SORT_RO` deterministically. With `BY`, Redis leaves members of equal weight
+/// in hash table order. So this function first copies the members into a temporary list, in a fixed
+/// order.
 fn sort(context: Context, command: &[&[u8]]) -> Reply {
     let key = command[1];
     let patterns: Vec<_> = command[2..].windows(2).filter(|pair| is_keyword(pair[0], "by")).collect();

@@ -1,4 +1,4 @@
-//! The server as a child of its node, and the processes that write its snapshots.
+//! Ties the Redis server process to its parent node, and forks the processes that write snapshots.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
@@ -25,9 +25,10 @@ unsafe extern "C" {
 
 thread_local!(static CHILDREN: RefCell<Vec<c_int>> = const { RefCell::new(Vec::new()) });
 
-/// Ties the server to its node through the standard input, which is a socket. The server writes a
-/// byte when it is ready, and ends when it reads one. When the node is gone, even by `kill -9`, the
-/// server removes its files first. Landlock leaves the empty directory to the next node.
+/// Ties the Redis server to its node through standard input, which is a socket. The server writes a
+/// byte when it is ready, and exits when it reads a byte. If the node dies, even by `kill -9`, the
+/// server removes its files and exits. Landlock prevents the removal of the empty directory, which
+/// is left to the next node.
 pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
     let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or("the directory of a node")?;
     std::thread::spawn(move || {
@@ -47,10 +48,10 @@ extern "C" fn on_idle(_: Context, _: ServerEvent, _: u64, _: Handle) {
     CHILDREN.with_borrow_mut(|children| children.retain(|child| waitpid(*child, &mut 0, WNOHANG) == 0));
 }
 
-/// Forks a process that writes `dump.rdb` into the directory, and locks the directory until it
-/// ends.
+/// Forks a process that writes `dump.rdb` into `directory`. The directory stays locked until that
+/// process exits.
 ///
-/// `BGSAVE` would not do: `FLUSHALL` kills its process, and only one can run at a time.
+/// `BGSAVE` is not suitable: `FLUSHALL` kills its process, and only one `BGSAVE` can run at a time.
 pub(crate) fn save(context: Context, directory: &str) -> io::Result<()> {
     let lock = File::open(directory)?;
     if flock(lock.as_raw_fd(), LOCK_EX) != 0 {

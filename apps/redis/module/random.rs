@@ -7,7 +7,7 @@ use crate::{api, files};
 
 thread_local!(static STATE: Cell<u64> = const { Cell::new(0) });
 
-/// The server's function behind `math.randomseed`.
+/// The Redis server's C function that implements Lua's `math.randomseed`.
 static SEED_LUA: LazyLock<Option<extern "C" fn(i32)>> = LazyLock::new(|| {
     // SAFETY: the function has this type in Redis and in Valkey.
     [c"redisSrand48", c"serverSrand48"].iter().find_map(|name| unsafe { api::symbol(api::ANYWHERE, name) })

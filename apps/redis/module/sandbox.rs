@@ -1,8 +1,9 @@
-//! Applies the rules that the node has compiled in `src/server/sandbox.rs`.
+//! Applies the sandbox rules that the node has compiled in `src/server/sandbox.rs`.
 //!
-//! Landlock binds only the calling thread and its later children, so it comes while the server
-//! still has one thread. Seccomp forbids new sockets, so it comes when the server listens, and
-//! binds all threads at once. Both precede the first byte of an RDB file or of a command.
+//! Landlock restricts only the calling thread and its later children, so it is applied while the
+//! server still has one thread. Seccomp forbids new sockets, so it is applied once the server
+//! listens, to all threads at once. Both are in force before the server reads any RDB file or
+//! command.
 
 use std::ffi::{c_int, c_long, c_ulong};
 use std::fs::{self, File};
@@ -41,7 +42,7 @@ unsafe extern "C" {
 /// The server's connection to itself. It exists once the system calls are restricted.
 static OWN_CONNECTION: OnceLock<UnixStream> = OnceLock::new();
 
-/// Restricts the files now, and arranges for [`restrict_calls`] before the server loads data.
+/// Restricts file access now, and schedules [`restrict_calls`] to run before the server loads data.
 pub(crate) fn enter(context: Context) -> Result<(), &'static str> {
     or_exit("Landlock", restrict_files());
     context.on_event(EVENT_LOADING, on_loading)

@@ -18,21 +18,23 @@ const NAMES_MAX: usize = 2048;
 const NAME_LEN_MAX: usize = 64;
 /// Maximum number of kinds of errors, as in Redis. A script can invent any number of them.
 const ERROR_KINDS_MAX: usize = 128;
-/// Number of server processes whose readings are remembered.
+/// Maximum number of Redis server processes for which the service remembers counter readings.
 const SERVERS_MAX: usize = 32;
 
-/// Prefixes of the counters for a command, and of that for a kind of error.
+/// Name prefix of the counter for the calls of a command. The following prefixes are for rejected
+/// calls, failed calls and kinds of errors.
 pub(crate) const CALLS: &str = "calls:";
 pub(crate) const REJECTED: &str = "rejected:";
 pub(crate) const FAILED: &str = "failed:";
 pub(crate) const ERRORS: &str = "errors:";
 
-/// Numbers by name.
+/// Counters of `INFO`, by name.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(crate) struct Counts(BTreeMap<String, u64>);
 
 impl Counts {
-    /// Raises a counter. A new name beyond the limits is ignored.
+    /// Adds `count` to a counter. A new counter is ignored if its name is invalid, or if there are
+    /// too many counters.
     pub(crate) fn add(&mut self, name: &str, count: u64) {
         if let Some(total) = self.0.get_mut(name) {
             *total = total.saturating_add(count);
@@ -49,7 +51,8 @@ impl Counts {
         self.0.get(name).copied().unwrap_or(0)
     }
 
-    /// The counters whose names begin with `prefix`, without it.
+    /// Iterates over the counters whose names begin with `prefix`. The returned names omit the
+    /// prefix.
     pub(crate) fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
         self.0.range(prefix.to_owned()..).map_while(move |(name, count)| Some((name.strip_prefix(prefix)?, *count)))
     }
@@ -59,13 +62,15 @@ impl Counts {
     }
 }
 
-/// The news of one front end since its last report.
+/// The statistics that one front end sends to the service: its counts since the last report, and
+/// the counters that it has read from one Redis server.
 #[derive(Serialize, Deserialize, Default, Debug)]
 pub(crate) struct Report {
     pub(crate) counts: Counts,
     /// Identifies the server process from which the `readings` are.
     pub(crate) server: u64,
-    /// Log index at which the server was read.
+    /// Index that the replicated log had reached when the `INFO` counters in `readings` were read
+    /// from the Redis server.
     pub(crate) index: u64,
     pub(crate) readings: Counts,
 }
@@ -80,7 +85,9 @@ impl Report {
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(crate) struct Totals {
     counts: Counts,
-    /// For each server, how far the totals were ahead of its first readings. The oldest is first.
+    /// For each Redis server process, by id: the offsets that convert its `INFO` counters into the
+    /// service-wide totals. An offset is the amount by which the total exceeded the first value
+    /// read from that server. The least recently reported server comes first.
     leads: VecDeque<(u64, Counts)>,
     /// Log index of the last `CONFIG RESETSTAT`.
     reset_at: u64,

@@ -1,12 +1,13 @@
 //! Events that the module reports to the service after a write.
 
-/// Kinds of subscriptions, as indices.
+/// Index of the subscriptions to plain channels. `PATTERN` and `SHARD` are the other two kinds of
+/// subscriptions.
 pub(crate) const CHANNEL: u8 = 0;
 pub(crate) const PATTERN: u8 = 1;
 pub(crate) const SHARD: u8 = 2;
 
-/// Bytes of messages that one entry may publish. With its replies they fit into the outbox of a
-/// session.
+/// Maximum bytes of messages that one log entry may publish. Together with the entry's replies,
+/// they fit into a session's outbox (its queue of messages for the client).
 pub(crate) const PUBLISHED_MAX: usize = 24 << 20;
 
 /// An effect of a write, which is the same on all replicas.
@@ -26,12 +27,14 @@ pub(crate) enum Event<'a> {
         name: &'a [u8],
         message: &'a [u8],
     },
-    /// A script has called a write. Some writes, such as `XACK`, cause no other event.
+    /// A script has called a write command. Some write commands, such as `XACK`, cause no other
+    /// event.
     ScriptWrote,
-    /// Digest of a changed value.
+    /// Digest of a value that the write has changed, by which the results of the replicas are
+    /// compared.
     Digest(&'a [u8]),
-    /// The growth of a counter of `INFO` that only the server can observe. Reads have this event
-    /// too.
+    /// An increment of an `INFO` counter that only the Redis server can observe, as (name, amount).
+    /// Reads also produce this event.
     Counted(&'a [u8], u64),
 }
 

@@ -1,15 +1,19 @@
-//! [`Listing`]: what a front end tells the other front ends with its key, through the log.
+//! [`Listing`]: the address and the client hosts of a front end. Front ends with the same key
+//! exchange their listings through the log.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of hosts in each set of a listing. A full set may lack some.
+/// Maximum number of client hosts in each of the sets `users` and `listeners`, which a front end
+/// publishes to other front ends. A full set may be incomplete.
 pub(crate) const HOSTS_MAX: usize = 192;
-/// Maximum length of a name in bytes.
+/// Maximum length in bytes of a front end's host name, and of the master name that Sentinel clients
+/// ask for.
 pub(crate) const NAME_LEN_MAX: usize = 255;
 
-/// A hash of a client's IP address. Two hosts with the same hash only get needless messages.
+/// A hash of a Redis client's IP address. Front ends exchange these hashes to tell each other where
+/// their clients are. A collision between two hosts only causes unnecessary messages.
 pub(crate) type Host = u16;
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Default, Debug)]
@@ -20,26 +24,30 @@ pub(crate) struct Listing {
     pub(crate) machine: u64,
     pub(crate) reach: Reach,
     pub(crate) port: u16,
-    /// The hosts with a connection that uses the data.
+    /// The client hosts that have a connection to this front end (a proxy for Redis clients) over
+    /// which they access data.
     pub(crate) users: BTreeSet<Host>,
-    /// The hosts with a connection that has asked for the master, and listens for the next one.
+    /// The client hosts with a Sentinel connection to this front end: one that has asked for the
+    /// master's address, and subscribes to changes of the master.
     pub(crate) listeners: BTreeSet<Host>,
 }
 
 /// Which clients reach a front end, and at which address.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Reach {
-    /// All clients, at this name or address.
+    /// All clients can reach the front end, at this host name or address.
     Everywhere(String),
-    /// Only clients on its machine, at this address.
+    /// Only clients on the same machine can reach the front end, at this address.
     Loopback(String),
-    /// All clients, at any address of its machine. It does not know one that other machines reach.
+    /// All clients can reach the front end, at any address of its machine. The front end does not
+    /// know an address that other machines can reach.
     #[default]
     AnyAddress,
 }
 
 impl Listing {
-    /// Whether the listing is within its limits, and its host is one word.
+    /// Whether the names and host sets in this description of a front end are within their size
+    /// limits. Its host name must also be printable ASCII without spaces.
     pub(crate) fn is_valid(&self) -> bool {
         let host = if let Reach::Everywhere(host) | Reach::Loopback(host) = &self.reach { &**host } else { "" };
         host.len().max(self.master.len()) <= NAME_LEN_MAX
@@ -47,7 +55,7 @@ impl Listing {
             && self.users.len().max(self.listeners.len()) <= HOSTS_MAX
     }
 
-    /// Whether clients of `other` can use this front end in its place.
+    /// Whether clients of the front end `other` can use this front end instead.
     pub(crate) fn is_peer_of(&self, other: &Self) -> bool {
         self.master == other.master && (matches!(self.reach, Reach::Everywhere(_)) || self.machine == other.machine)
     }

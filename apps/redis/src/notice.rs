@@ -1,59 +1,73 @@
-//! The notices with which the service answers a front end.
+//! Notices: the records that the service sends to a front end, such as the replies to a
+//! connection's commands.
 //!
-//! A reply or a run of messages is a sequence of notices. Each is followed by its payload, which is
-//! passed on without being decoded.
+//! A reply, or a run of messages, is a sequence of notices. Each notice is followed by its payload,
+//! which is forwarded without being decoded.
 
 use serde::{Deserialize, Serialize};
 
 use crate::counters::Counts;
 use crate::listing::Listing;
 
-/// First bytes of every reply, which tell it from that of another service.
+/// First bytes of every reply, which distinguish it from the reply of another service.
 pub(crate) const MAGIC: &[u8] = b"RN";
 
-/// The notices of an entry are cut into messages. The first byte of each has these flags.
+/// Flag in the first byte of a message from the service to a front end. The notices that one log
+/// entry produces may span several messages: this flag marks the first, and `LAST` the last.
 pub(crate) const FIRST: u8 = 1;
 pub(crate) const LAST: u8 = 2;
 
-/// News for connections, which are named first.
+/// A record that the service sends to a front end. If a variant concerns connections, its first
+/// field has their ids.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) enum Notice {
-    /// The payload answers the first `answered` commands. Further ones had no effect, and are sent
+    /// The payload that comes with this notice has the replies to the first `answered` commands of
+    /// the Redis connection. Its further commands had no effect, and the front end sends them
     /// again.
     Done { connection: u64, answered: usize },
-    /// The command waits. This notice is always a message, so `Done` cannot overtake it.
+    /// The command of this connection is blocked, like `BLPOP`. This notice always travels in the
+    /// ordered stream of messages that the service pushes to the front end, so `Done` cannot
+    /// overtake it.
     Blocked(u64),
-    /// The reply to the first read needs a [`Route`](crate::request::Route).
+    /// The reply to the first pending read of the connection with this id is too long for one burst
+    /// of packets. The read must be sent again with a [`Route`](crate::request::Route) that says
+    /// how the long reply travels.
     Long(u64),
-    /// The log index of `WATCH`, and whether each of its keys exists.
+    /// The result of `WATCH`: (connection id, log index of the `WATCH`, whether each key exists).
     Watching(u64, u64, Vec<bool>),
-    /// Number of subscriptions of each kind.
+    /// A connection's id, and its numbers of subscribed channels, patterns and shard channels.
     Subscribed(u64, [usize; 3]),
-    /// The payload is a published message, as a RESP array.
+    /// The payload is a published message, as a RESP array, for the connections with these ids.
     Published(Vec<u64>),
-    /// The subscriber has missed a message, because one entry has published too much.
+    /// The subscriber with this connection id has missed a message, because one log entry has
+    /// published too many bytes.
     Missed(u64),
-    /// The payload is the digest of a written value. It is here because replicas compare their
-    /// replies.
+    /// The payload is the digest of a written value. Replicas compare their replies, so a
+    /// difference in this value is detected.
     Digest,
-    /// Elements have come for blocked connections. They stay in their keys until the front end
-    /// sends [`Job::Collect`](crate::request::Job::Collect).
+    /// Elements have arrived for blocked connections of this front end. The elements stay in their
+    /// keys until the front end sends [`Job::Collect`](crate::request::Job::Collect).
     WakeUp,
-    /// A later process has claimed the place of this one, whose waits and subscriptions have ended.
+    /// A newer front end process has claimed this process's address. The blocked commands and
+    /// subscriptions of this process have ended.
     Replaced,
     /// The state of the service, for a front end that has asked or has changed a setting.
     Status(Status),
-    /// A random number of the node that has executed the front end's own read.
+    /// A random number that identifies the node that has executed a read. It is sent only for reads
+    /// that the front end (the proxy for Redis clients) issues for itself.
     Node(u64),
-    /// The payload names a counter of `INFO`, which the reads of this request have raised.
+    /// The amount by which the reads of this request have raised an `INFO` counter. The payload is
+    /// the counter's name.
     Counted(u64),
-    /// The counters of the service after a report.
+    /// The service's `INFO` counters, in reply to a front end's statistics report.
     Totals(Counts),
-    /// The other front ends after a report, and the value of [`Status::listings_changed_at`] then.
+    /// The listings (address and client hosts) of the other front ends, in reply to a front end's
+    /// statistics report. The number is the value of [`Status::listings_changed_at`] at that time.
     Peers(Vec<Listing>, u64),
 }
 
-/// The replicated state on which front ends act.
+/// The part of the replicated state that front ends, which serve the Redis clients, need to know.
+/// It includes settings such as `maxmemory`.
 #[derive(Serialize, Deserialize, Clone, Copy, Default, Debug)]
 pub(crate) struct Status {
     /// Log index at which the service had this state.
@@ -64,7 +78,8 @@ pub(crate) struct Status {
     pub(crate) busy_millis: u64,
     /// Number of scripts that clients can call.
     pub(crate) scripts: u64,
-    /// Log index at which a front end has last come, gone, or changed its [`Listing`].
+    /// Log index at which a front end (a proxy for Redis clients) last appeared, disappeared, or
+    /// changed the address or client hosts in its [`Listing`].
     pub(crate) listings_changed_at: u64,
 }
 

@@ -1,13 +1,13 @@
 //! Requests of a front end.
 //!
-//! A request has parts of several connections, which thus share the cost of a log entry. A
-//! connection has at most one part in flight, and gets exactly one `Notice::Done` for it. That
-//! notice is in the reply, or in a message if it comes later, is too long, or must keep its order
-//! with other messages.
+//! A request has *parts* from several connections, which thus share the cost of a log entry. A part
+//! is a batch of one connection's commands. A connection has at most one part in flight, and gets
+//! exactly one `Notice::Done` for it. That notice is in the reply, or in a message if it comes
+//! later, is too long, or must keep its order with other messages.
 //!
-//! The transport sends a request or reply in one burst, and repeats all of it. One that exceeds the
-//! socket buffer of a busy receiver may never arrive. So long writes travel in pieces, and long
-//! output in messages.
+//! The transport sends a request or reply in one burst of packets, and retransmits all of it. A
+//! burst that exceeds the socket buffer of a busy receiver may never arrive. So long writes travel
+//! in pieces, and long output in messages.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -19,44 +19,50 @@ use crate::table::Kind;
 
 /// Maximum length of a request or a reply in bytes.
 pub(crate) const LEN_MAX: usize = 16 << 20;
-/// Maximum number of parts in a request.
+/// Maximum number of parts (batches of commands, one per connection) in a request.
 pub(crate) const PARTS_MAX: usize = 64;
 /// Upper bound on the bytes of a request or reply that are neither commands nor their replies.
 pub(crate) const OVERHEAD_MAX: usize = 4096;
 /// Number of databases.
 pub(crate) const DATABASES: u8 = 16;
 
-/// The id that a front end's own parts have in place of a connection's.
+/// Placeholder connection id for the commands that a front end sends on its own behalf.
 pub(crate) const OWN: u64 = 0;
 
-/// Bytes of output in one reply, unless a read has no other [`Route`].
+/// Maximum bytes of Redis command output in one reply from the cluster to a front end. Only a read
+/// whose output cannot travel in separate messages may exceed this limit; see [`Route`].
 pub(crate) const BURST_MAX: usize = 512 << 10;
 /// First byte of a request that has a [`Piece`].
 pub(crate) const PIECE: u8 = 2;
-/// Bytes in each piece. The last one is shorter.
+/// Bytes in each piece of a long write. The last piece is shorter.
 pub(crate) const PIECE_LEN: usize = 128 << 10;
 /// First byte of an encoded [`Job::Commands`].
 const COMMANDS: u8 = 0;
 
 #[derive(Serialize, Debug)]
 pub(crate) struct Request {
-    /// The first byte of the encoding, so that nodes classify a request without decoding it.
+    /// Whether the request is a write. This is the first byte of the encoding, so that nodes can
+    /// classify a request without decoding it.
     pub(crate) is_write: bool,
     pub(crate) parts: Vec<Part>,
-    /// The sender, if a part may wait, subscribe or report.
+    /// The front end process that sends the request. It is set only if the request may block a
+    /// connection, subscribe, change a setting or report statistics.
     pub(crate) origin: Option<Origin>,
 }
 
 /// One process of a front end.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Origin {
-    /// Hash of its machine and its TCP address. Only one process at a time can listen there.
+    /// Hash of the front end's machine and TCP address. Only one process at a time can listen
+    /// there.
     pub(crate) place: u64,
-    /// Time of its start, by the clock of that machine.
+    /// Start time of the front end process, by the clock of its machine.
     pub(crate) started: u64,
 }
 
-/// A piece of an encoded write with one part. The next one is sent when this one is answered.
+/// One piece of a long encoded write request, which a front end sends to the cluster in several
+/// pieces. The write has the Redis commands of one connection. The front end sends the next piece
+/// after the reply to this piece.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) struct Piece {
     pub(crate) connection: u64,
@@ -64,13 +70,15 @@ pub(crate) struct Piece {
     pub(crate) bytes: Blob,
 }
 
-/// The waiting commands of one connection.
+/// The work of one Redis connection within a request to the cluster, usually a batch of its
+/// commands. Several connections share a request, and so the cost of a log entry.
 #[derive(Serialize, Debug)]
 pub(crate) struct Part {
     pub(crate) connection: u64,
     pub(crate) mode: Mode,
     pub(crate) job: Job,
-    /// Bytes of the last replies to this connection, as an estimate. It stays in the front end.
+    /// Bytes of this connection's last replies, as an estimate for the next replies. The front end
+    /// does not send this field.
     #[serde(skip)]
     pub(crate) output_len: usize,
 }
@@ -81,25 +89,30 @@ pub(crate) struct Mode {
     pub(crate) db: u8,
     pub(crate) resp3: bool,
     pub(crate) route: Route,
-    /// Whether the part has a script, and the memory limit is reached.
+    /// Whether the commands include a script, and the memory limit has been reached.
     pub(crate) is_out_of_memory: bool,
 }
 
-/// How the reply to a read travels if it exceeds [`BURST_MAX`].
+/// How the service delivers the reply to a read to the front end, if the command output exceeds
+/// [`BURST_MAX`] bytes.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Route {
-    /// The service answers with `Notice::Long` instead.
+    /// It is not decided yet how an overlong reply to this read reaches the front end. The service
+    /// sends `Notice::Long` instead of such a reply.
     #[default]
     Undecided,
-    /// The read is ordered as a write, because only a write can send messages.
+    /// The read's long output reaches the front end as messages that the service pushes to it. The
+    /// read goes through the log as a write, because only a write can send such messages.
     Messages,
-    /// In the reply, for a user or a command that cannot be a part of a write.
+    /// The read's output is sent in one reply although it exceeds `BURST_MAX`. Sending it as
+    /// separate messages would require a write, in which this user or this command is not allowed.
     Reply,
 }
 
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) enum Job {
-    /// Commands in order. One that [comes alone](comes_alone) has a part of its own.
+    /// Redis commands of one connection, to execute in order. Some commands, such as `BLPOP` or
+    /// `SUBSCRIBE`, must [come alone](comes_alone): the list then has no other command.
     Commands(Pipeline),
     Transaction(Vec<Command>, Vec<Watched>),
     /// `WATCH` with these keys.
@@ -109,15 +122,19 @@ pub(crate) enum Job {
         connection: u64,
         with_error: bool,
     },
-    /// Ends the wait and the subscriptions of the connection.
+    /// Ends the blocked command and the subscriptions of the connection.
     Leave,
-    /// Answers `Notice::WakeUp`: the front end is alive, and takes elements for its waiters.
+    /// A front end's answer to `Notice::WakeUp`, which says that keys have elements for its blocked
+    /// commands, such as `BLPOP`. It shows that the front end is alive, and makes the service run
+    /// those commands again.
     Collect,
-    /// Adds to the counters of `INFO`, and lists the front end for the others.
+    /// Adds the front end's statistics to the `INFO` counters, and publishes its listing (address
+    /// and client hosts) to the other front ends.
     Report(Box<Report>, Box<Listing>),
 }
 
-/// A key, as `WATCH` found it at a log index.
+/// A key that a client watches with `WATCH`, with the log index at which the watch began and
+/// whether the key existed then.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(crate) struct Watched {
     pub(crate) db: u8,
@@ -126,7 +143,8 @@ pub(crate) struct Watched {
     pub(crate) existed: bool,
 }
 
-/// Whether the service itself has to execute the command.
+/// Whether the command must be sent without other commands, because the service itself executes it.
+/// This applies to blocking commands, subscriptions and settings.
 pub(crate) fn comes_alone(command: &Command) -> bool {
     matches!(command.kind, Kind::Blocking | Kind::Subscription | Kind::Setting)
 }
@@ -158,7 +176,8 @@ impl Job {
         }
     }
 
-    /// Whether the job tells the service something that it has to learn even after an outage.
+    /// Whether the job cleans up a connection (`Leave`) or collects elements for blocked clients
+    /// (`Collect`). Such a job must reach the service even after an outage.
     pub(crate) fn is_housekeeping(&self) -> bool {
         matches!(self, Self::Leave | Self::Collect)
     }
@@ -168,7 +187,8 @@ impl Job {
         matches!(self, Self::Report(..)) || matches!(self.commands(), [only] if comes_alone(only))
     }
 
-    /// Replaces each command that only operators may use by one that returns an error.
+    /// Replaces each debugging command, which only operators may use, with a command that returns
+    /// an error.
     fn deny_debugging(&mut self) {
         let commands = match self {
             Self::Commands(commands) => &mut commands[..],

@@ -1,12 +1,12 @@
-//! The table of commands: those of Redis 7.0. It is a part of the program, so that the front end,
-//! all nodes and the module treat a command alike.
+//! The table of commands, which has the commands of Redis 7.0. It is compiled into the program, so
+//! that the front end, all nodes and the module treat a command alike.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::LazyLock;
 
-/// Maximum number of random members in one reply. More fit into no reply, and would only exhaust
-/// the memory of a server.
+/// Maximum number of random members that one command may request. More members fit into no reply,
+/// and would only exhaust the memory of a server.
 pub(crate) const DRAWS_MAX: i64 = 3_000_000;
 pub(crate) const TOO_MANY_DRAWS: &str = "value is out of range: the reply would be too long; request less at a time";
 
@@ -15,16 +15,18 @@ pub(crate) const TOO_MANY_DRAWS: &str = "value is out of range: the reply would 
 pub(crate) enum Kind {
     /// A read whose reply is the same on all replicas.
     Read,
-    /// A read whose reply depends on hash tables or chance. The module repairs that inside a write.
+    /// A read whose reply depends on hash table order or on random numbers. Inside a write, the
+    /// module replaces it with a deterministic version.
     Unordered,
-    /// A read that describes one server process. It cannot be a part of a write.
+    /// A read that describes one Redis server process rather than the replicated data. It cannot be
+    /// a part of a write request.
     Process,
     Write,
-    /// A write that the memory limit refuses.
+    /// A write that may add data, and so is refused once the memory limit is reached.
     Grow,
     /// A write that runs Lua code.
     Script,
-    /// A write that may wait.
+    /// A write that may block, such as `BLPOP`.
     Blocking,
     Subscription,
     /// A change of a replicated setting of the server.
@@ -43,7 +45,8 @@ impl Kind {
     }
 }
 
-/// A row of the table.
+/// The properties of one Redis command, such as its name and kind: a row of the built-in command
+/// table.
 #[derive(Debug)]
 pub(crate) struct Spec {
     /// Name in lower case, such as `get` or `config|get`.

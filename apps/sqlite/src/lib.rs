@@ -95,8 +95,9 @@ impl Database {
     }
 }
 
-/// Returns the name of the service, such as `sqlite-3.40.1-5f0c2e1a`, with a hash of SQLite's build
-/// options. Another SQLite may write other pages, and a cluster refuses a node with another name.
+/// Returns the name of the service, such as `sqlite-3.40.1-5f0c2e1a`, with SQLite's version and a
+/// hash of its build options. A different SQLite build may write different pages, and a cluster
+/// refuses a node with a different name.
 pub fn name() -> String {
     let mut hash = crc32fast::Hasher::new();
     hash.update(&usize::BITS.to_ne_bytes());

@@ -19,10 +19,10 @@ use rusqlite::ffi::{self, SQLITE_OK, sqlite3_file, sqlite3_vfs};
 pub const PAGE: usize = 4096;
 /// Maximum number of pages that a request writes to the database, its journal and temporary files.
 pub const WRITTEN_PAGES_MAX: usize = 16 << 10;
-/// The start of 1970 in SQLite's time, which counts milliseconds of Julian days.
+/// The Unix epoch in SQLite's time scale, which is the Julian day number in milliseconds.
 const UNIX_EPOCH_MS: i64 = 210_866_760_000_000;
 
-/// A file, as far as a request has changed it.
+/// A file during one request: its length, and the pages that the request has written.
 #[derive(Debug, Default)]
 pub struct File {
     /// Length of the whole file in bytes.
@@ -38,7 +38,7 @@ pub type Stored<'a> = &'a dyn Fn(u64) -> Option<Bytes>;
 struct System {
     stored: Stored<'static>,
     context: QueryContext,
-    /// The first file is the database.
+    /// The files that SQLite uses in this request. The first file is the database.
     files: Vec<File>,
     written_pages: usize,
     /// A panic that a callback has caught, such as that of a failed read of the disk.
@@ -156,7 +156,8 @@ fn install() {
     }
 }
 
-/// Locks and syncs do nothing: a file has one connection, and the log makes requests durable.
+/// The file methods of the VFS. Locks and syncs do nothing: a file has one connection, and the log
+/// makes requests durable.
 static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     iVersion: 1,
     xClose: Some(zero),
@@ -249,7 +250,8 @@ unsafe extern "C" fn full_path(_: *mut sqlite3_vfs, _: *const c_char, _: c_int, 
     unsafe { answer(path.cast(), *b"main\0") }
 }
 
-/// Finds no file, because no journal outlives its request.
+/// Implements `xAccess`: reports that the file does not exist, because no journal outlives its
+/// request.
 unsafe extern "C" fn access(_: *mut sqlite3_vfs, _: *const c_char, _: c_int, exists: *mut c_int) -> c_int {
     // SAFETY: SQLite passes a place for the result.
     unsafe { answer(exists, 0) }
@@ -260,6 +262,8 @@ unsafe extern "C" fn is_reserved(_: *mut sqlite3_file, is_reserved: *mut c_int) 
     unsafe { answer(is_reserved, 0) }
 }
 
+/// Writes `value` to SQLite's output parameter `place`, and returns `SQLITE_OK`.
+///
 /// # Safety
 /// `place` is valid for a write.
 unsafe fn answer<T>(place: *mut T, value: T) -> c_int {
@@ -280,7 +284,8 @@ extern "C" fn ignore(_: *mut sqlite3_file, _: c_int) -> c_int {
     SQLITE_OK
 }
 
-/// Means success for a close, the default for the size of a sector, and no special characteristics.
+/// File method that returns 0. That means success for `xClose`, the default for `xSectorSize`, and
+/// no special characteristics for `xDeviceCharacteristics`.
 extern "C" fn zero(_: *mut sqlite3_file) -> c_int {
     0
 }

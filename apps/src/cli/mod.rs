@@ -73,7 +73,8 @@ pub fn main() -> ExitCode {
     with_redis(program).run()
 }
 
-/// Adds the service and the command `redis`. Where they cannot run, both say why.
+/// Adds the service and the command `redis`. On systems where they cannot run, adds stubs that
+/// report the reason.
 fn with_redis(program: Program) -> Program {
     #[cfg(target_os = "linux")]
     if hovercraft_platform::has_linux() {
@@ -94,7 +95,8 @@ fn with_redis(program: Program) -> Program {
     program.app(app).command("redis", |_: Ignored| Err(Failure::usage(why())))
 }
 
-/// A counter of the key-value store.
+/// Returns the requests that increment and read a counter stored at the key `name` of the key-value
+/// store.
 fn counter(name: &str) -> CounterRequests {
     let key = Bytes::copy_from_slice(name.as_bytes());
     let value = |reply: &Bytes| match Response::decode(reply).ok()? {

@@ -1,4 +1,4 @@
-//! `hovercraft new`: writes a small project with a service of one's own.
+//! `hovercraft new`: creates a small project as a starting point for the user's own service.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use hovercraft::command::{Failure, say};
 use hovercraft_runtime::trusted;
 
-/// The files of a new project. They belong to a project with the name `book`, which the system
-/// tests build and use.
+/// The files of a new project, as (path, contents). The templates form a project named `book`,
+/// which the system tests build and use.
 const FILES: [(&str, &str); 5] = [
     ("Cargo.toml", include_str!("../../template/manifest.toml")),
     ("README.md", include_str!("../../template/README.md")),

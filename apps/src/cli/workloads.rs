@@ -21,7 +21,7 @@ use crate::{kv, synthetic};
 const KEY: [u8; 16] = *b"user000000000000";
 /// Lifetime of a value of the workload `kv-expiring`.
 const TTL: Duration = Duration::from_secs(5);
-/// Number of the first record of `kv-expiring`. Its keys are behind those of the other workloads,
+/// Number of the first record of `kv-expiring`. Its keys sort after those of the other workloads,
 /// whose records must not expire.
 const FIRST_EXPIRING: u64 = 900_000_000_000;
 
@@ -78,7 +78,7 @@ pub(super) struct KvLoad {
 
 #[derive(Clone, Copy)]
 enum KvMix {
-    /// Sets and gets, in the share that the options say.
+    /// Sets and gets, in the ratio that the option `reads` gives, with this key popularity.
     Own(Popularity),
     /// Sets of values that expire, and gets, with uniform keys.
     Expiring,
@@ -220,7 +220,8 @@ fn units_per_us() -> f64 {
 /// Requests to the service [`kv`].
 struct Kv {
     operations: Operations,
-    /// Number of the first record.
+    /// Number of the first key-value record that this benchmark workload uses. It is added to each
+    /// record number before the key is derived.
     first: u64,
     sets: Sets,
 }
@@ -250,8 +251,8 @@ impl Kv {
     }
 }
 
-/// Encodes sets by overwriting key and value in a copy of one request. The copies share their
-/// memory, because the generator may share its cores with the nodes.
+/// Encodes `Set` requests by overwriting key and value in a copy of a template. The copies share
+/// one allocation, because the load generator may share its CPU cores with the nodes.
 struct Sets {
     template: Bytes,
     memory: BytesMut,
@@ -303,8 +304,8 @@ fn key(record: u64) -> Bytes {
     Bytes::copy_from_slice(&key)
 }
 
-/// Turns a copy of [`KEY`] into the key of `record`. `format!` would cost the generator as much as the
-/// client core does.
+/// Turns a copy of [`KEY`] into the key of `record`. With `format!`, this would cost the load
+/// generator as much processor time as the client's protocol code.
 fn number(key: &mut [u8], mut record: u64) {
     for digit in key[4..].iter_mut().rev() {
         (*digit, record) = (b'0' + (record % 10) as u8, record / 10);

@@ -6,12 +6,13 @@ use hovercraft::Instant;
 
 use super::{Event, Refusal, Reply, Request};
 
-/// Fraction of a lease by which the clocks of the client and of the group may differ while the
-/// lease runs: 1 %. Clocks that NTP adjusts differ by at most 0.1 %.
+/// The clocks of the client and of the cluster may drift apart by `1 / CLOCK_ERROR` of a lease (1
+/// %) while the lease runs. Clocks that NTP adjusts differ by at most 0.1 %.
 const CLOCK_ERROR: u32 = 100;
-/// Fraction of a lease after which the client renews it. So several attempts fit into each lease.
+/// The client renews a lease after `1 / RENEW_AFTER` of it has passed, so that several attempts fit
+/// into each lease.
 const RENEW_AFTER: u32 = 3;
-/// Fraction of a lease after which the client repeats a request without a reply.
+/// The client retries a request that got no reply after `1 / RETRY_AFTER` of the lease.
 const RETRY_AFTER: u32 = 10;
 
 /// Keeps a claim to a lock: decides which request to send next, and how long the client may rely on
@@ -35,7 +36,8 @@ pub struct Claim {
     lease: Duration,
     wait: bool,
     state: State,
-    /// End of the delay that the service has named last.
+    /// Time until which the service will not grant the lock to this client, according to its last
+    /// reply; see `delay`.
     delayed_until: Instant,
     /// When the request in flight was sent.
     sent: Option<Instant>,
@@ -89,7 +91,8 @@ impl Claim {
         self.lease
     }
 
-    /// State at the last call of another method.
+    /// State of the claim as of the last call that updated it. This method does not check whether
+    /// the lease has expired since.
     pub fn state(&self) -> State {
         self.state
     }

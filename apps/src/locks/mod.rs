@@ -34,7 +34,8 @@ use serde::{Deserialize, Serialize};
 
 pub use claim::{Claim, State};
 
-/// Maximum number of claims of all clients to all locks.
+/// Maximum number of claims, summed over all clients and locks. A claim is a client's place in the
+/// queue of a lock, as its holder or as a waiter.
 pub const CLAIMS_MAX: usize = 100_000;
 const _: () = assert!(CLAIMS_MAX <= TIMERS_MAX, "each claim can have a timer");
 /// Maximum length of the name of a lock or an owner, in bytes.
@@ -61,7 +62,7 @@ pub enum Request {
         /// Whether to wait if another client holds the lock.
         wait: bool,
     },
-    /// Begins the lease of the client's claim again, if the claim holds the lock.
+    /// Restarts the client's lease on the lock, if the client holds the lock.
     Renew {
         /// Name of the lock.
         name: String,
@@ -90,11 +91,12 @@ pub enum Reply {
     Waiting,
     /// Another client holds the lock or waits for it, and the client did not want to wait.
     Busy,
-    /// The claim has ended because of [`Request::Release`].
+    /// The client no longer holds the lock or waits for it, because of its [`Request::Release`].
     Released,
     /// The client has no claim to this lock: it has made none, or its lease or session has ended.
     NotClaimed,
-    /// At most [`LIST_MAX`] locks. An empty list is the end.
+    /// Reply to `List`: at most [`LIST_MAX`] locks. An empty list means that there are no further
+    /// locks.
     Locks(Vec<Lock>),
     /// The claim was refused, and nothing has changed.
     Refused(Refusal),
@@ -104,9 +106,11 @@ pub enum Reply {
         /// Shortest time until the client gets the lock.
         left: Duration,
     },
-    /// The claim would be [delayed](Reply::Delayed), and the client did not want to wait.
+    /// The client did not want to wait, and the lock cannot be granted yet. The cluster has just
+    /// been started empty, restored or recovered, so an earlier holder may still rely on the lock.
+    /// A waiting client would be [delayed](Reply::Delayed).
     TooEarly {
-        /// Time after which the same claim can succeed.
+        /// Time that the client must wait before the same request for the lock can succeed.
         left: Duration,
     },
 }
@@ -116,8 +120,8 @@ pub enum Reply {
 pub enum Event {
     /// The client's claim holds the lock now.
     ///
-    /// The message may have been on its way for long. So the client must renew the claim before it
-    /// relies on the lock.
+    /// The message may have been delayed for a long time. So the client must renew the claim before
+    /// it relies on the lock.
     Granted {
         /// Name of the lock.
         name: String,
@@ -139,7 +143,7 @@ pub struct Lock {
     pub waiting: u64,
 }
 
-/// Reason why the service refuses a claim.
+/// Reason why the service refuses a client's request for a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The request has no session, so the service could not notify the client.
@@ -151,7 +155,7 @@ pub enum Refusal {
     /// The lease is too short or too long.
     #[error("a lease lasts from {LEASE_MIN:?} to {LEASE_MAX:?}")]
     LeaseOutOfRange,
-    /// There are too many claims.
+    /// The service has reached its limit on the number of claims (locks held or waited for).
     #[error("the service has {CLAIMS_MAX} claims, which is the limit")]
     Full,
 }
@@ -159,15 +163,18 @@ pub enum Refusal {
 /// The lock service.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Locks {
-    /// All claims, by token. Later claims have greater ones. The timer of a claim has the same
-    /// number.
+    /// All claims, by fencing token. Later claims have greater tokens. The token is also the id of
+    /// the claim's timer.
     claims: BTreeMap<u64, Entry>,
-    /// Tokens of the claims to each lock. The first claim holds the lock.
+    /// For each lock name, the fencing tokens of the clients that hold or wait for that lock,
+    /// oldest first. The first token is that of the holder.
     queues: BTreeMap<String, BTreeSet<u64>>,
-    /// Token of each client's claim to a lock.
+    /// The fencing token of each claim (a client holds a lock or waits for it), by client and lock
+    /// name.
     clients: BTreeMap<(ClientId, String), u64>,
-    /// Claims that are first in their queues, and wait for the leases of an earlier timeline to
-    /// end.
+    /// Fencing tokens of the lock requests (claims) that are first in their queues but not granted
+    /// yet. They wait until all leases from before the cluster's restore, recovery or empty start
+    /// have ended.
     delayed: BTreeSet<u64>,
 }
 
@@ -218,7 +225,9 @@ impl Service for Locks {
         }
     }
 
-    /// Ends the delay of a claim, or its lease.
+    /// Handles the timer of the lock claim with the fencing token `token`. If the claim was waiting
+    /// out a delay, it gets the lock unless it must be delayed again. For any other claim the lease
+    /// has expired, and the claim ends.
     fn timer(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if self.delayed.contains(&token) {
             self.pass_to(token, context);
@@ -284,7 +293,8 @@ impl Locks {
         Ok(self.renew(token, context))
     }
 
-    /// Token of the claim that this client has to the lock.
+    /// Returns the fencing token with which the calling client holds or waits for the lock `name`,
+    /// if it does.
     fn find(&self, name: String, context: &QueryContext) -> Option<u64> {
         self.clients.get(&(context.client()?, name)).copied()
     }
@@ -298,7 +308,9 @@ impl Locks {
         self.is_first(token) && !self.delayed.contains(&token)
     }
 
-    /// Decides whether the first claim of a queue holds the lock, or waits for its timer.
+    /// Lets the claim `token`, the first in a lock's queue, hold the lock now, or sets a timer to
+    /// grant it later. It must wait while a holder from before a restore, recovery or empty start
+    /// may still rely on the lock.
     fn delay_or_admit(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if let Some(left) = delay(self.claims[&token].lease, context) {
             self.delayed.insert(token);
@@ -308,7 +320,9 @@ impl Locks {
         }
     }
 
-    /// Gives the lock to the first claim of a queue and notifies its client, as soon as possible.
+    /// Grants the lock to the claim (lock request) `token`, which is first in its queue, and
+    /// notifies its client. If a holder from before a restore, recovery or empty start may still
+    /// rely on the lock, the claim's timer does this later.
     fn pass_to(&mut self, token: u64, context: &mut Context<'_, Event>) {
         self.delay_or_admit(token, context);
         if let Reply::Held { token } = self.renew(token, context) {
@@ -317,7 +331,8 @@ impl Locks {
         }
     }
 
-    /// Begins the lease of the claim again if it holds the lock, and returns its state.
+    /// Restarts the lease of the claim (lock request) `token` if it holds the lock. Returns the
+    /// reply that says whether the claim holds the lock, waits or is delayed.
     fn renew(&self, token: u64, context: &mut Context<'_, Event>) -> Reply {
         if !self.holds(token) {
             return delay(self.claims[&token].lease, context).map_or(Reply::Waiting, |left| Reply::Delayed { left });
@@ -361,8 +376,9 @@ impl Locks {
     }
 }
 
-/// Time for which a claim with this lease cannot get a lock, because a holder of an earlier
-/// timeline may still rely on it.
+/// Remaining time for which no lock is granted with a lease of this length, or `None` if there is
+/// no delay. After the cluster was restored, recovered or started empty, a forgotten earlier holder
+/// may still rely on the lock.
 fn delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
     Some(context.timeline().earlier_leases_end(lease).since(context.now())).filter(|left| !left.is_zero())
 }

@@ -14,7 +14,8 @@ use super::*;
 
 const CLIENTS: usize = 5;
 const LEASE: Duration = LEASE_MIN;
-/// Time of the faults, and longest time in which every client must then get the lock twice.
+/// Duration of the phase with faults. It is also the time limit in which every client must get the
+/// lock twice afterwards.
 const PHASE: Duration = Duration::from_secs(20);
 
 /// Five clients compete for one lock. As long as there are faults, two of them must never rely on
@@ -42,7 +43,7 @@ struct Run {
     actors: Vec<Actor>,
     rng: SmallRng,
     seed: u64,
-    /// The last holder and its token.
+    /// The last holder of the lock, as (client number, fencing token).
     last: (usize, u64),
 }
 
@@ -50,13 +51,15 @@ struct Run {
 #[derive(Debug)]
 struct Actor {
     claim: Claim,
-    /// The request of the claim that is in flight.
+    /// Ticket of this simulated client's request to claim the lock, while that request is in
+    /// flight.
     asked: Option<Ticket>,
     /// The request that gives back the lock, if it is in flight.
     released: Option<Ticket>,
-    /// When it gives back the lock, by its own clock.
+    /// When this client will release the lock, by its own clock.
     leaves: Option<Instant>,
-    /// How often it has had the lock, and how often it has lost it.
+    /// Number of times that this client has held the lock. `lost` counts how often it has lost the
+    /// lock.
     rounds: u64,
     lost: u64,
 }
@@ -203,7 +206,8 @@ impl Actor {
         }
     }
 
-    /// Replaces the claim. The reply to a request of the old one is ignored.
+    /// Ends this simulated client's attempt to get and hold the lock, and prepares a new attempt. A
+    /// pending reply to the old attempt's request is ignored.
     fn end_round(&mut self) {
         (self.claim, self.asked, self.leaves) = (new_claim(), None, None);
     }

@@ -14,10 +14,10 @@ pub struct Row {
     pub(super) name: String,
     /// Replies per second.
     pub(super) rate: Spread,
-    /// Number of rounds with usable percentiles.
+    /// Number of rounds that passed all statistical checks, so that their percentiles are valid.
     pub(super) usable: usize,
     pub(super) rounds: usize,
-    /// Whether no round was usable, so that the percentiles are those of rounds that failed a check.
+    /// Whether every round failed a statistical check, so that the percentiles are uncertain.
     pub(super) uncertain: bool,
     /// Median of the p50 latencies of the usable rounds, or else of all rounds, in µs. The other
     /// percentiles follow the same rule.
@@ -45,7 +45,8 @@ pub struct Row {
     pub(super) single_core_trials: Vec<Trial>,
 }
 
-/// Returns all tables. `baselines` are those of [`Extras`](super::Extras).
+/// Returns all tables of the comparison. `baselines` are the reference processor times from
+/// [`Extras`](super::Extras).
 pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Table> {
     let mut tables = vec![service(rows)];
     tables.extend(class_table("system", rows.iter().map(|row| (row.name.clone(), &row.trials[..]))));
@@ -66,7 +67,7 @@ pub(super) fn doubts(rows: &[Row]) -> Option<String> {
     (!lines.is_empty()).then(|| format!("{UNCERTAIN}{lines}"))
 }
 
-/// Table of what clients observe.
+/// Table of the results that clients observe: throughput, latency, timeouts and retransmissions.
 fn service(rows: &[Row]) -> Table {
     let mut table = Table::new(&[
         "system",
@@ -176,7 +177,7 @@ fn unreplicated(rows: &[Row], value: fn(&Row) -> Option<Spread>) -> Option<f64> 
     rows.iter().find(|row| row.name.starts_with("unreplicated")).and_then(value).map(|it| it.median)
 }
 
-/// `value` as a multiple of `by`.
+/// Formats the median of `value` as a multiple of `by`, or a dash if either is missing.
 fn times(value: Option<Spread>, by: Option<f64>) -> String {
     value.zip(by).map_or_else(|| "-".to_owned(), |(value, by)| format!("{:.2}", value.median / by))
 }

@@ -33,7 +33,8 @@ impl Distribution {
         [p50_us, p99_us, max_us].map(|us| if count == 0 { "-".to_owned() } else { format!("{:.2}", us / 1e3) })
     }
 
-    /// Line for a chart: percentage of the repetitions over the time in ms that they took at most.
+    /// Returns the distribution as a chart line: x is a percentage of the repetitions, and y is the
+    /// time in ms that they took at most.
     pub(super) fn line(&self, name: String) -> Line {
         let (mut seen, mut points) = (0, Vec::new());
         for &(us, count) in &self.buckets {

@@ -26,7 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PACE: Duration = Duration::from_millis(5);
 /// Timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
-/// Number of status requests that ask a new leader about its election.
+/// Number of status requests that ask a new leader for the times of its election. The reply with
+/// the shortest round trip is used.
 const QUESTIONS: usize = 8;
 
 /// Failure text for a run that was asked to end.
@@ -40,7 +41,7 @@ pub(super) struct Group<'a> {
     events: &'a Events,
     clock: Clock,
     operator: Operator,
-    /// Elections won by each process at the last query, by node and incarnation.
+    /// Number of elections that each process had won at the last query, by (node id, incarnation).
     won: BTreeMap<(u32, u32), u64>,
 }
 
@@ -60,8 +61,9 @@ impl<'a> Group<'a> {
         Ok(Self { cluster, options, placement, events, clock, operator, won: BTreeMap::new() })
     }
 
-    /// Undoes the last fault and waits until the cluster is healthy: every node votes, knows the
-    /// leader and has caught up, and the aggregator is armed. Returns the leader.
+    /// Undoes the last fault, and waits until the cluster is healthy. Then every node votes, knows
+    /// the leader and has caught up, and the leader has set up the aggregator, if any. Returns the
+    /// leader's id.
     pub(super) fn heal(&mut self) -> Result<u16, Failure> {
         for node in self.cluster.nodes.values() {
             node.signal(libc::SIGCONT);
@@ -164,13 +166,15 @@ impl<'a> Group<'a> {
         FailoverPhases::new(&election, at, began, outage)
     }
 
-    /// Waits for this long, whatever else happens. Fails if this program is asked to end.
+    /// Waits for the full duration `how_long`, ignoring other events. Fails if this program is
+    /// asked to stop.
     pub(super) fn wait(&self, how_long: Duration) -> Result<(), Failure> {
         wait(self.events, self.clock, how_long)
     }
 }
 
-/// Waits for this long, whatever else happens. Fails if this program is asked to end.
+/// Waits for the full duration `how_long`, ignoring other events. Fails if this program is asked to
+/// stop.
 pub fn wait(events: &Events, clock: Clock, how_long: Duration) -> Result<(), Failure> {
     let deadline = clock.now() + how_long;
     while clock.now() < deadline {

@@ -37,7 +37,7 @@ impl Load {
         NodeCommand::Own(&app.name)
     }
 
-    /// Whether lost and repeated writes can be counted.
+    /// Whether this load can detect writes that were lost or executed twice.
     pub(super) fn counts(self) -> bool {
         matches!(self, Self::Increments(..))
     }
@@ -68,7 +68,7 @@ pub(super) struct Journal(Arc<Mutex<Entries>>);
 pub(super) struct Entries {
     pub(super) answered: Vec<Answered>,
     increments: Vec<Increment>,
-    /// The first reply that an increment cannot have.
+    /// Description of the first unexpected reply or error that an increment has got.
     wrong: Option<String>,
 }
 

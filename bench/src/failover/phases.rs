@@ -12,23 +12,23 @@ use serde::Serialize;
 pub(super) struct FailoverPhases {
     /// Why the new leader suspected the old one.
     pub(super) because: String,
-    /// From the fault to the suspicion.
+    /// Time from the fault until the new leader suspected that the old leader had failed.
     #[serde(rename = "detection_us", serialize_with = "serialize_us")]
     pub(super) detection: Duration,
-    /// From the suspicion to the won election.
+    /// Time from suspecting the old leader until the new leader won the election.
     #[serde(rename = "election_us", serialize_with = "serialize_us")]
     pub(super) election: Duration,
-    /// From the won election to the commit of the first entry of the term.
+    /// Time from winning the election until the first entry of the new term was committed.
     #[serde(rename = "first_commit_us", serialize_with = "serialize_us")]
     pub(super) first_commit: Duration,
-    /// From that commit to the first reply at a client.
+    /// Time from the new leader's first commit until a client got the first reply.
     #[serde(rename = "reply_us", serialize_with = "serialize_us")]
     pub(super) answer: Duration,
 }
 
 impl FailoverPhases {
-    /// Computes the phases from what the leader reports at `now`. `None` if it was elected before
-    /// `began`.
+    /// Computes the phases from the election times that the leader reports at `now`. Returns `None`
+    /// if that leader was elected before `began`, the start of the fault.
     pub(super) fn new(status: &ElectionStatus, now: Instant, began: Instant, outage: &Outage) -> Option<Self> {
         let at = |ago: Option<u64>| now.as_nanos().checked_sub(ago?).map(Instant::from_nanos);
         let elected = at(status.elected_ns_ago).filter(|elected| *elected > began)?;

@@ -46,7 +46,7 @@ pub(super) struct Repetition {
     pub(super) outage: Option<Outage>,
     /// Phases of the failover, if another node was elected.
     pub(super) phases: Option<FailoverPhases>,
-    /// Elections won beyond those that the fault justifies.
+    /// Number of elections won beyond the number that the fault justifies.
     pub(super) false_alarms: u64,
     /// Number of acknowledged increments.
     pub(super) acknowledged: u64,

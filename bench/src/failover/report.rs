@@ -28,14 +28,15 @@ pub(super) struct Row {
     pub(super) silence_before: Distribution,
     /// Slowest operation of each repetition.
     pub(super) slowest: Distribution,
-    /// Phases of `until_answered`, for the repetitions in which another node was elected.
+    /// Time until the leader's failure was detected, in the repetitions that elected another node.
+    /// This and the next three fields are the phases of `until_answered`.
     pub(super) detection: Distribution,
     pub(super) election: Distribution,
     pub(super) first_commit: Distribution,
     pub(super) answer: Distribution,
     /// Why new leaders suspected the old one, and how often.
     pub(super) because: BTreeMap<String, usize>,
-    /// Elections won without a reason.
+    /// Number of elections won beyond the number that the faults justify.
     pub(super) false_alarms: u64,
 }
 
@@ -46,7 +47,7 @@ pub struct Peer {
     pub name: String,
     /// Reason why there is no result.
     pub skipped: Option<&'static str>,
-    /// From the kill to the first reply to a write that was sent after it.
+    /// Time from killing the leader to the first reply to a write that was sent afterwards.
     pub until_answered: Distribution,
 }
 

@@ -55,7 +55,8 @@ impl Arrivals {
         Instant::from_nanos(self.next as u64)
     }
 
-    /// Mean gap between two operations of this part.
+    /// Mean time between two operations of this schedule, which may be one thread's part of the
+    /// load.
     pub fn mean_gap(&self) -> Duration {
         Duration::from_nanos(self.mean as u64)
     }

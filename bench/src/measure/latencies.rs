@@ -45,7 +45,7 @@ impl Latencies {
         self.record_times(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), 1);
     }
 
-    /// Adds a duration in nanoseconds so many `times`.
+    /// Records the duration `nanos`, in nanoseconds, `times` times.
     fn record_times(&mut self, nanos: u64, times: u64) {
         self.0.record_n(nanos, times).expect("the histogram grows as needed");
     }
@@ -89,8 +89,8 @@ impl Latencies {
     }
 }
 
-/// Equal durations in a row, which wait to be recorded together. The operations of a bundle begin
-/// and end at the same time.
+/// A run of equal durations that are recorded in the histogram together. Such runs are common,
+/// because operations that share one request (a bundle) begin and end at the same time.
 #[derive(Debug, Default)]
 pub(super) struct Run {
     nanos: u64,
@@ -98,7 +98,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Adds the time from `begin` to `end`. If it differs from the waiting ones, `latencies` gets those.
+    /// Adds the time from `begin` to `end` to the run. If that time differs from the run's
+    /// duration, first flushes the run to `latencies`.
     #[inline]
     pub(super) fn record(&mut self, begin: Instant, end: Instant, latencies: &mut Latencies) {
         let nanos = end.as_nanos().saturating_sub(begin.as_nanos());
@@ -108,7 +109,7 @@ impl Run {
         (self.nanos, self.times) = (nanos, self.times + 1);
     }
 
-    /// Moves the waiting durations to `latencies`.
+    /// Records the durations of this run in `latencies`, and empties the run.
     pub(super) fn flush(&mut self, latencies: &mut Latencies) {
         if self.times > 0 {
             latencies.record_times(self.nanos, std::mem::take(&mut self.times));

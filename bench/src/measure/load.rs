@@ -27,18 +27,18 @@ use crate::measure::arrivals::{Arrivals, Process};
 use crate::measure::latencies::{Latencies, Run};
 use crate::measure::samples::{Sample, Samples};
 
-/// Event that makes the next operation due.
+/// How operations are paced: by a schedule, or by the completion of earlier operations.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pace {
-    /// Open loop: the schedule.
+    /// Open loop: operations are due on a schedule, whether or not earlier operations have ended.
     Open {
         /// Distribution of the gaps between operations.
         process: Process,
         /// Operations per second, over all threads.
         rate: f64,
     },
-    /// Closed loop: the end of another operation.
+    /// Closed loop: an operation is due when an earlier operation of the same client has ended.
     Closed {
         /// Operations in flight per client.
         window: usize,
@@ -62,7 +62,7 @@ impl fmt::Display for Pace {
 /// Parameters of the load of one thread.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Event that makes operations due.
+    /// How operations are paced: in an open loop at a fixed rate, or in a closed loop.
     pub pace: Pace,
     /// Logical clients of this thread.
     pub clients: usize,
@@ -72,7 +72,7 @@ pub struct Plan {
     pub parts: usize,
     /// Time under load before measuring starts.
     pub warm_up: Duration,
-    /// Measured time.
+    /// Duration of the measurement, after the warm-up.
     pub duration: Duration,
     /// Number of operations after which this thread stops early.
     pub operations_max: Option<u64>,
@@ -83,9 +83,9 @@ pub struct Plan {
 /// An operation that is due.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Due {
-    /// Client that submits it.
+    /// Index of the logical client that submits the operation.
     pub client: usize,
-    /// Time since which it is due.
+    /// Time at which the operation became due.
     pub at: Instant,
 }
 
@@ -104,7 +104,7 @@ impl InFlight {
         Self { class, ..self }
     }
 
-    /// Time at which it was submitted to its client.
+    /// Time at which the operation was submitted to its client.
     pub fn sent(&self) -> Instant {
         self.sent
     }
@@ -124,11 +124,12 @@ pub enum End {
     Failed,
 }
 
-/// Maximum number of gaps between requests that a thread keeps for the arrivals check.
+/// Maximum number of gaps between requests that a thread keeps, for the statistical check of their
+/// distribution.
 pub const GAPS_MAX: usize = 1 << 16;
 
-/// Assumed gap between two datagrams of one batch, which get the same timestamp here. The arrivals
-/// check treats a gap of zero as nearly impossible.
+/// Assumed gap between two requests that are sent in one batch, and so get the same timestamp. The
+/// statistical check of the arrivals would treat a gap of zero as nearly impossible.
 const GAP_MIN: Duration = Duration::from_micros(1);
 
 /// Results of one thread.
@@ -157,14 +158,16 @@ pub struct Part {
     pub from_sent: Latencies,
     /// Delay between the due time and submission to the client.
     pub lag: Latencies,
-    /// Single latencies from the due time, in order.
+    /// Individual latencies, measured from the due time, in the order in which the operations
+    /// ended.
     pub samples: Samples,
     /// Gaps between consecutive requests of a client, as multiples of the expected mean. Open loop
     /// only.
     pub gaps: Vec<f64>,
 }
 
-/// Load of one thread. See the module documentation.
+/// The load of one generator thread. It decides when each logical client submits an operation, and
+/// records the results. See the module documentation.
 #[derive(Debug)]
 pub struct Load {
     plan: Plan,
@@ -179,7 +182,8 @@ pub struct Load {
     measured_from: Instant,
     measured_until: Instant,
     part: Part,
-    /// The latest values for the histograms of these names in `part`.
+    /// The latest run of equal latencies, not yet recorded in `part.from_due`. The next two fields
+    /// do the same for their histograms.
     from_due: Run,
     from_sent: Run,
     lag: Run,

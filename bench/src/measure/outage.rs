@@ -12,9 +12,9 @@ use serde::{Serialize, Serializer};
 /// Times of an operation that was answered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Answered {
-    /// Time at which it was first sent.
+    /// Time at which the operation was first sent.
     pub sent: Instant,
-    /// Time at which its reply arrived.
+    /// Time at which the operation's reply arrived.
     pub at: Instant,
 }
 
@@ -25,14 +25,14 @@ pub struct Fault {
     pub began: Instant,
     /// Time by which the fault had taken effect.
     pub done: Instant,
-    /// End of the load. A silence after this time says nothing.
+    /// End of the load. A period without replies after this time does not count as an outage.
     pub until: Instant,
 }
 
 /// Effect of a fault, as seen by clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Outage {
-    /// From the fault to the first reply to an operation that was sent after it.
+    /// Time from the fault to the first reply to an operation that was sent after the fault.
     #[serde(rename = "until_answered_us", serialize_with = "serialize_us")]
     pub until_answered: Duration,
     /// Longest period without a reply that ended after the fault began.

@@ -15,7 +15,8 @@ pub struct Sample {
     pub nanos: u64,
 }
 
-/// Every `stride`-th operation, in bounded memory. When it is full, every second sample is dropped.
+/// Latency samples of every `stride`-th operation, in bounded memory. When the buffer is full,
+/// every second sample is dropped and the stride doubles.
 #[derive(Debug)]
 pub struct Samples {
     kept: Vec<Sample>,

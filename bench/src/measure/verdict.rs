@@ -24,12 +24,13 @@ use crate::measure::load::{Pace, Part};
 use crate::measure::samples::{Sample, Samples};
 use crate::measure::statistics::{anderson_darling, dickey_fuller, interval, median, spearman};
 
-/// Number of gaps that the arrivals check tests. With very many gaps, the test would fail because
-/// of the clock's granularity.
+/// Number of gaps between requests whose distribution is tested. With very many gaps, the test
+/// would fail because of the clock's granularity.
 const GAPS_TESTED: usize = 500;
-/// Number of stretches whose medians are tested for stationarity.
+/// Number of consecutive slices into which a run's samples are divided. The slices' median
+/// latencies are tested for stationarity.
 const STRETCHES: usize = 200;
-/// Maximum ratio between the medians of the quarters.
+/// Maximum ratio between the highest and the lowest median latency of a run's four quarters.
 const DRIFT_MAX: f64 = 1.5;
 /// Maximum relative difference between replies and offered operations, in addition to chance.
 const RATE_TOLERANCE: f64 = 0.02;
@@ -41,7 +42,7 @@ const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 pub struct Demands {
     /// Quantile that the run is to measure.
     pub quantile: f64,
-    /// Maximum width of its confidence interval, relative to its value.
+    /// Maximum width of the quantile's confidence interval, relative to the quantile's value.
     pub width_max: f64,
 }
 
@@ -58,7 +59,7 @@ pub struct Check {
     pub name: &'static str,
     /// Whether the run passed the check.
     pub passed: bool,
-    /// Measured value and limit.
+    /// Text that states the measured value and the limit of the check.
     pub says: String,
 }
 
@@ -125,11 +126,12 @@ fn remedy(check: &str) -> &'static str {
 /// Merged measurements of all threads of a run.
 #[derive(Debug)]
 pub struct Measured {
-    /// Event that made operations due.
+    /// How operations were paced: in an open loop at a fixed rate, or in a closed loop.
     pub pace: Pace,
     /// Measured time in seconds.
     pub seconds: f64,
-    /// Sums of all counts and histograms. `samples` has the samples.
+    /// Sums of the counts and histograms of all threads. The individual samples are in the field
+    /// `samples` instead.
     pub total: Part,
     /// All samples, ordered by due time.
     pub samples: Vec<Sample>,

@@ -31,16 +31,17 @@ pub struct Rounds {
     nodes: usize,
     /// Replies per second in each round.
     rates: Vec<f64>,
-    /// Medians over the rounds.
+    /// Median utilization of each resource over the rounds.
     utilization: Utilization,
-    /// Medians over the rounds.
+    /// Median cost of an operation over the rounds.
     cost: Option<Cost>,
     /// Number of operations that timed out, were refused or failed, in all rounds.
     unanswered: u64,
     trials: Vec<Measurement>,
 }
 
-/// The rows of all systems. The first is that of the unreplicated server.
+/// The results of all systems, one row each. The first row is the unreplicated server, with which
+/// the others are compared.
 #[derive(Debug, Serialize)]
 pub struct Gains(Vec<Row>);
 
@@ -89,7 +90,8 @@ impl Row {
         self.rounds.nodes
     }
 
-    /// Median of the gains of all rounds.
+    /// The system's throughput as a multiple of the unreplicated server's, as the median over all
+    /// rounds.
     pub fn gain(&self) -> Option<f64> {
         self.gain.map(|gain| gain.median)
     }
@@ -124,7 +126,8 @@ impl Gains {
         self.0.iter().skip(1)
     }
 
-    /// Whether the gain of `row` rests on a rate that may be below the capacity of the nodes.
+    /// Whether the gain of `row` is unreliable, because its system or the unreplicated server may
+    /// not have been limited by its nodes.
     pub fn is_doubtful(&self, row: &Row) -> bool {
         self.0.iter().take(1).chain([row]).any(|row| row.limit.doubt().is_some())
     }
@@ -201,7 +204,7 @@ pub fn or_dash(cell: Option<String>) -> String {
     cell.unwrap_or_else(|| "-".to_owned())
 }
 
-/// The mark after a doubtful gain, or after its name.
+/// Returns the asterisk that follows an unreliable gain or its label, or an empty string.
 pub const fn doubt_mark(is_doubtful: bool) -> &'static str {
     if is_doubtful { " *" } else { "" }
 }

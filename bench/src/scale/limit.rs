@@ -5,16 +5,18 @@ use serde::Serialize;
 
 /// Utilization from which the load generator or the machine counts as saturated.
 const TESTBED_SATURATED: f64 = 0.9;
-/// Utilization from which the processor share or the link of a node counts as saturated. A node
-/// cannot save its share for a later period, so it loses some whenever it waits for another node.
+/// Utilization from which a node's CPU quota or link counts as saturated. A node cannot save its
+/// quota for a later period, so it loses some whenever it waits for another node.
 const NODE_SATURATED: f64 = 0.85;
 
-/// Used part of each resource, where 1 is all of it.
+/// Utilization of each resource, where 1 means fully used.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Utilization {
-    /// Processor time of the busiest node, relative to its share. `None` if nodes have no share.
+    /// Processor time of the busiest node, relative to its CPU quota. `None` if nodes have no
+    /// quota.
     pub processor: Option<f64>,
-    /// Traffic of the busiest link in its busier direction. `None` if links have no rate.
+    /// Traffic of the busiest link in its busier direction, relative to the link's bandwidth.
+    /// `None` if bandwidth is not limited.
     pub link: Option<f64>,
     /// Processor time of the load generator, relative to a core for each of its threads.
     pub generator: f64,
@@ -82,7 +84,8 @@ impl Limit {
         }
     }
 
-    /// Why this limit makes a rate doubtful, and what to do. `None` if a node was the limit.
+    /// If this limit makes the measured rate unreliable, returns the cause and a remedy. `None` if
+    /// a node's processor or link was the limit.
     pub(super) const fn doubt(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::Processor | Self::Link => None,

@@ -26,7 +26,7 @@ pub(super) struct Meter<'a> {
     clock: Clock,
 }
 
-/// The amounts that a run may use.
+/// The processor time and bandwidth that a run may use.
 #[derive(Clone, Copy, Debug)]
 struct Capacity {
     node: Resources,
@@ -44,11 +44,11 @@ pub(super) struct Reading {
     threads: BTreeMap<u32, Duration>,
     /// Bytes of each link in each direction.
     links: Vec<u64>,
-    /// Time of the cores of the nodes, and of those of the load.
+    /// Busy and total time of the nodes' cores, and of the load generator's cores.
     cores: [Ticks; 2],
 }
 
-/// Time of some cores, in the units of `/proc/stat`.
+/// Busy and total time of a set of cores, in the ticks of `/proc/stat`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Ticks {
     /// Time in which the cores ran any program, or were taken by the host of a virtual machine.
@@ -76,7 +76,8 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// Utilization between two readings. The `threads` of the load kept `generator_cores` busy.
+    /// Returns the utilization between two readings. The load generator had `threads` threads,
+    /// which together kept `generator_cores` cores busy.
     pub(super) fn between(&self, before: &Reading, after: &Reading, generator_cores: f64, threads: u64) -> Utilization {
         self.capacity.utilization(before, after, generator_cores, threads)
     }

@@ -81,9 +81,9 @@ pub struct Args {
     placement: PlacementArgs,
 }
 
-/// A result in all its forms.
+/// The result of `bench scale`, as text, JSON and chart.
 pub struct Report {
-    /// Name of its files, without the extension.
+    /// Name of the report's files, without the extension.
     pub name: &'static str,
     /// Text for the terminal.
     pub text: String,
@@ -117,7 +117,7 @@ pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Measures `experiment` as it is.
+/// Runs `experiment` itself, without variants, and returns its report.
 pub fn run_one(experiment: &Experiment, events: &Events) -> Result<Report, Failure> {
     experiment.check()?;
     let gains = experiment.run(events)?;

@@ -15,7 +15,8 @@ use std::process::Command;
 use hovercraft_platform::network::enter_namespace;
 use hovercraft_program::output::Failure;
 
-/// Name of the interface in each namespace. In that of the switch it is the bridge.
+/// Name of the network interface in each namespace. In the switch's namespace, this interface is
+/// the bridge.
 pub(super) const INTERFACE: &str = "eth0";
 /// Address of the bridge, which the load and the aggregator use.
 pub(super) const SWITCH: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 100);
@@ -25,13 +26,15 @@ const BURST_MIN: u32 = 16 << 10;
 /// Length of the queue of a link, as a multiple of its burst: 400 KiB at 100 Mbit/s.
 const QUEUE_BURSTS: u32 = 25;
 
-/// The network of one cluster.
+/// The virtual network of one cluster: a namespace for each node, and one for the switch that
+/// connects them.
 ///
-/// While it exists, the thread that created it is in the namespace of the switch. So are the
+/// While the network exists, the thread that created it is in the switch's namespace. So are the
 /// threads and processes that this thread starts.
 #[derive(Debug)]
 pub(super) struct Network {
-    /// The namespace to which the thread returns.
+    /// The original namespace of the creating thread, to which the thread returns when the network
+    /// is dropped.
     home: Namespace,
     nodes: BTreeMap<u16, Namespace>,
     _bound_to_thread: PhantomData<*const ()>,

@@ -1,12 +1,12 @@
-//! The size of the small machine that each node gets.
+//! The limits on processor time and bandwidth that each node gets.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
 use serde::Serialize;
 
-/// Permitted shares, in percent of a core. The kernel accepts no quota below 1 ms, which is 10 % of
-/// the period of a cgroup.
+/// Permitted CPU quotas of a node, in percent of a core. The kernel accepts no quota below 1 ms,
+/// which is 10 % of the period of a cgroup.
 const CPU_PERCENT: RangeInclusive<u32> = 10..=1600;
 /// Permitted rates of a link, in Mbit/s.
 const LINK_MBIT: RangeInclusive<u32> = 1..=10_000;

@@ -1,4 +1,5 @@
-//! A cluster of small machines on this machine.
+//! A cluster on this machine in which each node has limited resources, like a small separate
+//! machine.
 
 use std::path::Path;
 
@@ -51,8 +52,8 @@ impl Testbed {
         })
     }
 
-    /// Starts a cluster, and writes the records of the workload. Only then it limits the processor
-    /// time of the nodes, so that neither step is slowed down.
+    /// Starts a cluster, and writes the records of the workload. Only then does it limit the
+    /// processor time of the nodes, so that neither step is slowed down.
     pub(super) fn start(
         group: GroupArgs,
         resources: Resources,

@@ -1,4 +1,5 @@
-//! `hovercraft bench compare`, with the cost of the machine itself and with other systems.
+//! `hovercraft bench compare`, extended with the baseline costs of the machine and with
+//! measurements of Redis and etcd.
 
 use std::process::ExitCode;
 use std::time::Duration;

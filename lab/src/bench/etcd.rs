@@ -14,7 +14,8 @@ use super::tcp::RequestProtocol;
 
 /// Number of members.
 pub(super) const MEMBERS: usize = 3;
-/// Maximum size of a member's file in bytes. The default of 2 GiB is too small for `bench state`.
+/// Maximum size of an etcd member's database file in bytes. The default of 2 GiB is too small for
+/// `bench state`.
 const QUOTA: u64 = 16 << 30;
 
 /// Heartbeat interval and election timeout of etcd, in milliseconds.

@@ -23,7 +23,8 @@ use super::tcp::RequestProtocol;
 /// Timeout of a write, after which the next one is tried. A write in flight to the dead leader
 /// would otherwise block for seconds.
 const ATTEMPT: Duration = Duration::from_millis(50);
-/// Writers per member, each with one write at a time: together they begin one about every 3 ms.
+/// Number of writers per etcd member, each with one write in flight. Together they start a write
+/// about every 3 ms.
 const CLIENTS_PER_MEMBER: usize = 8;
 /// Duration of the load before the leader is killed.
 const BEFORE: Duration = Duration::from_millis(200);

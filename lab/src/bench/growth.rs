@@ -3,7 +3,8 @@
 
 use hovercraft_bench::measure::statistics::median;
 
-/// Number of stretches whose maxima are compared.
+/// Number of consecutive intervals into which a series is divided. Growth is estimated from their
+/// maxima.
 const STRETCHES: usize = 8;
 
 /// Growth of a quantity from the first to the last of these points (time, value), relative to its

@@ -1,8 +1,8 @@
-//! The command `bench` of the program `hovercraft`: that of every program, and the benchmarks that
-//! only this project runs. These measure the machine itself, other systems, long runs, a large
-//! state, and the experiments of the paper.
+//! The command `bench` of the program `hovercraft`: the standard benchmarks, plus those that only
+//! this project runs. The additional benchmarks measure the machine itself, other systems, long
+//! runs, a large state, and the experiments of the paper.
 //!
-//! The public modules serve the workloads of that program, and `hovercraft redis bench`.
+//! The public modules are used by the workloads of that program, and by `hovercraft redis bench`.
 
 mod compare;
 mod etcd;

@@ -82,7 +82,8 @@ pub struct Operations {
     mix: Mix,
     keys: Keys,
     rng: SmallRng,
-    /// New records get every `step`-th number, so that no two streams create the same record.
+    /// Number of the first record that this stream inserts. Its further records follow at intervals
+    /// of `step`, so that no two streams create the same record.
     first_new: u64,
     step: u64,
     inserted: u64,

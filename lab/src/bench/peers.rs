@@ -125,7 +125,8 @@ impl Bench<'_> {
         self.measure(name, &etcd.servers(), (&mut puts, 1), &etcd.members)
     }
 
-    /// Measures servers that get so many `writes` in each request of the `dialogue`.
+    /// Runs a closed loop against `servers`, and measures the rate, latency and processor time.
+    /// Each request of `dialogue` counts as `writes` writes.
     fn measure(
         &self,
         name: &str,
@@ -166,7 +167,8 @@ impl Bench<'_> {
     }
 }
 
-/// Requests to Redis: so many `sets`, followed by WAIT if the server has replicas.
+/// Generator of Redis requests. Each request has `sets` SET commands, followed by WAIT if the
+/// server has replicas.
 struct Resp<'a> {
     sets: usize,
     waits: bool,

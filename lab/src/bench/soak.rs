@@ -41,10 +41,11 @@ const LINE_MIN: Duration = Duration::from_secs(10);
 const CLIENTS: usize = 8;
 /// Timeout of an operation, which then counts as lost. It is longer than any recovery of a cluster.
 const GIVE_UP: Duration = Duration::from_secs(10);
-/// A longer gap between two steps of this program means that it was stopped, not that it was slow.
+/// Time between two progress checks above which this program counts as having been suspended,
+/// rather than slow.
 const STOPPED: Duration = Duration::from_secs(1);
-/// How many times the node must have written the size of its disk usage in the second half of the
-/// run. With less, growth is normal and proves nothing.
+/// Minimum amount that a node must write in the second half of the run, as a multiple of its disk
+/// usage. With less, growth is normal and proves nothing.
 const ROUNDS_MIN: f64 = 5.0;
 /// Maximum growth of memory and disk usage in the second half of the run, as a share of their size.
 const GROWTH_MAX: f64 = 0.1;
@@ -105,7 +106,8 @@ struct Sample {
     usable: bool,
     /// Operations that were due and have no reply that confirms their execution.
     lost: u64,
-    /// How long this program was stopped in the interval. Lost operations then do not count.
+    /// Seconds for which this program was suspended during the interval. If that is above 0, the
+    /// interval's lost operations do not count.
     stopped_s: f64,
     /// The highest term that a leader reported; 0 without a leader.
     term: u64,

@@ -45,7 +45,7 @@ const VALUE_LEN: usize = 1000;
 const KEY_LEN: usize = 16;
 /// Number of records in the small state, whose restarts are compared with those of the large one.
 const SMALL: u64 = 40_000;
-/// Number of records that the hot writes go to.
+/// Number of records in the small key set that the `hot writes` measurement writes to.
 const HOT: u64 = 10_000;
 /// Number of clients.
 const CLIENTS: u64 = 64;
@@ -140,7 +140,7 @@ impl Args {
         self.size_mb * 1_000_000 / VALUE_LEN as u64
     }
 
-    /// Writes of this workload to so many records.
+    /// Returns the options for a load in which `workload` writes to `records` records.
     fn load(&self, workload: &str, records: u64) -> LoadArgs {
         let mut operations = WorkloadOptions::DEFAULT.with_value_size(VALUE_LEN);
         operations.records = records;
@@ -311,7 +311,7 @@ impl Run<'_> {
     }
 
     /// Calls `work` under an open loop of uniform writes. Returns the writes that have ended, and
-    /// the rate of the answered ones with a note.
+    /// (answered writes per second, a note for the report).
     fn under_load(
         &self,
         system: &mut System,
@@ -487,7 +487,8 @@ fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// Fails if a load has ended for another reason than its [`Until`].
+/// Fails if a load has ended with an error. Being stopped by its [`Until`] observer is not an
+/// error.
 fn unless_given_up<T>(result: Result<T, GeneratorError>) -> Result<(), Failure> {
     match result {
         Ok(_) | Err(GeneratorError::GivenUp) => Ok(()),
@@ -528,7 +529,7 @@ impl Requests for Recorded {
     }
 }
 
-/// An observer that ends a load when `is_over` accepts the number of answered operations.
+/// An observer that ends a load once `is_over` returns true for the number of answered operations.
 struct Until<F> {
     is_over: F,
     answered: u64,

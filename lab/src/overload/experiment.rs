@@ -20,28 +20,30 @@ use simulator::registers::Request;
 use simulator::streams::stream;
 use simulator::{Flight, Party, Registers, World, bundles};
 
-/// Position of the operation's number in the body of a request.
+/// Byte offset of the operation's number in the body of a request.
 const NUMBER_AT: usize = SHORT - 8;
 
 /// Number of clients that open their sessions at the same time.
 const OPENED_AT_ONCE: usize = 32;
 
-/// Number of successive intervals with prompt replies that end a recovery.
+/// Number of consecutive intervals with prompt replies after which the cluster counts as recovered
+/// from an overload.
 const NORMAL_INTERVALS: usize = 3;
 
 /// Decides when the clients of a flow submit operations.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Pace {
-    /// An open loop with so many operations per second in all, each from a random client.
+    /// An open loop with this total number of operations per second, each from a random client.
     Rate(f64),
-    /// A closed loop with so many unfinished operations in all, spread evenly over the clients.
+    /// A closed loop with this total number of operations in flight, spread evenly over the
+    /// clients.
     InFlight(usize),
 }
 
-/// Equal requests of some clients.
+/// A stream of requests of one kind and size, sent by a range of clients.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Flow {
-    /// The clients. They may take part in other flows too.
+    /// Numbers of the clients that send this flow. They may take part in other flows too.
     pub clients: Range<usize>,
     /// Whether the requests read or write.
     pub kind: Kind,
@@ -60,7 +62,7 @@ pub struct Experiment {
     rng: SmallRng,
     /// All operations in the order of their submission. The network notes when each is first sent.
     operations: Rc<RefCell<Vec<Operation>>>,
-    /// Numbers of the unfinished operations, for each client.
+    /// For each client, its unfinished operations: the index in `operations`, by ticket.
     unfinished: Vec<BTreeMap<Ticket, usize>>,
     first_term: Term,
 }
@@ -104,19 +106,19 @@ impl Experiment {
         new
     }
 
-    /// Returns the world.
+    /// Returns the simulated world: the cluster, its clients and the network.
     pub fn world(&self) -> &World {
         &self.world
     }
 
-    /// Returns the world, for example to inject a fault. [`World::heal`] would end the record of
-    /// the times at which operations are sent.
+    /// Returns the simulated world, for example to inject a fault. Calling [`World::heal`] would
+    /// stop the recording of the times at which operations are sent.
     pub fn world_mut(&mut self) -> &mut World {
         &mut self.world
     }
 
-    /// Lets the clients send these flows for a time, and returns that span. A flow continues the
-    /// one that had its position in the previous call.
+    /// Lets the clients send `flows` for `time`, and returns that span. Each flow continues the
+    /// flow that had the same index in the previous call.
     pub fn offer(&mut self, flows: &[Flow], time: Duration) -> Range<Instant> {
         let span = self.world.now()..self.world.now() + time;
         let mut due: Vec<Instant> = flows.iter().enumerate().map(|(at, flow)| self.begin(at, flow)).collect();
@@ -136,8 +138,8 @@ impl Experiment {
         span
     }
 
-    /// Offers `flow` until all nodes have the entries that any had 100 ms before. Returns whether
-    /// that happens within `limit`.
+    /// Offers `flow` until every node has the log entries that the most advanced node had 100 ms
+    /// earlier. Returns whether that happens within `limit`.
     pub fn catch_up(&mut self, flow: &Flow, limit: Duration) -> bool {
         let ends = |world: &World| {
             Vec::from_iter((1..=world.hosts()).filter_map(|id| Some(world.node(id)?.consensus().log().last())))
@@ -181,14 +183,15 @@ impl Experiment {
         Some(recovery)
     }
 
-    /// Returns the statistics of the flow at this position during a span.
+    /// Returns the statistics during `span` for the flow with the index `flow`.
     pub fn measure(&self, span: &Range<Instant>, flow: usize) -> Measurement {
         let operations = self.operations.borrow();
         Measurement::new(operations.iter().filter(|operation| operation.flow as usize == flow), span, self.world.now())
     }
 
-    /// Describes an operation that has ended as not executed although a copy of it was sent. Only a
-    /// client without a session may do that, after a DROP.
+    /// Describes an operation that was reported as not executed although its request had been sent,
+    /// if there is one. Only a client without a session may report that, after a DROP packet has
+    /// refused the request.
     pub fn sent_but_not_executed(&self) -> Option<String> {
         let operations = self.operations.borrow();
         let refused = outcome_name(&Outcome::NotExecuted(NotExecuted::NeverSent));
@@ -213,7 +216,8 @@ impl Experiment {
         nodes.map(|node| node.consensus().term()).max().unwrap_or(0)
     }
 
-    /// Fills a closed loop. Returns the time of the first operation of an open one.
+    /// Starts the flow with index `at`. For a closed loop, fills the clients' windows. For an open
+    /// loop, returns the time of the first operation.
     fn begin(&mut self, at: usize, flow: &Flow) -> Instant {
         if let Pace::InFlight(total) = flow.pace {
             for (place, client) in flow.clients.clone().enumerate().take(total) {
@@ -233,7 +237,8 @@ impl Experiment {
         self.world.now() + Duration::from_secs_f64(2.0 * self.rng.random::<f64>() / rate)
     }
 
-    /// Lets a client with bundles send what it has got. Any other client has sent each operation at once.
+    /// Makes a client that bundles operations into one request send its queued operations. A client
+    /// without bundles has already sent each operation.
     fn end_turn(&mut self, client: usize) {
         if self.has_bundles() {
             self.world.drive_client(client);

@@ -10,14 +10,15 @@ use r2p2::Instant;
 /// The outcome of an answered operation.
 pub(super) const OK: &str = "ok";
 
-/// One operation of an experiment. A time that has not come is `FAR_FUTURE`.
+/// The record of one operation of an experiment. The time of an event that has not happened yet is
+/// `FAR_FUTURE`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Operation {
     pub(super) client: u32,
-    /// Position of its flow among those that were offered.
+    /// Index of the operation's flow in the list of offered flows.
     pub(super) flow: u32,
     pub(super) submitted: Instant,
-    /// Time at which the first packet of the first copy left the client.
+    /// Time at which the first packet of the request's first transmission left the client.
     pub(super) sent: Instant,
     pub(super) ended: Instant,
     pub(super) outcome: &'static str,
@@ -36,7 +37,8 @@ pub struct Measurement {
 }
 
 impl Measurement {
-    /// Evaluates operations. Those that have not ended count as if they did `now`.
+    /// Computes the statistics of `operations` during `span`. An unfinished operation counts as if
+    /// it ended at `now`.
     pub(super) fn new<'a>(
         operations: impl Iterator<Item = &'a Operation>,
         span: &Range<Instant>,

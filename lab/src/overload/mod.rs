@@ -21,13 +21,14 @@ use simulator::WorldConfig;
 /// Length of the shortest request of an experiment, in bytes.
 pub const SHORT: usize = 32;
 
-/// Share of the peak that clients offer after an overload.
+/// Load that clients offer after an overload, as a share of the cluster's peak goodput.
 const CALM_LOAD: f64 = 0.5;
 
 /// Time after which a trial stops waiting for the recovery.
 const RECOVERY_MAX: Duration = Duration::from_secs(8);
 
-/// A cluster with a capacity, and the requests of its clients.
+/// Parameters of an overload experiment: a simulated cluster with limited capacity, and the
+/// requests of its clients.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// Nodes, clients and links. `network.processing` is the processor time for each batch.
@@ -51,9 +52,11 @@ pub struct Setup {
 /// The results of one [trial](Setup::trial).
 #[derive(Clone, Debug)]
 pub struct Trial {
-    /// The load after the clients have had time to adapt to it.
+    /// Statistics under the offered load, measured after the clients have had time to adapt to that
+    /// load.
     pub loaded: Measurement,
-    /// Time from the end of the load until half the peak was served promptly; `None` after 8 s.
+    /// Time from the end of the overload until the cluster served half its peak rate promptly.
+    /// `None` if that took more than 8 s.
     pub recovery: Option<Duration>,
     /// Number of terms that began during the trial.
     pub elections: u64,
@@ -62,8 +65,8 @@ pub struct Trial {
 }
 
 impl Setup {
-    /// Returns three nodes and so many clients on a fast network. The clients send short writes, each
-    /// in a request of its own as in the paper, and no checker runs.
+    /// Returns a setup with three nodes and `clients` clients on a fast network. The clients send
+    /// short writes, each in its own request as in the paper. No invariant checker runs.
     pub fn new(seed: u64, clients: usize, service_time: Duration) -> Self {
         let mut world = WorldConfig { clients, checks: false, read_at_once: 64, ..WorldConfig::new(seed, 3) };
         world.client = ClientConfig::default();
@@ -81,7 +84,8 @@ impl Setup {
         }
     }
 
-    /// Returns the same setup with the defaults of real clients: bundles, and direct reads under load.
+    /// Returns this setup with the defaults of real clients. They bundle several operations into
+    /// one request, and under load they send reads directly to one node.
     #[must_use]
     pub fn as_shipped(mut self) -> Self {
         let client = &mut self.world.client;
@@ -110,7 +114,8 @@ impl Setup {
         TARGET_DELAY * 5 + self.idle_latency(self.len) * 4
     }
 
-    /// Measures up to 16 patient clients that keep `in_flight` operations in flight together.
+    /// Measures a closed loop in which up to 16 clients, with the default timeout, together keep
+    /// `in_flight` operations in flight.
     pub fn closed_loop(&self, in_flight: usize) -> Measurement {
         let mut setup = self.clone();
         setup.world.clients = setup.world.clients.min(16);

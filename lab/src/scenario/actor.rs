@@ -9,11 +9,11 @@ use super::{TIMEOUT, give_up};
 use simulator::World;
 use simulator::registers::{Request, decode_reply};
 
-/// An operation that a client of a scenario can submit: a request of the registers, or any
-/// bytes with their kind.
+/// An operation that a client of a scenario can submit: a request to the test service `Registers`,
+/// or arbitrary bytes with their kind.
 pub trait Operation {
-    /// Returns whether the client considers it a read or a write. The service classifies the
-    /// request itself.
+    /// Returns whether the client treats this operation as a read or as a write. The service
+    /// classifies the request independently.
     fn kind(&self) -> Kind;
 
     /// Returns the request's bytes.
@@ -62,7 +62,7 @@ impl<'a> ClientHandle<'a> {
         (0..count).map(|_| self.world.submit(self.number, operation.kind(), operation.body())).collect()
     }
 
-    /// Submits operations in one turn, so that they may share a bundle.
+    /// Submits several operations at once, so that the client may bundle them into one request.
     pub fn begin_together(&mut self, operations: impl IntoIterator<Item = impl Operation>) -> Vec<Ticket> {
         self.world.submit_together(self.number, operations.into_iter().map(|one| (one.kind(), one.body())))
     }
@@ -77,11 +77,11 @@ impl<'a> ClientHandle<'a> {
         self.world.cancel(self.number, ticket);
     }
 
-    /// Waits until `count` operations have ended, not counting those returned before. Returns their
-    /// completions in the order in which they ended.
+    /// Waits until `count` more operations have ended. Returns their completions in the order in
+    /// which they ended. Completions that an earlier call has returned do not count.
     ///
     /// # Panics
-    /// If they do not end within [`TIMEOUT`].
+    /// If the operations do not end within [`TIMEOUT`].
     #[track_caller]
     pub fn end(&mut self, count: usize) -> Vec<Completion> {
         self.end_within(TIMEOUT, count)
@@ -123,7 +123,8 @@ impl<'a> ClientHandle<'a> {
         }
     }
 
-    /// Waits for the reply to the only operation, and returns the number in it.
+    /// Waits for the reply to the client's only outstanding operation, and returns the number in
+    /// that reply.
     ///
     /// # Panics
     /// If the operation is not answered within `limit`.
@@ -142,7 +143,8 @@ impl<'a> ClientHandle<'a> {
         self.answer_within(limit)
     }
 
-    /// Waits until `count` operations are answered, and returns the numbers in ascending order.
+    /// Waits until `count` operations are answered, and returns the numbers in their replies, in
+    /// ascending order.
     ///
     /// # Panics
     /// If an operation is not answered.

@@ -71,16 +71,17 @@ pub struct Setup {
     config: WorldConfig,
 }
 
-/// Interval between two attempts of an operator.
+/// Interval between two attempts of an operator's command in `Scenario::repeat`.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(1);
 
-/// A running scenario. See the module.
+/// A running scripted test: a simulated `World` with helper methods for scripts. See the module
+/// documentation.
 #[derive(Debug)]
 pub struct Scenario {
     world: World,
     /// Source of the parameters that the scenario draws.
     rng: SmallRng,
-    /// The first leader for which the scenario has waited, and its term.
+    /// Id and term of the first leader for which the scenario has waited.
     first: Option<(u16, Term)>,
 }
 
@@ -97,8 +98,8 @@ impl Setup {
         self
     }
 
-    /// Makes clients send every request only once and wait without a limit. So retransmissions
-    /// cannot hide a message that the nodes failed to send or repeat.
+    /// Makes clients send every request only once, and wait for hours. Their retransmissions then
+    /// cannot hide a message that the nodes failed to send or retransmit.
     pub fn patient_clients(self) -> Self {
         self.with(|config| {
             let hour = Duration::from_secs(3600);
@@ -142,7 +143,7 @@ impl Scenario {
         Self { rng: stream(world.config().seed, "scenario", 2), world, first: None }
     }
 
-    /// Configures a scenario with so many nodes. Their Raft clocks tick every millisecond, which
+    /// Configures a scenario with `nodes` nodes. Their Raft clocks tick every millisecond, which
     /// keeps elections short.
     pub fn cluster(nodes: u16) -> Setup {
         let mut config = WorldConfig::new(1, nodes);
@@ -150,12 +151,13 @@ impl Scenario {
         Setup { config }
     }
 
-    /// Returns the random numbers for the parameters of the scenario. They follow from its seed.
+    /// Returns the random number generator for the scenario's parameters. It is derived from the
+    /// scenario's seed.
     pub fn rng(&mut self) -> &mut SmallRng {
         &mut self.rng
     }
 
-    /// Returns true in this share of the calls.
+    /// Returns true with the probability `share`.
     pub fn chance(&mut self, share: f64) -> bool {
         self.rng.random_bool(share)
     }
@@ -260,7 +262,8 @@ impl Scenario {
         Rule::add(&mut self.world, what, true)
     }
 
-    /// Counts such datagrams without affecting them.
+    /// Counts the datagrams of the kinds in `what`, without affecting them. Kinds are named as for
+    /// `lose`.
     pub fn watch(&mut self, what: &'static str) -> Rule {
         Rule::add(&mut self.world, what, false).passing()
     }

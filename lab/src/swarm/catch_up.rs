@@ -33,29 +33,33 @@ use simulator::swarm::random::Draw;
 use simulator::swarm::{Options, Verdict};
 use simulator::{NetworkConfig, Party, World, WorldConfig};
 
-/// Share of the runs with this phase.
+/// Share of the randomized simulation runs that include the catch-up phase.
 const SHARE: f64 = 0.1;
 /// Number of writes that the client has in flight.
 const PIPELINE: usize = 10;
 /// Maximum number of missed writes.
 const WRITES_MAX: usize = 1_500;
-/// Number of entries that a durable node keeps in memory. It reads older ones from its journal.
+/// Number of entries that a durable node keeps in memory. It reads older entries from its journal
+/// (write-ahead log).
 const RETAINED: usize = 400;
-/// Number of entries that a node keeps if the follower is to need a snapshot.
+/// Number of entries that a node keeps in runs where the follower must catch up from a snapshot.
 const RETAINED_BEFORE_SNAPSHOT: usize = 50;
-/// Bytes of a piece that each datagram carries at least.
+/// Minimum payload of a datagram in bytes, used to estimate how many datagrams a piece of a
+/// transfer takes.
 const PAYLOAD_MIN: usize = 1_200;
-/// Bytes that a transfer has in flight at first (protocol.md §7.2).
+/// Initial window of a catch-up transfer: the bytes that it has in flight at first (protocol.md
+/// §7.2).
 const FIRST_WINDOW: f64 = 65_536.0;
-/// Round trips besides those of the transfer: a proof, a PeerHello, a heartbeat, the search for
-/// the end of the log, the offer of a snapshot, and the last piece.
+/// Number of round trips that a catch-up needs in addition to the data transfer. They are a proof,
+/// a PeerHello, a heartbeat, the search for the end of the log, the offer of a snapshot, and the
+/// last piece.
 const PREPARATIONS: f64 = 6.0;
 /// Time until the transfer begins: a follower retransmits its PeerHello after 100 ms, and a
 /// heartbeat follows.
 const BEGUN_WITHIN: Duration = Duration::from_millis(110);
 /// Longest pause after a lost Append or a fetch without a reply.
 const RETRIED_WITHIN: Duration = Duration::from_millis(256);
-/// Log time after which the nodes hash their states again.
+/// Interval, in log time, at which the nodes hash their replicated state.
 const HASHED_EVERY: Duration = Duration::from_millis(250);
 /// Factor by which a transfer may be slower than its window and its link permit.
 const SLACK: f64 = 1.25;
@@ -65,20 +69,21 @@ const STALLED_AFTER: Duration = Duration::from_secs(20);
 /// The data that a follower lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Missed {
-    /// Entries with their bodies.
+    /// The follower lacks log entries and their request bodies.
     Entries,
-    /// The bodies of entries that it has received.
+    /// The follower has received the log entries, but lacks their request bodies.
     Bodies,
-    /// Entries that the leader has replaced by a snapshot.
+    /// The follower lacks entries that the leader has already replaced with a snapshot.
     Snapshot,
 }
 
-/// The options of the phase. Mode, disks, multicast and seals are those of the run.
+/// Options of the catch-up phase, in which a follower misses data and then catches up. The
+/// replication mode, disks, multicast and packet encryption are those of the enclosing run.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct CatchUp {
     /// The kind of data that the follower lacks.
     pub missed: Missed,
-    /// Amount of that data in bytes.
+    /// Amount of data that the follower misses, in bytes.
     pub bytes: usize,
     /// Length of a write in bytes.
     pub len: usize,
@@ -105,7 +110,8 @@ impl CatchUp {
         })
     }
 
-    /// Executes the phase. Its world stays in `slot`, also after a panic.
+    /// Executes the catch-up phase. Its simulated world is stored in `slot`, so that it remains
+    /// available even after a panic.
     pub(super) fn run(
         &self,
         options: &Options,
@@ -196,8 +202,8 @@ impl CatchUp {
         Ok(())
     }
 
-    /// Lets the follower miss its data. Returns the number of the pieces that it will get, and their
-    /// length in bytes.
+    /// Makes the follower miss data while the client writes. Returns the number of pieces in which
+    /// the follower will receive that data, and the length of a piece in bytes.
     fn miss(&self, world: &mut World, leader: u16, follower: u16) -> Result<(usize, usize)> {
         let me = Party::Node(follower);
         match self.missed {
@@ -232,10 +238,10 @@ impl CatchUp {
         Ok(pieces)
     }
 
-    /// Returns how many of `count` pieces of `len` bytes may be sent again.
+    /// Returns how many of `count` pieces of `len` bytes may be retransmitted.
     ///
-    /// A lost datagram loses its whole piece. A follower that asks for its data also repeats its first
-    /// window, until a timeout that doubles from `retry_min` exceeds the round trip.
+    /// A lost datagram loses its whole piece. A follower that pulls its data also requests its
+    /// first window again, until a timeout that doubles from `retry_min` exceeds the round trip.
     fn repeated(&self, count: usize, len: usize, retry_min: Duration) -> usize {
         let lost = self.loss * (count * len.div_ceil(PAYLOAD_MIN)) as f64;
         let asks = self.missed != Missed::Entries || self.len > PIECE_LEN;
@@ -243,11 +249,11 @@ impl CatchUp {
         (lost + timeouts * FIRST_WINDOW / len as f64).ceil() as usize
     }
 
-    /// Returns the time in which a follower must receive so many bytes.
+    /// Returns the time limit for a follower to catch up on `bytes` bytes.
     ///
-    /// The window doubles with each round trip, until the link is full. After a loss a small window
-    /// grows by an eighth of the first one in each round trip, so `n` round trips carry `n² / 16`
-    /// first windows.
+    /// The window doubles with each round trip, until the link is full. After a loss, a small
+    /// window grows by an eighth of the initial window per round trip. So `n` round trips carry `n²
+    /// / 16` initial windows.
     fn time_max(&self, bytes: usize) -> Duration {
         let windows = bytes as f64 / FIRST_WINDOW;
         let growth = if self.loss > 0.0 { 4.0 * windows.sqrt() } else { (1.0 + windows).log2() };
@@ -289,7 +295,8 @@ fn write(world: &mut World, count: usize, len: usize) -> Result {
     Ok(())
 }
 
-/// A service that accepts any write, and whose state is so many bytes that never change.
+/// A test service that accepts any write. Its state never changes, and has the given number of
+/// bytes.
 struct Ballast(usize);
 
 impl StateMachine for Ballast {

@@ -1,18 +1,19 @@
-//! The service of the phase of [timelines](super::timelines), and the audit of what its clients
-//! learn.
+//! The service for the [timelines](super::timelines) phase, and the audit of the replies that its
+//! clients get. A timeline is the part of a log that one cluster has written; a restore or a
+//! recovery begins a new one.
 //!
-//! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the receipts of the
-//! clients with the lists of backups and replicas. It checks the promises of protocol.md §3.7:
+//! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the receipts of
+//! the clients with the lists of backups and replicas. It checks the promises of protocol.md §3.7:
 //!
-//! - A restored timeline begins with the list of its backup. A recovered one begins with each
-//!   acknowledged write that its survivor had.
-//! - Behind that, a timeline has exactly the writes that it has acknowledged. So no write of a
+//! - A restored timeline begins with the list of its backup. A recovered timeline begins with each
+//!   acknowledged write that the surviving node had.
+//! - After that, a timeline has exactly the writes that it has acknowledged. So no write of a
 //!   replaced cluster takes effect in its successor.
 //! - A replaced cluster acknowledges only writes that one of its own nodes has executed.
 //! - A client learns that its session has ended, before another timeline answers it.
-//! - All tokens of a timeline are above those of earlier ones.
-//! - A timeline lets no lease begin while one of the previous timeline may last.
-//! - The agreed time of day keeps pace with log time, unless an operator takes it back.
+//! - All fencing tokens of a timeline are above those of earlier timelines.
+//! - A timeline lets no lease begin while a lease of the previous timeline may last.
+//! - The agreed time of day keeps pace with log time, unless an operator sets it back.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +30,8 @@ use simulator::streams::scramble;
 
 /// Length of the leases that the service could grant. It is longer than the phase.
 const LEASE: Duration = Duration::from_secs(60);
-/// Time by which corrections may set the agreed time of day back (protocol.md §3.6, *Bound*).
+/// Maximum time by which clock corrections may set back the time of day on which the replicas agree
+/// (protocol.md §3.6, *Bound*).
 const CORRECTION_MAX: Duration = Duration::from_millis(200);
 
 /// The result of a check. The error describes a broken promise.
@@ -38,7 +40,7 @@ pub(super) type Checked = Result<(), String>;
 /// A service that lists its writes. Each request is the number of a write.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ledger {
-    /// The number and the token of each write.
+    /// Each write, as (its number, its fencing token).
     lines: Vec<(u64, u64)>,
     hash: u64,
 }
@@ -53,7 +55,8 @@ struct Receipt {
     #[serde(skip)]
     index: LogIndex,
     token: u64,
-    /// The first token of the timeline, which tells it from the others.
+    /// The first fencing token of the timeline (the log of one cluster, up to a restore or
+    /// recovery). It identifies the timeline.
     first_token: u64,
     /// Time until a lease of the length [`LEASE`] may begin.
     lease_wait: Duration,
@@ -106,10 +109,12 @@ impl StateMachine for Ledger {
     }
 }
 
-/// All that the clients have learnt. See the [module](self).
+/// Records the replies that the clients have got, and checks them against backups and replicas. See
+/// the [module](self).
 #[derive(Debug)]
 pub(super) struct Audit {
-    /// All timelines so far. The last one is the present one.
+    /// All timelines so far; each restore or recovery begins a new timeline. The last is the
+    /// current timeline.
     timelines: Vec<Timeline>,
     clients: Vec<Client>,
     /// The last entry that a node of the previous timeline has executed.
@@ -118,34 +123,38 @@ pub(super) struct Audit {
 
 #[derive(Debug, Default)]
 struct Timeline {
-    /// The writes with which the ledger begins.
+    /// The writes that this timeline has taken over from earlier timelines, with which its ledger
+    /// begins.
     inherited: Vec<u64>,
-    /// The writes behind these that a recovery must keep, by position. It may keep further ones.
-    /// `None` if the timeline has no further writes of earlier ones.
+    /// The acknowledged writes after `inherited` that a recovery must keep, by position in the
+    /// ledger. The recovery may keep more. `None` if `inherited` has all writes from earlier
+    /// timelines.
     recovered: Option<BTreeMap<usize, u64>>,
     /// Time at which the previous timeline has ended.
     follows_at: Instant,
-    /// Its receipts, by position.
+    /// The receipts for the writes that this timeline has acknowledged, by position in the ledger.
     receipts: BTreeMap<usize, Receipt>,
-    /// The highest offset of the time of day since an operator has last confirmed the clocks.
+    /// The largest difference between the time of day and log time, since an operator last
+    /// confirmed the clocks.
     offset: Duration,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Client {
-    /// Number of the timeline that has answered it last.
+    /// Number of the timeline that last answered this client; `None` before its first reply.
     timeline: Option<usize>,
-    /// Whether its session has ended since.
+    /// Whether the client has learned, since its last reply, that its session has ended.
     is_told: bool,
 }
 
 impl Audit {
-    /// Creates the audit of a first timeline with so many clients.
+    /// Creates an audit for `clients` clients, starting with the cluster's first timeline.
     pub(super) fn new(clients: usize) -> Self {
         Self { timelines: vec![Timeline::default()], clients: vec![Client::default(); clients], previous_end: 0 }
     }
 
-    /// Returns the number of the present timeline, from 0.
+    /// Returns the number of the current timeline, which is the number of restores and recoveries
+    /// so far.
     pub(super) fn present(&self) -> usize {
         self.timelines.len() - 1
     }
@@ -155,7 +164,8 @@ impl Audit {
         self.clients[client].timeline == Some(self.present())
     }
 
-    /// Returns the number of writes up to the last one that the present timeline has acknowledged.
+    /// Returns the length of the ledger up to the last write that the current timeline has
+    /// acknowledged.
     pub(super) fn acknowledged(&self) -> usize {
         self.timelines[self.present()].receipts.last_key_value().map_or(0, |(position, _)| position + 1)
     }
@@ -165,7 +175,8 @@ impl Audit {
         self.timelines.push(Timeline { inherited: writes, follows_at: now, ..Timeline::default() });
     }
 
-    /// Ends the present timeline, and begins one from a survivor that has the entries up to `kept`.
+    /// Ends the current timeline, and begins a new timeline from a surviving node that has the log
+    /// entries up to index `kept`.
     pub(super) fn recover(&mut self, now: Instant, kept: LogIndex) {
         let Timeline { inherited, receipts, .. } = &self.timelines[self.present()];
         let kept = receipts.values().filter(|receipt| receipt.index <= kept);
@@ -216,8 +227,8 @@ impl Audit {
         }
     }
 
-    /// Checks the writes in a backup of the present timeline, of which `promised` were acknowledged
-    /// when the backup began.
+    /// Checks the `writes` in a backup of the current timeline. The backup must contain the first
+    /// `promised` writes, which were acknowledged when it began.
     pub(super) fn check_backup(&self, writes: &[u64], promised: usize) -> Checked {
         let timeline = &self.timelines[self.present()];
         let differs = |(position, receipt): (&usize, &Receipt)| writes[*position] != receipt.write;
@@ -257,7 +268,8 @@ impl Audit {
 }
 
 impl Timeline {
-    /// Returns the first token, if the timeline has answered a client.
+    /// Returns the first fencing token of this timeline, or `None` if it has not answered any
+    /// client yet.
     fn first_token(&self) -> Option<u64> {
         Some(self.receipts.first_key_value()?.1.first_token)
     }
@@ -267,7 +279,8 @@ impl Timeline {
         Some((self.receipts.first_key_value()?.1.token, self.receipts.last_key_value()?.1.token))
     }
 
-    /// Checks a receipt that has arrived at the time `now`. The error is a sentence without a subject.
+    /// Checks and records a receipt that has arrived at `now`. The error text lacks its subject,
+    /// which is this timeline.
     fn add(&mut self, now: Instant, receipt: Receipt) -> Checked {
         let Receipt { write, position, lease_wait, offset, .. } = receipt;
         if now + lease_wait < self.follows_at + LEASE {

@@ -1,9 +1,10 @@
-//! The project's own swarm: its service, and the phases that follow those of every service.
+//! The project's own swarm of randomized simulation runs: its test service, and the extra phases
+//! that follow the standard phases.
 //!
-//! After a clean run, some seeds overload a second cluster ([`Overload`]), let a follower of one catch
-//! up ([`CatchUp`]), or end and start its nodes in all ways ([`Starts`]). Others restore or recover one
-//! ([`Timelines`]), or replace its keys ([`Rekeying`]). Some compare appliers with and
-//! without workers on [random logs](crate::workers::logs).
+//! After a clean run, some seeds continue with a second cluster. They overload it ([`Overload`]),
+//! let a follower catch up ([`CatchUp`]), or stop and start its nodes in all ways ([`Starts`]).
+//! Others restore or recover it ([`Timelines`]), or replace its keys ([`Rekeying`]). Some compare
+//! execution with and without worker threads on [random logs](crate::workers::logs).
 
 mod catch_up;
 mod ledger;
@@ -29,7 +30,7 @@ pub use rekeying::Rekeying;
 pub use starts::Starts;
 pub use timelines::Timelines;
 
-/// Executes the run of a seed.
+/// Executes the randomized simulation run that `seed` determines, and returns its report.
 pub fn run(seed: u64) -> Report {
     registers().run(&Case::of(seed))
 }

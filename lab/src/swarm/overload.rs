@@ -25,33 +25,37 @@ use simulator::recording::RecordingConfig;
 use simulator::swarm::random::Draw;
 use simulator::swarm::{Options, Verdict};
 
-/// Share of the runs with this phase. It takes as long as six runs without it.
+/// Share of the simulated runs that have the overload phase. The phase takes as long as six runs
+/// without it.
 const SHARE: f64 = 0.05;
 /// Duration of the overload before its first interval. Queues need that long to reach their length.
 const ADAPTATION_MIN: Duration = Duration::from_millis(800);
-/// Duration of the overload after which an interval must have met all bounds. Many clients that
-/// start with full windows need several decreases, and each takes a round trip through their queue.
+/// Time after which the overload phase fails, unless a measured interval has met all bounds. Many
+/// clients that start with full windows need several decreases, and each takes a round trip through
+/// their queue.
 const ADAPTATION_MAX: Duration = Duration::from_secs(8);
 /// Length of an interval that is measured.
 const INTERVAL: Duration = Duration::from_millis(600);
 /// Time after which clients give up. It is far above the bound for the latency.
 const GIVE_UP: Duration = Duration::from_millis(600);
 
-/// Number of datagrams that a client may send before it learns of an overload: its first window of 32
-/// requests, and the copies of one.
+/// Number of datagrams that a client may send before it learns of an overload: its first window of
+/// 32 requests, and the retransmissions of one request.
 const FIRST_DATAGRAMS: u32 = 48;
 const PACKET_BITS: u64 = 1500 * 8;
 /// Expiry time of sessions that clients keep alive.
 const OWN_EXPIRY: Duration = Duration::from_secs(1);
 /// Minimum goodput, as a share of the peak.
 const GOODPUT_MIN: f64 = 0.5;
-/// Minimum of Jain's index. One of two clients that starves makes it 0.5.
+/// Minimum of Jain's fairness index over the clients. If one of two clients starves, the index is
+/// 0.5.
 const FAIRNESS_MIN: f64 = 0.55;
 /// Maximum time until the cluster is back to normal, once all followers have caught up.
 const RECOVERY_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of a burst's operations in flight: one and a half times the initial window.
 const BURST_MAX: usize = 48;
-/// Operations per second that have the other length, beside those that overload the cluster.
+/// Operations per second of a second, light flow. Its requests are long if the requests that
+/// overload the cluster are short, and vice versa.
 const BESIDE_RATE: f64 = 40.0;
 /// Length of a request of three packets, in bytes.
 const LONG: usize = 3_000;
@@ -74,14 +78,16 @@ pub enum Bottleneck {
     },
 }
 
-/// The options of the overload phase. Mode, nodes and disks are those of the run.
+/// The options of the overload phase. The mode, the nodes and the disks come from the options of
+/// the simulated run.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Overload {
     /// The limit of the capacity.
     pub bottleneck: Bottleneck,
-    /// Number of clients. The phase has fewer if the peak is below 6 operations per second for each.
+    /// Number of clients. The phase uses fewer if the peak goodput is below 6 operations per second
+    /// for each client.
     pub clients: usize,
-    /// Offered load, as a multiple of the peak.
+    /// Offered load, as a multiple of the cluster's peak goodput.
     pub load: f64,
     /// Whether the requests read or write.
     pub kind: Kind,
@@ -181,9 +187,11 @@ impl Overload {
         }
     }
 
-    /// Measures the goodput of one client whose fixed window just fills the cluster. It has no
-    /// congestion control, so a mistake in that does not lower the bounds. Neither has it bundles,
-    /// which a light load could not form.
+    /// Measures the peak goodput, in operations per second, with one client whose fixed window just
+    /// fills the cluster.
+    ///
+    /// That client has no congestion control, so a bug in congestion control cannot lower the
+    /// bounds. It also does not bundle operations, because a light load could not form bundles.
     fn peak(&self, setup: &Setup) -> f64 {
         let mut setup = setup.clone();
         (setup.world.clients, setup.world.checks, setup.world.client.congestion_control) = (1, false, false);
@@ -262,8 +270,9 @@ impl Overload {
         require(recovery.is_some(), || format!("a light load is not answered within {prompt:?} after {RECOVERY_MAX:?}"))
     }
 
-    /// Returns a rate that leaves the cluster room, if it has this `peak`. Operations share their
-    /// datagrams at the peak. At a low rate each costs the leader up to six of them.
+    /// Returns a light load, in operations per second, for a cluster whose peak goodput is `peak`.
+    /// At the peak, operations share datagrams. At a low rate each operation costs the leader up to
+    /// six datagrams.
     fn light(&self, peak: f64) -> f64 {
         match self.bottleneck {
             Bottleneck::Processor(time) => (peak / 3.0).min(1.0 / (time * 9).as_secs_f64()),
@@ -279,8 +288,8 @@ impl Overload {
         TARGET_DELAY * targets + setup.idle_latency(setup.len) * 2 + self.operation_time() * 20
     }
 
-    /// Checks goodput, latency and shares of the flow that overloads the cluster, and that the
-    /// flow `beside` it gets answers.
+    /// Checks the goodput, latency and fairness of the flow that overloads the cluster. Also checks
+    /// that the second flow, `beside`, gets replies.
     fn judge(
         &self,
         setup: &Setup,

@@ -18,7 +18,8 @@ use super::timelines::Timelines;
 use crate::overload::Experiment;
 use crate::workers::logs::{self, Flaw};
 
-/// Share of the runs that have random logs, and the number of these logs.
+/// Share of the simulated runs that also compare appliers on random logs. `LOGS` is the number of
+/// logs in such a run.
 const LOGS_SHARE: f64 = 0.07;
 const LOGS: usize = 8;
 
@@ -136,7 +137,8 @@ impl FurtherPhases for OwnPhases {
     }
 }
 
-/// Lets appliers with and without workers execute [random logs](logs). They must agree.
+/// Executes [random logs](logs) on appliers with and without worker threads, and checks that the
+/// results are equal.
 fn compare_logs(seed: u64) -> Result<(), Violation> {
     let mut rng = stream(seed, "logs", 0);
     for _ in 0..LOGS {
@@ -150,8 +152,8 @@ fn compare_logs(seed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Executes a phase that has a cluster of its own, and adds it to the report. If the phase fails,
-/// returns its recording.
+/// Executes a phase that has a cluster of its own, and adds the results to `report`. If the phase
+/// fails, returns its recording.
 fn run_apart<C>(
     report: &mut Report,
     phase: impl FnOnce(&mut Option<C>) -> Verdict,

@@ -32,9 +32,10 @@ const UNCHECKED: u64 = 1 << 32;
 
 /// The register that only the steady-state check uses.
 const STEADY_STATE: u64 = 1 << 40;
-/// Bit in the tag of a write that panics, after it has changed the state.
+/// Bit in a request's tag that makes the write panic after it has changed the state.
 const PANICS: u64 = 1 << 59;
-/// Mean number of such writes in a run that has any, if all its requests were writes.
+/// Mean number of writes that panic in a run with planned panics, if all requests of the run were
+/// writes.
 const PANICS_MEAN: usize = 10;
 /// Bit in the tag of a write that changes the table.
 const ROWS: u64 = 1 << 58;
@@ -42,16 +43,17 @@ const ROWS: u64 = 1 << 58;
 const PADS: u64 = 1 << 60;
 /// Bit in the tag of a request that only version 2 knows.
 const NEWER: u64 = 1 << 61;
-/// Share of such requests in a run with an upgrade.
+/// Share of the requests that only version 2 of the service knows, in a run with an upgrade.
 const NEWER_SHARE: f64 = 0.15;
 /// Enough bytes for a snapshot of five chunks.
 const PADDING: usize = 33_000;
 
-/// Lengths of long replies: around the ends of the first packets, many packets, and more than a
-/// node sends unasked.
+/// Lengths of long replies in bytes: near the boundaries of the first packets, many packets, and
+/// more than a node sends before the client asks for the rest.
 const REPLY_LENS: [usize; 8] = [17, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
 
-/// For each mutation, the seed of a run that has found it. A release must not contain their names.
+/// For each mutation (a deliberate bug), the seed of a run that has found it. Empty without the
+/// feature `mutations`, because a release must not contain their names.
 const RECORDED_SEEDS: &str = if cfg!(feature = "mutations") { include_str!("mutants.txt") } else { "" };
 
 /// Returns the simulation of the project's own service, which `hovercraft sim` runs.
@@ -158,8 +160,9 @@ const REPLY_MIN: usize = 16;
 /// Maximum length of a reply that a request can want.
 const REPLY_MAX: usize = 1 << 16;
 
-/// Makes a reply as long as its request wants, with at least one further word. Each word exceeds
-/// `hash` by a multiple of the version in force, so that no part of a reply fits into another one.
+/// Pads `reply` to the length that `request` asks for, with at least one 8-byte word. Each word is
+/// `hash` plus a multiple of the active service version, so no part of one reply is valid in
+/// another reply.
 fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
     let wanted = request.len().checked_sub(16).and_then(|at| request[at..].first_chunk::<8>());
     let wanted = wanted.map_or(0, |len| u64::from_be_bytes(*len) as usize);
@@ -170,8 +173,8 @@ fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
     reply.write(&words.as_flattened()[..wanted - 8]);
 }
 
-/// [`Registers`] that give replies of any length, set timers, send messages and panic on request,
-/// in a program of the version `VERSION`.
+/// [`Registers`] that give replies of any length, set timers, send messages and panic on request.
+/// `VERSION` is the version of the service.
 #[derive(Clone, Debug, Default)]
 pub struct LongRegisters<const VERSION: u32> {
     registers: Registers,
@@ -181,7 +184,8 @@ pub struct LongRegisters<const VERSION: u32> {
 }
 
 impl<const VERSION: u32> LongRegisters<VERSION> {
-    /// Executes a write on the partition of its register. `hash` is that of the witnesses.
+    /// Executes a write on the partition of its register. `hash` is the combined hash of the
+    /// `Witness` of each partition that the request uses.
     fn write(&mut self, hash: u64, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let tag = tag_of(request);
         self.is_padded |= tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
@@ -193,7 +197,8 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
         lengthen(request, (hash ^ self.rows.read(tag), context.version()), reply);
     }
 
-    /// Executes a read on the partition of its register. `hash` is that of the witnesses.
+    /// Executes a read on the partition of its register. `hash` is the combined hash of the
+    /// `Witness` of each partition that the request uses.
     fn read(&self, hash: u64, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         if !refuses(context, request, reply) {
             self.registers.query(context, request, reply);
@@ -206,7 +211,8 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
     }
 }
 
-/// Refuses a request that the version in force does not know. Returns whether it has.
+/// Refuses `request` if the active version of the service does not know it. Returns `true` if the
+/// request was refused.
 fn refuses(context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
     let is_unknown = context.version() < 2 && tag_of(request) & NEWER != 0;
     if is_unknown {

@@ -43,21 +43,22 @@ const NODES: u16 = 3;
 const CLIENTS: usize = 3;
 /// The client that never gets a new key file.
 const OUTDATED: usize = 2;
-/// Maximum duration of the faults of one step, in milliseconds.
+/// Maximum duration of the faults in one step of the key rotation, in milliseconds.
 const FAULT_TIME_MAX: u64 = 250;
 /// Time for which a client with a new key waits for its operations in flight (protocol.md §3.5).
 const DRAINED_WITHIN: Duration = Duration::from_secs(1);
-/// Time for which the owners of the old keys try to get in.
+/// Time for which a client and a node with dropped keys try to access the cluster.
 const INTRUSION: Duration = Duration::from_millis(60);
 
-/// The options of the phase.
+/// The options of the phase in which the operator replaces all keys of a cluster.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Rekeying {
     /// Whether the nodes have disks. They then also crash.
     pub is_durable: bool,
     /// Whether the clients send to a gateway.
     pub has_gateway: bool,
-    /// Share of the datagrams that are lost during the faults. As many are doubled, and reordered.
+    /// Share of the datagrams that are lost during the faults. The same share is duplicated, and
+    /// the same share is reordered.
     pub loss: f64,
 }
 
@@ -108,7 +109,7 @@ impl fmt::Display for Rekeying {
     }
 }
 
-/// The phase in progress.
+/// The state of a running key rotation phase.
 struct Phase<'a> {
     options: Rekeying,
     world: &'a mut World,
@@ -125,7 +126,8 @@ struct Phase<'a> {
 }
 
 impl Phase<'_> {
-    /// Takes all steps. The error says what has not happened in time, unless the world has a violation.
+    /// Runs all steps of the key rotation, and then tries the dropped keys. The error says what has
+    /// not happened in time, unless a checker has reported a violation.
     fn run(&mut self) -> Result<(), String> {
         self.write_once(CLIENTS)?;
         for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
@@ -135,7 +137,8 @@ impl Phase<'_> {
         self.intrude()
     }
 
-    /// Takes one step in the operator's key file, and on all machines.
+    /// Applies one step of the key rotation to the operator's key file, and rolls the new file out
+    /// to the machines.
     fn take(&mut self, step: Rotation) -> Result<(), String> {
         self.world.count("key_steps");
         let seals = self.world.seals_mut().expect("the world has seals");
@@ -178,8 +181,8 @@ impl Phase<'_> {
         Ok(())
     }
 
-    /// Goes on with rolling restarts. Returns whether all `nodes` run with the new file. A restart ends
-    /// early if `cluster can-stop` objects, and the operator then repeats it.
+    /// Continues the rolling restarts. Returns whether all `nodes` run with the new key file. A
+    /// rolling restart ends early if `cluster can-stop` objects, and the operator then retries it.
     fn restart(&mut self, nodes: &[Party]) -> bool {
         self.operator.act(self.world);
         let (is_idle, is_done) = (self.operator.unfinished(self.world).is_none(), self.have_present_keys(nodes));
@@ -194,7 +197,8 @@ impl Phase<'_> {
         parties.iter().all(|party| self.world.seals().is_some_and(|seals| seals.has_present_keys(*party)))
     }
 
-    /// Gives a running process its new file. A client has a write in flight at that moment.
+    /// Gives the running process `party` its new key file. If it is a client, it first submits a
+    /// write, so that one is in flight during the change.
     fn install(&mut self, party: Party) {
         if let Party::Client(client) = party {
             self.write(client);
@@ -223,8 +227,8 @@ impl Phase<'_> {
         self.world.set_network(NetworkConfig::default());
     }
 
-    /// Lets a client and a node try the first key file. The checker of the seals reports each of their
-    /// packets that a packet protector accepts.
+    /// Lets a client and a node try the original key file, whose keys were dropped. The checker of
+    /// packet protection reports each of their packets that a receiver accepts.
     fn intrude(&mut self) -> Result<(), String> {
         let id = self.rng.random_range(1..=NODES);
         self.world.kill(id);
@@ -247,7 +251,8 @@ impl Phase<'_> {
         }
     }
 
-    /// Waits for all writes in flight, and for one more of each of the first `clients`.
+    /// Submits a write on each of the first `clients` clients, unless it already has two in flight.
+    /// Then waits until all writes have ended.
     fn write_once(&mut self, clients: usize) -> Result<(), String> {
         (0..clients).for_each(|client| self.write(client));
         self.until("a client gets no reply", |phase| phase.pending == [0; CLIENTS])?;

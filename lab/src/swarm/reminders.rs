@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 /// Number of timer ids. With so few, pending timers are often replaced or cancelled.
 const IDS: u64 = 8;
-/// Timers are due at multiples of so many nanoseconds, so that some are due together.
+/// Timers are due at multiples of this interval, in nanoseconds, so that some are due together.
 const GRID: u64 = 4_000_000;
-/// More messages than nodes keep for a session.
+/// Number of messages in a flood. It exceeds the number that nodes keep for a session.
 const FLOOD: u64 = 1_030;
 
 /// The timers of one partition, as the service expects them.
@@ -33,8 +33,8 @@ impl Reminders {
         self.may_lose = true;
     }
 
-    /// Sets or cancels a timer, or sends messages. The seed of the entry decides. Returns the id and
-    /// the time of a timer that it has set.
+    /// Sets or cancels a timer, or sends messages to `client`. The choice is random, seeded by the
+    /// log entry and `seed`. If it has set a timer, returns the timer's id and due time.
     pub(super) fn act(&mut self, client: ClientId, seed: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
         let mut rng = SmallRng::seed_from_u64(context.seed() ^ seed);
         let (id, now) = (rng.random_range(0..IDS), context.now().as_nanos());
@@ -63,7 +63,8 @@ impl Reminders {
         None
     }
 
-    /// Handles a timer, which may set the next one.
+    /// Handles the expiry of timer `id`. If that sets another timer, returns the new timer's id and
+    /// due time.
     pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
         while let Some(lost) = self.due(context).filter(|due| *due != id && self.may_lose) {
             self.pending.remove(&lost);

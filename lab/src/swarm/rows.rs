@@ -4,10 +4,11 @@ use hovercraft_core::table::Table;
 use serde::{Deserialize, Serialize};
 use simulator::streams::scramble;
 
-/// Number of different keys. Few enough that writes meet deleted and stored ones.
+/// Number of different keys. It is small, so that writes hit both deleted and existing rows.
 const KEYS: u64 = 12;
 
-/// Number of changes from which on a clone shares them with its table, and does not copy them.
+/// Minimum number of changes at which a clone of a table shares them with the original instead of
+/// copying them.
 const SHARED_FROM: u64 = 129;
 
 /// The table of one partition. The first write that asks for it creates it.
@@ -30,7 +31,8 @@ impl Rows {
         }
     }
 
-    /// Returns a hash of what a lookup and a range find, as `tag` chooses them.
+    /// Returns a hash of the results of a lookup and a range scan, at a key that is derived from
+    /// `tag`.
     pub(super) fn read(&self, tag: u64) -> u64 {
         let (Some(table), key) = (&self.0, (scramble(tag) >> 16) % KEYS) else { return 0 };
         let rows = table.range(key..).take(3).chain(table.range(..key).next_back());

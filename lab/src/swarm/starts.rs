@@ -38,9 +38,9 @@ use simulator::{Flight, Registers, World, WorldConfig};
 
 /// Share of the runs that have this phase.
 const SHARE: f64 = 0.3;
-/// Number of episodes.
+/// Number of episodes in the phase. An episode is a burst of faults and the repair after it.
 const EPISODES: u32 = 3;
-/// Maximum time for the repair after an episode.
+/// Maximum time in which the cluster must become healthy after a burst of faults.
 const REPAIRED_WITHIN: Duration = Duration::from_secs(10);
 /// Time for which a majority must be lost before the operator acts.
 const LOST_AFTER: Duration = Duration::from_millis(150);
@@ -49,7 +49,7 @@ const INIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for which a fault waits for its precondition.
 const PREPARED_WITHIN: Duration = Duration::from_millis(300);
 
-/// The options of the phase.
+/// The options of the phase in which nodes stop, lose their data and restart.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Starts {
     /// Number of initial members.
@@ -139,14 +139,15 @@ impl fmt::Display for Starts {
     }
 }
 
-/// The phase in progress.
+/// The state of a running phase in which nodes stop, lose their data and restart.
 struct Phase<'a> {
     options: Starts,
     world: &'a mut World,
     rng: SmallRng,
     /// The options of each node that belongs to the cluster. These nodes have the first hosts.
     launches: Vec<Launch>,
-    /// The member whose store is stale, and the record of who has accepted it.
+    /// The member whose data was rolled back to an earlier copy, and the record of the members that
+    /// have accepted it since.
     forgetful: Option<(MemberId, Rc<RefCell<Acceptances>>)>,
     /// The increments that have not ended.
     pending: Vec<Ticket>,
@@ -155,11 +156,12 @@ struct Phase<'a> {
     value: Option<u64>,
 }
 
-/// The witnesses that have accepted a later process of one member.
+/// Records which other members have accepted a restarted process of one member. These witnesses
+/// remember its later data, so they must refuse it after a rollback.
 #[derive(Debug)]
 struct Acceptances {
-    /// The other members at the time of the copy. Their later incarnations begin with empty disks,
-    /// and so are no witnesses.
+    /// The other members at the time when the member's data was copied. A later incarnation of one
+    /// of them starts with an empty disk, so it remembers nothing and does not count.
     witnesses: BTreeSet<MemberId>,
     /// The processes of the member that have introduced themselves since the record began.
     processes: BTreeSet<u32>,
@@ -185,9 +187,10 @@ impl Acceptances {
     }
 }
 
-/// The faults.
+/// The injection of faults.
 impl Phase<'_> {
-    /// Changes a healthy cluster before a burst of faults.
+    /// At random, adds a node to a healthy cluster, rolls back the data of a node, or does nothing.
+    /// Runs before a burst of faults.
     fn grow_or_roll_back(&mut self) {
         let has_spare = *self.nodes().end() < self.world.hosts();
         match self.rng.random_range(0..6) {
@@ -254,7 +257,7 @@ impl Phase<'_> {
         self.rng.random_range(nodes)
     }
 
-    /// Draws a node. The other members know least of the newest one.
+    /// Draws a node, with a bias to the newest one, because the other members know least about it.
     fn mostly_newest_node(&mut self) -> u16 {
         if self.rng.random_bool(0.6) { *self.nodes().end() } else { self.any_node() }
     }
@@ -287,8 +290,9 @@ impl Phase<'_> {
 
     /// Damages the store of one node beyond repair, and injects a burst of faults.
     ///
-    /// At times all nodes stop, and all others but one are damaged too. No leader may then add a
-    /// node. After the burst, the operator repairs the disks of those others.
+    /// Sometimes all nodes stop, and the stores of all other nodes but one are damaged too. No
+    /// leader may then add a node. After the burst, the operator restores those other stores from
+    /// copies.
     fn lose_votes(&mut self) {
         let (id, spared) = (self.any_node(), self.any_node());
         self.write();
@@ -311,10 +315,12 @@ impl Phase<'_> {
         }
     }
 
-    /// Takes the data of a node back to an earlier moment, of which all other members are witnesses.
+    /// Rolls the data of a random node back to an earlier copy, after all other members have seen a
+    /// later state of that node.
     ///
-    /// A copy of a node that `runs` lacks its last writes, like the disk after a power failure with
-    /// durability `os`. A copy of a stopped node may lack nothing but its next start.
+    /// If `runs`, the copy is taken while the node runs. It then lacks the last writes, like a disk
+    /// after a power failure with durability `os`. A copy of a stopped node may lack only the
+    /// node's next start.
     fn put_back_copy(&mut self, runs: bool) {
         let id = self.any_node();
         let Some(member) = self.world.host(id).member() else { return };
@@ -352,7 +358,7 @@ impl Phase<'_> {
     }
 }
 
-/// The operator.
+/// The actions and checks of the simulated operator.
 impl Phase<'_> {
     /// Ends the faults, and starts nodes until all are members. Describes what is missing if that
     /// takes too long.
@@ -393,8 +399,8 @@ impl Phase<'_> {
         self.nodes().filter_map(|id| self.world.node(id)).map(|node| node.membership().is_quorum(is_intact)).collect()
     }
 
-    /// Runs `cluster init`, which must change nothing while one of the first members has data.
-    /// `disturbs`: a node restarts during the command.
+    /// Runs `cluster init`, which must change nothing while one of the initial members has data. If
+    /// `disturbs`, a node may restart during the command.
     fn init(&mut self, disturbs: bool) {
         let first = 1..=self.options.nodes;
         let has_begun = |world: &World| first.clone().any(|id| has_data(world, id));
@@ -468,7 +474,8 @@ impl Phase<'_> {
         }
     }
 
-    /// Takes the results of the client's increments. Only one that a new cluster has met may fail.
+    /// Collects the results of the client's increments. A failed increment is a violation, unless
+    /// `cluster init` or `cluster recover` is just starting a new cluster.
     fn take_replies(&mut self) {
         for (_, completion) in self.world.completions(0) {
             self.pending.retain(|ticket| *ticket != completion.ticket);

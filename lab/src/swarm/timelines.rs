@@ -44,13 +44,14 @@ use simulator::swarm::{Options, Verdict};
 use simulator::world::{Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address};
 use simulator::{Flight, NetworkConfig, Party, World, WorldConfig};
 
-/// Share of the runs that have this phase.
+/// Share of the simulated runs that have the phase in which a lost cluster is restored or
+/// recovered.
 const SHARE: f64 = 0.08;
 /// Number of times that the cluster is lost.
 const EPISODES: u32 = 2;
 /// Number of clients.
 const CLIENTS: usize = 2;
-/// The hosts on which a cluster may be restored. The first cluster has the first three.
+/// The sets of hosts on which a cluster may be restored. The initial cluster runs on hosts 1 to 3.
 const HOSTS: [&[u16]; 4] = [&[1, 2, 3], &[1, 2, 3], &[2, 3, 4], &[2]];
 /// The directory of the backups, on the machine of the operator.
 const BACKUPS: &str = "/backups";
@@ -58,24 +59,27 @@ const BACKUPS: &str = "/backups";
 const WITHIN: Duration = Duration::from_secs(15);
 /// Time limit of each part of `cluster recover`, on the clock of the command.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Error of clocks that are ahead, in nanoseconds: a day.
+/// Offset of a clock that is set too far ahead, in nanoseconds: one day.
 const AHEAD: i64 = 86_400_000_000_000;
-/// Number of the last datagrams of a cluster that arrive again after its end.
+/// Number of a lost cluster's last datagrams that are recorded and delivered again later.
 const LATE_MAX: usize = 96;
 
-/// The options of the phase.
+/// The options of the phase in which a cluster is lost, and then restored from a backup or
+/// recovered from one survivor.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Timelines {
     /// Whether some losses leave a survivor, which continues alone.
     pub recovers: bool,
-    /// Whether `cluster restore` crashes at times, and the survivor in a recovery.
+    /// Whether `cluster restore` sometimes crashes, and whether the surviving node sometimes
+    /// crashes during `cluster recover`.
     pub crashes: bool,
-    /// Whether datagrams and a node of a lost cluster return.
+    /// Whether late datagrams and a node of the lost cluster reappear while the new cluster runs.
     pub has_remnants: bool,
-    /// Whether the first cluster begins with clocks that are a day ahead, until the operator takes the
-    /// time back.
+    /// Whether the first cluster starts with clocks that are a day ahead, until the operator
+    /// corrects them.
     pub begins_ahead: bool,
-    /// Share of the datagrams that are lost during the faults. As many are doubled, and reordered.
+    /// Share of the datagrams that are lost during the faults. The same share is duplicated, and
+    /// the same share is reordered.
     pub loss: f64,
 }
 
@@ -145,7 +149,7 @@ struct Taken {
 /// Source, destination, packet and UDP payload of a datagram.
 type Recorded = (Address, Address, Bytes, Bytes);
 
-/// The phase in progress.
+/// The state of a running phase in which a cluster is lost, and then restored or recovered.
 struct Phase<'a> {
     options: Timelines,
     world: &'a mut World,
@@ -155,13 +159,14 @@ struct Phase<'a> {
     nodes: Vec<u16>,
     /// The id of the present cluster, once it has answered its clients.
     cluster: ClusterId,
-    /// The backup from which the present cluster was restored, unless it has another beginning.
+    /// The backup from which the current cluster was restored. `None` for the initial cluster and
+    /// after a recovery.
     origin: Option<PathBuf>,
-    /// The writes in flight, by client and ticket.
+    /// The number of each write in flight, by client and ticket.
     pending: BTreeMap<(usize, Ticket), u64>,
     /// Number of writes so far.
     writes: u64,
-    /// Whether a client begins further writes after the present timeline has answered it.
+    /// Whether clients keep submitting writes after their first reply from the current cluster.
     has_load: bool,
     /// The disk of the operator's machine.
     disk: SimulatedDisk,
@@ -173,7 +178,7 @@ struct Phase<'a> {
     late: VecDeque<Recorded>,
 }
 
-/// The course of the phase.
+/// The main sequence of the phase, and the load of its clients.
 impl<'a> Phase<'a> {
     fn new(options: Timelines, world: &'a mut World, mut rng: SmallRng) -> Self {
         let recent = Rc::new(RefCell::new(VecDeque::new()));
@@ -272,13 +277,13 @@ impl<'a> Phase<'a> {
         Ok(())
     }
 
-    /// Lets the clients work for so many milliseconds.
+    /// Runs the simulation with the clients' load for `millis` milliseconds.
     fn pass(&mut self, millis: u64) -> Step {
         let end = self.world.now() + Duration::from_millis(millis);
         self.until("time stands still", |phase| phase.world.now() >= end)
     }
 
-    /// Lets the clients work for a random time of up to so many milliseconds.
+    /// Runs the simulation with the clients' load for a random time of up to `millis` milliseconds.
     fn pass_up_to(&mut self, millis: u64) -> Step {
         let millis = self.rng.random_range(0..=millis);
         self.pass(millis)
@@ -294,7 +299,8 @@ impl<'a> Phase<'a> {
         }
     }
 
-    /// Submits a write, or a few for a bundle.
+    /// Submits a write on `client`. If bundling is enabled, submits up to three together, so that
+    /// they can share one request.
     fn submit(&mut self, client: usize) {
         let count = if self.world.config().client.bundle_max > 1 { self.rng.random_range(1..=3) } else { 1 };
         let writes = self.writes + 1..=self.writes + count;
@@ -322,13 +328,13 @@ impl<'a> Phase<'a> {
         Ok(())
     }
 
-    /// Reports a broken promise as a violation.
+    /// Reports the error in `checked`, if any, as a violation, and returns `checked` unchanged.
     fn judge<T>(&mut self, checked: Result<T, String>) -> Step<T> {
         checked.inspect_err(|what| self.world.report(Violation::RecipeFails { what: what.clone() }))
     }
 }
 
-/// The faults.
+/// The injection of faults.
 impl Phase<'_> {
     fn begin_faults(&mut self) {
         let (loss, reorder_by) = (self.options.loss, Duration::from_millis(3));
@@ -342,7 +348,7 @@ impl Phase<'_> {
         self.has_load = true;
     }
 
-    /// Injects a fault or none, and lets it last for up to so many milliseconds.
+    /// May inject a random fault, runs for up to `millis` milliseconds, and then ends the fault.
     fn disturb(&mut self, millis: u64) -> Step {
         self.inject();
         self.pass_up_to(millis)?;
@@ -408,8 +414,8 @@ impl Phase<'_> {
         self.world.start(id);
     }
 
-    /// Waits for a while, or in rare cases until all clients have found the present cluster although
-    /// a node of the lost one answers them.
+    /// Runs beside a node of the lost cluster, usually for up to 200 ms. In rare cases, runs until
+    /// all clients have found the new cluster, although the old node replies to them.
     fn bear_old_node(&mut self) -> Step {
         if self.rng.random_bool(0.9) {
             return self.pass_up_to(200);
@@ -426,9 +432,10 @@ impl Phase<'_> {
     }
 }
 
-/// The operator.
+/// The actions of the simulated operator.
 impl Phase<'_> {
-    /// Restarts all nodes with right clocks, and confirms these after a while (operating/locks.md, *Clocks*).
+    /// Restarts all nodes with correct clocks. After a while, the operator confirms the earlier
+    /// time (operating/locks.md, *Clocks*).
     fn take_time_back(&mut self) -> Step {
         self.nodes.iter().for_each(|id| self.world.kill(*id));
         self.set_clocks(0);
@@ -561,8 +568,9 @@ impl Phase<'_> {
         Ok(())
     }
 
-    /// Runs `cluster restore` on one machine until a node would start there. The command must refuse
-    /// a directory that `has_old_data`. The operator then empties it, and also after a crash.
+    /// Runs `cluster restore` on host `id` until the restore is complete. If `has_old_data`, first
+    /// checks that the command refuses the non-empty directory. The operator empties the directory
+    /// before each further attempt, also after a crash.
     fn restore_node(&mut self, id: u16, all: &[u16], path: &Path, has_old_data: bool) -> Step {
         if has_old_data {
             let backup = self.open(path)?;

@@ -49,7 +49,8 @@ fn check_of<V: Version>() -> Check<Parallel<Counter<V>>, Valuewise> {
         .deterministic()
 }
 
-/// Draws a request. Clients share their idempotency keys, and mostly repeat the same write with one.
+/// Draws a request. Different clients use the same idempotency keys, and mostly send the same write
+/// with the same key.
 fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) -> Bytes {
     let is_read = rng.random_range(0..=options.mix.iter().sum()) <= options.mix[0];
     let class = if is_read { Class::Read } else { Class::Write };
@@ -66,9 +67,11 @@ fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut Simul
     encode(&V::request(class, target, rng.random_bool(NEWER_SHARE)))
 }
 
-/// Describes a write with a known idempotency key that has not got the first reply again, or the
-/// error that is due. The register of such a write names the key and its owner. A version that
-/// `migrates` loses the replies of the first one.
+/// Checks the writes that reuse an idempotency key. Returns a description of the first one that got
+/// neither the original reply nor the expected error.
+///
+/// The register number of such a write encodes the key and its owner. If `migrates`, the new
+/// version loses the cached replies of the old version.
 fn wrong_repetition(log: &Executed, migrates: bool) -> Option<String> {
     let mut known = BTreeMap::new();
     for (request, context, answer) in log.writes().filter(|(.., answer)| !matches!(answer, Answer::Refused(_))) {
@@ -100,12 +103,14 @@ struct Target {
     tag: u64,
 }
 
-/// The part of the state in which the versions differ, with the requests of its version.
+/// The part of the service's state that differs between its versions, and the request type of each
+/// version.
 trait Version: Message + Clone + Default + Send + Sync {
     const NUMBER: u32;
     type Request: Message;
 
-    /// Returns a request. With `is_newer` the first version does not know it, if there is such a one.
+    /// Creates a request. With `is_newer`, uses a variant that version 1 does not know, if this
+    /// version has one.
     fn request(class: Class, target: Target, is_newer: bool) -> Self::Request;
 
     /// The inverse of [`Version::request`].
@@ -114,7 +119,8 @@ trait Version: Message + Clone + Default + Send + Sync {
     /// Counts a write.
     fn count(&mut self);
 
-    /// Returns the number that replies contain while `version` is in force.
+    /// Returns the write counter as replies report it while `version` is the active version of the
+    /// service.
     fn shown(&self, version: u32) -> u64;
 
     fn migration() -> Option<Migration<Parallel<Counter<Self>>>> {
@@ -218,7 +224,8 @@ mod migrated {
     #[derive(Clone, Default, Serialize, Deserialize)]
     pub(super) struct Counts(u64);
 
-    /// The bytes of a read are a write of the first version, and the reverse.
+    /// The requests of the migrated version. The variants are swapped on purpose: a read is encoded
+    /// like a write of version 1, and vice versa.
     #[derive(Serialize, Deserialize)]
     pub(super) enum Request {
         Write(Target),

@@ -31,7 +31,8 @@ const LOSES_TIMERS: u64 = 1 << 62;
 pub(super) struct Witness {
     hash: u64,
     reminders: Reminders,
-    /// Whether session callbacks set timers and send messages. They do after a write has.
+    /// Whether session callbacks set timers and send messages. Becomes `true` with the first write
+    /// that does so.
     callbacks_remind: bool,
 }
 
@@ -65,7 +66,7 @@ impl Witness {
         self.reminders.fire(id, context)
     }
 
-    /// Handles the beginning of a session, or with `end` its end.
+    /// Handles the start of `client`'s session if `end` is `None`, and otherwise its end.
     pub(super) fn call_back(&mut self, client: ClientId, end: Option<SessionEnd>, context: &mut Context<'_>) {
         self.hash = self.hash_after(client.0 << 2 | end.map_or(3, |end| end as u64), context);
         if self.callbacks_remind {
@@ -89,8 +90,9 @@ impl Witness {
     }
 }
 
-/// Makes a `call` of the first of several partitions, which has their timers, and lets it change the
-/// hashes of all. A timer that the call sets needs the same partitions. Returns a hash of all.
+/// Runs `call` on the first partition in `parts`, which holds the timers, and mixes the result into
+/// the hashes of all partitions. A timer that `call` sets claims the same partitions. Returns their
+/// combined hash.
 pub(super) fn across<S>(
     parts: &mut Parts<S>,
     witness: fn(&mut S) -> &mut Witness,
@@ -128,7 +130,8 @@ pub(super) fn needs(register: u64, tag: u64) -> Needs {
     if drawn.is_multiple_of(5) { Needs::several([register, drawn]) } else { Needs::one(register) }
 }
 
-/// Returns the partitions that learn of a session: none, one or all.
+/// Returns the partitions that are notified when `client`'s session opens or closes: none, one or
+/// all.
 pub(super) fn session_needs(client: ClientId) -> Needs {
     match scramble(client.0) % 8 {
         0 => Needs::NONE,

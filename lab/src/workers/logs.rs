@@ -1,7 +1,7 @@
 //! Random logs, which must give the same results with workers as on one thread (protocol.md §5.12).
 //!
-//! The logs of a cluster seldom have a request right behind an entry that excludes it, such as the
-//! end of its session. These logs need no cluster, and consist of such neighbours.
+//! In a real cluster's log, a request seldom directly follows an entry that makes it invalid, such
+//! as the end of its session. These logs need no cluster, and are full of such pairs.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const FATAL: u64 = 99;
 
 type Machine = Typed<Parallel<History>>;
 
-/// The course of one random log.
+/// What happened during the execution of one random log.
 #[derive(Clone, Copy, Debug)]
 pub struct Compared {
     /// Whether the service has panicked.
@@ -40,7 +40,8 @@ pub struct Compared {
     pub on_workers: u64,
 }
 
-/// Executes the log of a seed with a service that has partitions, and possibly a flaw.
+/// Executes the random log of `seed` with a partitioned service, both with workers and on one
+/// thread. `flaw` adds a bug to the service.
 ///
 /// # Errors
 /// The result with workers differs from that on one thread.
@@ -48,16 +49,17 @@ pub fn compare_partitioned(seed: u64, flaw: Option<Flaw>) -> Result<Compared, Vi
     compare::<Machine>(seed, flaw)
 }
 
-/// Executes the log of a seed with a service that begins its writes before their turn.
+/// Executes the random log of `seed` with a service that begins writes early, before the preceding
+/// entries are applied.
 ///
 /// # Errors
-/// The result differs from that of a service that waits for each turn.
+/// The result differs from that of a service that executes one entry after the other.
 pub fn compare_eager(seed: u64) -> Result<Compared, Violation> {
     compare::<Eager>(seed, None)
 }
 
-/// Executes a log on one thread, where the first panic is skipped, and with workers, where it is
-/// not.
+/// Executes the random log of `seed` on one thread and with workers, and compares the results. The
+/// single thread skips the first entry that panics. The run with workers must halt there.
 fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> Result<Compared, Violation> {
     let mut rng = stream(seed, "log", 0);
     let mut config = ApplierConfig::new(NodeId(1));
@@ -98,8 +100,8 @@ fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> Result<C
     Ok(Compared { has_halted: trial.halt().is_some(), on_workers: twin.applier().counters().requests_on_workers })
 }
 
-/// Returns a log with copies, fenced and refused requests, sessions that begin and end, direct
-/// reads and digests.
+/// Returns a random log. It has duplicate, fenced and refused requests, sessions that open and end,
+/// reads that bypass the log, and requests for a state hash.
 fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     let (mut log, mut clients, mut time) = (Vec::new(), vec![1], Instant::ZERO);
     for index in 1..200_u64 {
@@ -159,8 +161,8 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     log
 }
 
-/// In half of the cases, puts further operations around some requests of a log. They have the
-/// neighbouring seqs, so many are copies.
+/// In half of the calls, turns some requests of `log` into bundles (entries with several
+/// operations). The added operations have adjacent sequence numbers, so many are duplicates.
 fn with_bundles(log: Vec<Work>, rng: &mut SmallRng) -> Vec<Work> {
     let (share, mut all) = (if rng.random() { 0.25 } else { 0.0 }, Vec::new());
     for work in log {
@@ -211,7 +213,7 @@ struct Request {
     flaw: Option<Flaw>,
 }
 
-/// A bug of the service, which one request of a log meets.
+/// A deliberate bug of the service, which one request of a random log triggers.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Flaw {
     /// The write panics.
@@ -337,7 +339,8 @@ impl ParallelService for History {
     }
 }
 
-/// Begins every write early, and checks that exactly these are completed.
+/// A service that begins every write early, and checks that `apply` completes exactly the writes
+/// that were begun.
 #[derive(Default)]
 struct Eager(VecDeque<u64>);
 

@@ -19,13 +19,15 @@ use simulator::streams::stream;
 /// The time that threads spend beside the service's own work.
 #[derive(Clone, Copy, Debug)]
 pub struct Costs {
-    /// For each request on the apply thread: session, cached reply and response.
+    /// Time for each request on the apply thread: the session check, the cached reply and the
+    /// response.
     pub entry: Duration,
-    /// In addition for each request that passes the scheduler's window.
+    /// Additional time for each request that goes through the scheduler.
     pub dispatch: Duration,
-    /// For each job, on the apply thread and on the worker: the queue between them.
+    /// Time to pass a job through the queue between the apply thread and a worker. Both threads pay
+    /// it.
     pub queue: Duration,
-    /// The system call that wakes a thread.
+    /// Duration of the system call that wakes a thread.
     pub wake_call: Duration,
     /// Time until a woken thread runs.
     pub wake_delay: Duration,
@@ -46,11 +48,11 @@ impl Costs {
 /// An operation of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
-    /// Whether it reads or writes.
+    /// Whether the operation reads or writes.
     pub class: Class,
-    /// Its partition, modulo 64.
+    /// The partition that the operation accesses, modulo 64.
     pub partition: u8,
-    /// Its service time.
+    /// The time that the service needs to execute the operation.
     pub cost: Duration,
 }
 
@@ -91,7 +93,8 @@ impl Measured {
     }
 }
 
-/// Unapplied entries that the leader of three nodes permits by default: 32 for each replier.
+/// Number of unapplied entries that the leader of three nodes permits by default: 32 for each node
+/// that can be chosen to reply.
 const IN_FLIGHT_MAX: u64 = 96;
 
 impl Model {
@@ -135,18 +138,19 @@ struct Run {
     arrivals: Vec<(Instant, Operation)>,
     arrived: usize,
     backlog: VecDeque<Work>,
-    /// The time of the apply thread.
+    /// The current virtual time of the apply thread.
     now: Instant,
     /// When each worker ends its last job.
     free_at: Vec<Instant>,
-    /// The jobs with their end and their worker, ordered by their end.
+    /// The dispatched jobs, each with its end time and the index of its worker, ordered by end
+    /// time.
     running: VecDeque<((Instant, usize), Box<Job>)>,
-    /// Numbers of the operations that were answered in this turn.
+    /// Numbers of the operations that were answered in the current step of the apply thread.
     answered: Vec<usize>,
 }
 
 impl Run {
-    /// Does one thing on the apply thread, in the order of the runtime.
+    /// Executes one step of the apply thread, with the same priorities as the real runtime.
     fn turn(&mut self) {
         while self.next_arrival().is_some_and(|at| at <= self.now) {
             self.backlog.push_back(entry(FIRST + self.arrived as u64, Some(self.arrivals[self.arrived].1)));
@@ -220,7 +224,8 @@ impl Run {
     }
 }
 
-/// Returns the entry of an operation, or the one that opens the session.
+/// Returns the committed entry at `index` for `operation`. With `None`, returns the entry that
+/// opens the session.
 fn entry(index: u64, operation: Option<Operation>) -> Work {
     let word = operation.map_or(0, |of| (of.cost.as_nanos() as u64) << 8 | u64::from(of.partition));
     let session =

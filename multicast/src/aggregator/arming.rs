@@ -1,4 +1,5 @@
-//! State of one arming: its members, their acknowledgements, and the resulting commit index.
+//! State of one arming (a leader's use of the aggregator for one term and membership): its members,
+//! their acknowledgements, and the resulting commit index.
 
 use r2p2::{Address, Instant};
 
@@ -7,7 +8,8 @@ use crate::To;
 use crate::id::{ClusterId, LogIndex, MemberId, Term};
 use crate::message::{AggCommit, AppendAck, AppendHead, Arm, ArmMember, Envelope, Figures};
 
-/// A leader's arming and the acknowledgements received for it.
+/// The aggregator's state for one leader, term and membership: the members and the acknowledgements
+/// received from them.
 #[derive(Debug)]
 pub(super) struct Arming {
     pub(super) id: u64,
@@ -20,7 +22,7 @@ pub(super) struct Arming {
     /// Members to which Appends are forwarded if there is no multicast.
     pub(super) others: Option<To>,
     epoch: u64,
-    /// Index of the first entry of the term.
+    /// Index of the first log entry in the leader's current term.
     first: LogIndex,
     members: Vec<Member>,
     /// Last index of the leader's log, as far as its messages show.
@@ -30,7 +32,8 @@ pub(super) struct Arming {
     commit: LogIndex,
     /// The commit index has increased and was not announced yet.
     risen: bool,
-    /// Time at which other changes are forwarded.
+    /// Time at which the leader is told of acknowledgements that have not advanced the commit
+    /// index. `None` if none are pending.
     forward_at: Option<Instant>,
 }
 
@@ -42,13 +45,16 @@ struct Member {
     address: Address,
     matched: LogIndex,
     applied: LogIndex,
-    /// Tag of the acknowledgement of `matched`.
+    /// Authentication tag from the member's acknowledgement of the log index `matched`. The
+    /// aggregator forwards it to the nodes, as proof that the member has really acknowledged that
+    /// index.
     tag: u64,
     /// Acknowledgement of entries beyond the known end of the leader's log, and its arrival time.
     early: Option<(AppendAck, Instant)>,
 }
 
-/// Reason why an acknowledgement does not count.
+/// Reason why the aggregator does not count a member's acknowledgement of log entries towards the
+/// commit index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Refused {
     NotArmed,
@@ -62,8 +68,8 @@ pub(super) enum Refused {
 }
 
 impl Arming {
-    /// Creates an arming without acknowledgements. `multicast` is the address of all members, if
-    /// there is one.
+    /// Creates the state for a leader's `arm` request, with no acknowledgements yet. `multicast` is
+    /// the group's multicast address, if it has one.
     pub(super) fn new(id: u64, envelope: &Envelope, arm: &Arm, multicast: Option<Address>) -> Self {
         let each = |members: &mut dyn Iterator<Item = &ArmMember>| To::Each(members.map(|of| of.address).collect());
         let (to, others) = match multicast.filter(|_| !arm.unicast) {
@@ -101,7 +107,8 @@ impl Arming {
         }
     }
 
-    /// Returns whether a message comes from the leader of this arming.
+    /// Returns whether a message comes from the leader that has armed (activated) the aggregator,
+    /// in the same term.
     pub(super) fn is_leader(&self, from: Address, envelope: &Envelope) -> bool {
         let is_it = |member: &Member| member.id == self.leader && member.is(from, envelope);
         envelope.term == self.term && self.members.iter().any(is_it)
@@ -112,7 +119,9 @@ impl Arming {
         self.members.iter().any(|member| member.address == address)
     }
 
-    /// Processes an Append of the leader with this arm id.
+    /// Processes an Append from the leader that has set up the aggregator for this term and
+    /// membership. It shows how far the leader's log reaches, and how much the leader has
+    /// persisted.
     pub(super) fn see_append(&mut self, now: Instant, head: &AppendHead, config: &AggregatorConfig) {
         // The leader has all entries that it has persisted. This Append may not contain the last of
         // them.
@@ -171,8 +180,8 @@ impl Arming {
         Ok(())
     }
 
-    /// Returns the message that is due now, if any, and its receivers. Followers need only a new commit
-    /// index.
+    /// Returns the AggCommit that is due now, if any, and its receivers. A new commit index goes to
+    /// all members. Other changes go only to the leader.
     pub(super) fn take_due(&mut self, now: Instant, counters: &mut Counters) -> Option<(To, AggCommit)> {
         let to = if self.risen {
             counters.commits_announced += 1;
@@ -196,13 +205,15 @@ impl Arming {
         Some((to, AggCommit { arm: self.id, epoch: self.epoch, commit: self.commit, members }))
     }
 
-    /// Returns when the next message or expiry is due.
+    /// Returns the earliest time at which the aggregator must forward a message, or drop an
+    /// acknowledgement whose Append has not arrived.
     pub(super) fn next_due(&self, config: &AggregatorConfig) -> Option<Instant> {
         let early = self.members.iter().filter_map(|member| member.early);
         early.map(|(_, since)| since + config.early_max).chain(self.forward_at).min()
     }
 
-    /// Drops early acknowledgements whose Append did not arrive in time.
+    /// Drops the acknowledgements that reached the aggregator before the leader's Append that they
+    /// acknowledge, if that Append has not followed in time.
     pub(super) fn forget_early(&mut self, now: Instant, config: &AggregatorConfig, counters: &mut Counters) {
         for member in &mut self.members {
             if member.early.take_if(|(_, since)| now.since(*since) >= config.early_max).is_some() {
@@ -263,7 +274,8 @@ impl Member {
         self.id == envelope.from && self.address == from && self.boot_id == envelope.boot_id
     }
 
-    /// Applies an acknowledgement and returns whether it changes anything.
+    /// Updates this member's match index and applied index from its acknowledgement. Returns
+    /// whether either has advanced.
     fn take(&mut self, ack: &AppendAck) -> bool {
         let is_new = ack.matched > self.matched || ack.applied > self.applied;
         if ack.matched >= self.matched {

@@ -12,58 +12,73 @@ r2p2::counters! {
     packets_malformed,
     /// Internal messages that could not be parsed.
     messages_ignored_malformed,
-    /// Internal messages with another version of the layouts.
+    /// Messages from nodes that were ignored because they use another version of the message
+    /// format.
     messages_ignored_other_version,
     /// Internal messages of groups that this aggregator does not serve.
     messages_ignored_other_group,
-    /// Internal messages of another cluster than the one that is armed.
+    /// Messages from nodes that were ignored because they belong to another cluster than the one
+    /// whose leader has set up the aggregator.
     messages_ignored_other_cluster,
-    /// Internal messages that an aggregator does not need.
+    /// Messages from nodes that were ignored because the aggregator does not process their kind.
     messages_ignored_not_needed,
-    /// Armings accepted.
+    /// Accepted Arm requests, with which a leader sets up the aggregator for its term.
     arms_accepted,
-    /// Arm requests from unknown addresses while a leader is active.
+    /// Requests to set up (arm) the aggregator for a leader that were refused, because they came
+    /// from an unknown address while another leader was active.
     arms_refused_unknown_sender,
-    /// Arm requests whose sender is not a voter of the stated membership.
+    /// Requests to set up the aggregator for a leader (Arm messages) that were refused because the
+    /// sender is not a voter in the membership that it states.
     arms_refused_not_voter,
     /// Arm requests that are late, belong to an earlier term, or come from a second leader of the
     /// term.
     arms_refused_stale,
     /// Replies dropped because too many were waiting. Leaders retransmit their requests.
     replies_dropped,
-    /// Appends of the current arming.
+    /// Appends accepted from the leader that has currently set up the aggregator for its group.
     appends_accepted,
     /// Appends forwarded to all other members, if there is no multicast.
     appends_forwarded,
     /// Appends not forwarded because too many were waiting.
     appends_dropped_full,
-    /// Appends without an arm id.
+    /// Appends ignored because they lack an arm id, the id that the aggregator gives a leader which
+    /// sets it up.
     appends_ignored_not_armed,
-    /// Appends with another arm id.
+    /// Appends ignored because their arm id, which names one setup of the aggregator by a leader,
+    /// is not the current one.
     appends_ignored_other_arm,
-    /// Appends with the current arm id from another sender than its leader.
+    /// Appends that were ignored because they did not come from the leader that set up the
+    /// aggregator, although they carry that setup's id (the arm id).
     appends_ignored_not_leader,
-    /// Acknowledgements counted.
+    /// Acknowledgements of Appends that the aggregator has accepted and counted towards the commit
+    /// index.
     acks_counted,
-    /// Acknowledgements without an arm id, which are meant for a leader.
+    /// Acknowledgements ignored because they are meant for a leader: they lack the id that the
+    /// aggregator assigns when a leader sets it up.
     acks_ignored_not_armed,
-    /// Acknowledgements with another arm id.
+    /// Acknowledgements ignored because their arm id, which identifies one activation of the
+    /// aggregator by a leader, is not the current one.
     acks_ignored_other_arm,
-    /// Acknowledgements of another term.
+    /// Acknowledgements ignored because their term is not the one for which the leader has set up
+    /// the aggregator.
     acks_ignored_other_term,
     /// Acknowledgements of members with another membership epoch.
     acks_ignored_other_epoch,
     /// Acknowledgements from senders that are not members, or from a wrong address.
     acks_ignored_unknown_sender,
-    /// Acknowledgements from a process with another boot id than the leader stated.
+    /// Acknowledgements ignored because the sender's boot id (the random id of a member's data)
+    /// differs from the one that the leader stated for that member.
     acks_ignored_other_boot_id,
-    /// Acknowledgements that arrived before their Append.
+    /// Followers' acknowledgements that reached the aggregator before the leader's Append message
+    /// that they acknowledge.
     acks_early,
-    /// Early acknowledgements dropped because their Append did not arrive in time.
+    /// Acknowledgements that reached the aggregator before the Append that they acknowledge, and
+    /// were dropped because that Append did not arrive in time.
     acks_ignored_without_append,
     /// Commit indexes announced.
     commits_announced,
-    /// Messages sent for other changes.
+    /// Messages that report the members' progress to the leader when the commit index has not
+    /// risen.
     changes_forwarded,
 }
 
@@ -73,7 +88,8 @@ r2p2::counters! {
 
     /// Groups whose leader uses this aggregator.
     armed_groups,
-    /// Armed groups whose members get copies instead of multicast.
+    /// Groups whose leader uses this aggregator, and whose members get a unicast copy of each
+    /// message instead of multicast.
     groups_without_multicast,
 }
 

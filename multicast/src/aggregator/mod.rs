@@ -71,16 +71,18 @@ pub use counters::{Counters, Gauges};
 /// Configuration of an [`Aggregator`].
 #[derive(Clone, Debug)]
 pub struct AggregatorConfig {
-    /// Random number that the process draws at its start. Arm ids derive from it, so that no two
-    /// processes use the same ids.
+    /// Random number that the process draws at its start. The ids that the aggregator gives to
+    /// leaders (arm ids) derive from it, so that no two processes use the same ids.
     pub boot_id: u64,
     /// The groups that this aggregator serves. It ignores all others.
     pub groups: Vec<GroupConfig>,
     /// Minimum time between messages that announce no new commit index (`d` in protocol.md §8).
     pub forward_after: Duration,
-    /// How long an acknowledgement may arrive before its Append.
+    /// How long the aggregator keeps a follower's acknowledgement that has arrived before the
+    /// leader's Append that it acknowledges.
     pub early_max: Duration,
-    /// Time without a message of the leader after which unknown leaders may arm the aggregator.
+    /// Time without a message from the current leader after which an unknown leader may arm (take
+    /// over) the aggregator.
     pub silence: Duration,
 }
 
@@ -91,14 +93,14 @@ pub struct GroupConfig {
     pub group: GroupId,
     /// Source addresses of the group's nodes in the configuration.
     pub nodes: Vec<Address>,
-    /// Multicast address of all nodes. Without it the aggregator sends one copy to each member,
-    /// also of Appends.
+    /// Multicast address of all nodes. With `None`, the aggregator sends a copy of each message to
+    /// each member, and also relays the leader's Appends.
     pub multicast: Option<Address>,
 }
 
 impl AggregatorConfig {
-    /// Creates a configuration with the defaults: 100 µs between messages without a new commit
-    /// index, 1 ms for early acknowledgements, 1 s of silence.
+    /// Creates a configuration with the defaults: `forward_after` 100 µs, `early_max` 1 ms and
+    /// `silence` 1 s.
     pub fn new(boot_id: u64, groups: Vec<GroupConfig>) -> Self {
         Self {
             boot_id,
@@ -110,16 +112,20 @@ impl AggregatorConfig {
     }
 }
 
-/// Core of the aggregator. See the module for its contract.
+/// The aggregator's state machine, without I/O. It merges the acknowledgements of a group into one
+/// message. See the module for its contract.
 #[derive(Debug)]
 pub struct Aggregator {
     config: AggregatorConfig,
-    /// Current armings, in the order of the configured groups.
+    /// For each configured group, the state for the leader that currently uses the aggregator.
+    /// `None` if no leader has armed (activated) it.
     armed: Vec<Option<Arming>>,
-    /// Latest time at which each armed leader was heard. For a group without an arming, the time of
-    /// the first request by an unknown leader.
+    /// For each replication group, the time of the last message from the leader that uses the
+    /// aggregator. If there is no such leader, the time at which an unknown leader first asked to
+    /// use it (an Arm request).
     heard: Vec<Option<Instant>>,
-    /// Number of armings so far.
+    /// Number of Arm requests accepted so far, with which leaders set up this aggregator. The id of
+    /// each new setup is derived from it.
     count: u64,
     /// Replies to leaders that wait to be sent.
     answers: Vec<(Address, Bytes)>,
@@ -131,12 +137,12 @@ pub struct Aggregator {
 
 /// Limit on the waiting replies, which suffices for one batch. Leaders retransmit their requests.
 const REPLIES_MAX: usize = 64;
-/// Limit on the Appends that wait to be forwarded, which suffices for one batch. Leaders retransmit
-/// them.
+/// Maximum number of Append messages that wait for the aggregator to forward them. It suffices for
+/// one batch of received packets. Further Appends are dropped, and leaders retransmit them.
 const RELAYED_MAX: usize = 512;
 
 impl Aggregator {
-    /// Creates an aggregator without armings.
+    /// Creates an aggregator that no leader uses yet.
     pub fn new(config: AggregatorConfig) -> Self {
         Self {
             armed: config.groups.iter().map(|_| None).collect(),
@@ -155,7 +161,8 @@ impl Aggregator {
         &self.counters
     }
 
-    /// Returns the arm id of a group, or `None` if it is not armed.
+    /// Returns the arm id, which names the current leader's use of the aggregator, for `group`.
+    /// `None` if no leader of the group has armed (activated) it.
     pub fn arm_id(&self, group: GroupId) -> Option<u64> {
         let at = self.place(group)?;
         self.armed[at].as_ref().map(|arming| arming.id)
@@ -386,8 +393,9 @@ impl Aggregator {
 /// Sender in the messages of an aggregator, which is not a member.
 const NOBODY: MemberId = MemberId::new(NodeId::NONE, Incarnation(0));
 
-/// Returns the id of the `count`th arming of a process, which is never 0. Ids of one process differ
-/// for different counts. Ids of two processes are equal only with a negligible probability.
+/// Returns the id for the `count`th Arm request that a process accepts. The id is never 0. Ids of
+/// one process differ for different counts. Ids of two processes are equal only with a negligible
+/// probability.
 fn arm_id(boot_id: u64, count: u64) -> u64 {
     let mut id = boot_id.wrapping_add(count.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     id = (id ^ id >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

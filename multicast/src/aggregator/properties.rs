@@ -20,7 +20,8 @@ enum Event {
         matched: u64,
         applied: u64,
     },
-    /// An acknowledgement of index 30 with one error.
+    /// An acknowledgement of log index 30 from `node` that is invalid in one respect, which `what`
+    /// selects.
     Wrong {
         node: u16,
         what: u8,
@@ -94,7 +95,8 @@ proptest! {
     }
 }
 
-/// Sends an acknowledgement of index 30, which no Append ever contains, with one error.
+/// Sends an invalid acknowledgement of index 30, which no Append ever contains. `what` selects the
+/// field that is wrong.
 fn wrong(harness: &mut Harness, node: u16, what: u8) {
     let right = AppendAck { matched: 30, arm: harness.arm, epoch: 2, ..AppendAck::default() };
     let mut from = address(node);

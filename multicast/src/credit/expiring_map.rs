@@ -82,7 +82,7 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
         Some(self.entries.remove(self.handles.remove(key)?).value)
     }
 
-    /// Returns key, value and end of each entry, oldest first.
+    /// Returns the key, value and expiry time of each entry, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V, Instant)> {
         self.entries.iter().map(|entry| (&entry.key, &entry.value, entry.end))
     }

@@ -8,7 +8,7 @@ use r2p2::{Address, Instant};
 
 use super::ExpiringMap;
 
-/// Identifies a request on the wire until its client reuses the rid.
+/// Identifies a request on the wire, until its client reuses the 16-bit request id (`rid`).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RpcId {
     /// Address of the client.
@@ -17,7 +17,8 @@ pub struct RpcId {
     pub rid: u16,
 }
 
-/// Credits in use. `O` is the owner's data, which it gets back together with the credit.
+/// Table of the credits in use. A credit is the right of one request to be in flight. `O` is data
+/// that the caller stores with each credit, and gets back when the credit is released.
 #[derive(Debug)]
 pub struct Credits<O> {
     held: ExpiringMap<RpcId, Held<O>>,
@@ -25,36 +26,41 @@ pub struct Credits<O> {
     counters: CreditsCounters,
 }
 
-/// A credit in use.
+/// A credit in use: the record of one request in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Held<O> {
-    /// Time at which it was given out.
+    /// Time at which the request got its credit, the permit to be in flight.
     pub since: Instant,
-    /// The owner's data.
+    /// Data that the gateway or router keeps with this record of a request in flight.
     pub owner: O,
 }
 
 r2p2::counters! {
-    /// Counters of credits and FEEDBACK.
+    /// Counters of credits, which permit one request each to be in flight, and of the FEEDBACK
+    /// packets with which servers return them.
     pub struct CreditsCounters;
 
-    /// Credits given out.
+    /// Credits given out. A credit permits one request to be in flight behind the gateway or
+    /// router.
     credits_charged,
     /// Credits returned because their request was answered.
     credits_returned,
-    /// Credits returned at their deadline.
+    /// Credits (permits for one request in flight each) that were reclaimed at their deadline,
+    /// because no answer was reported.
     credits_expired,
-    /// FEEDBACK items for requests without a credit.
+    /// Reports of answered requests (FEEDBACK items) that were ignored, because the request held no
+    /// credit, that is, did not count as in flight.
     feedback_ignored_without_credit,
-    /// FEEDBACK items from an address that may not return the credit.
+    /// FEEDBACK items (reports that a request was answered) ignored because their sender may not
+    /// report on that request.
     feedback_ignored_wrong_sender,
     /// Malformed FEEDBACK packets.
     feedback_ignored_malformed,
 }
 
 impl<O: Copy> Credits<O> {
-    /// Creates a table for at most `limit` credits, which return after `deadline` at the latest.
-    /// `seed` is for hashing.
+    /// Creates a table for at most `limit` credits (requests in flight). A credit expires
+    /// `deadline` after it was taken. `seed` randomises the hashes.
     pub fn new(deadline: Duration, limit: usize, seed: u64) -> Self {
         Self {
             held: ExpiringMap::new(deadline, limit, seed),
@@ -63,29 +69,32 @@ impl<O: Copy> Credits<O> {
         }
     }
 
-    /// Sets the length of the window in which repeated FEEDBACK is recognised.
+    /// Sets the number of a sender's latest FEEDBACK items (reports of answered requests) among
+    /// which duplicates are detected.
     #[must_use]
     pub fn with_feedback_window(self, window: u64) -> Self {
         Self { inbox: Inbox::with_window(window), ..self }
     }
 
-    /// Returns the number of credits in use.
+    /// Returns the number of credits in use, which is the number of requests in flight.
     pub fn out(&self) -> usize {
         self.held.len()
     }
 
-    /// Returns the credit of a request.
+    /// Returns the credit that the request `rpc` holds while it is in flight behind the gateway or
+    /// router, if it has one.
     pub fn get(&self, rpc: &RpcId) -> Option<&Held<O>> {
         self.held.get(rpc)
     }
 
-    /// Returns the credits in use, oldest first.
+    /// Returns the requests that hold a credit (a permit to be in flight), oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&RpcId, &Held<O>)> {
         self.held.iter().map(|(rpc, held, _)| (rpc, held))
     }
 
-    /// Gives a credit to a request, and returns whether one was available. If the request holds a
-    /// credit already, the new one replaces it and the old one counts as returned.
+    /// Gives a request a credit (the right to be in flight behind a gateway or router), and returns
+    /// whether one was available. If the request holds a credit already, the new one replaces it
+    /// and the old one counts as returned.
     pub fn charge(&mut self, now: Instant, rpc: RpcId, owner: O) -> bool {
         match self.held.insert(now, rpc, Held { since: now, owner }) {
             Ok(before) => {
@@ -97,16 +106,19 @@ impl<O: Copy> Credits<O> {
         }
     }
 
-    /// Returns the credit of a request to the table.
+    /// Releases the credit of a request (its permission to be in flight), and returns the credit's
+    /// record. Returns `None` if the request holds no credit.
     pub fn give_back(&mut self, rpc: &RpcId) -> Option<Held<O>> {
         let held = self.held.remove(rpc)?;
         self.counters.credits_returned += 1;
         Some(held)
     }
 
-    /// Processes a FEEDBACK packet, numbered or in the format of the C implementation. Passes every
-    /// returned credit to `returned`. The caller has checked that `from` may send FEEDBACK. `may`
-    /// decides by the owner's data whether it may return a credit.
+    /// Processes a FEEDBACK packet, in which a server reports answered requests, and releases their
+    /// credits. The packet may be numbered, or in the format of R2P2's C implementation.
+    ///
+    /// The caller has checked that `from` may send FEEDBACK. `may` decides from a credit's data
+    /// whether `from` may release that credit. Each released credit is passed to `returned`.
     pub fn feedback(
         &mut self,
         from: Address,
@@ -138,29 +150,33 @@ impl<O: Copy> Credits<O> {
         }
     }
 
-    /// Removes the oldest credit if its deadline has passed.
+    /// Removes and returns the oldest credit (a request's right to be in flight) if its deadline
+    /// has passed.
     pub fn pop_expired(&mut self, now: Instant) -> Option<(RpcId, Held<O>)> {
         let expired = self.held.pop_ended(now)?;
         self.counters.credits_expired += 1;
         Some(expired)
     }
 
-    /// Returns the next deadline.
+    /// Returns when the oldest credit expires, or `None` if no credit is in use.
     pub fn next_expiry(&self) -> Option<Instant> {
         self.held.next_end()
     }
 
-    /// Removes the FEEDBACK state of a sender.
+    /// Forgets which FEEDBACK items (reports of answered requests) have arrived from the server
+    /// `from`. That record serves to detect duplicates.
     pub fn forget_sender(&mut self, from: Address) {
         self.inbox.forget(from);
     }
 
-    /// Returns the counters of credits.
+    /// Returns the event counters of this table of credits. A credit is the right of one request to
+    /// be in flight behind a gateway or router.
     pub const fn counters(&self) -> &CreditsCounters {
         &self.counters
     }
 
-    /// Returns the counters of numbered FEEDBACK.
+    /// Returns the counters for received FEEDBACK messages with sequence numbers, in which servers
+    /// report the requests that they have answered.
     pub const fn inbox_counters(&self) -> &InboxCounters {
         self.inbox.counters()
     }

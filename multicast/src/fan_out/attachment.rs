@@ -42,8 +42,8 @@ impl Attachment {
         }
     }
 
-    /// Attaches the socket anew if its interface has changed. After a failure the next call tries
-    /// again.
+    /// Joins the group again, or reconfigures a sending socket, if the network interface has
+    /// changed. After a failure the next call tries again.
     pub fn renew(&mut self) {
         let Group::Multicast { address, interface } = &self.group else { return };
         let Ok(now) = interface.resolve() else {
@@ -64,14 +64,15 @@ impl Attachment {
         }
     }
 
-    /// Notes that the interface with this index has gone. If it returns unchanged before the next
-    /// [`renew`](Self::renew), it has lost its memberships all the same.
+    /// Records that the interface with this index was removed. It has then lost its multicast
+    /// memberships, even if it reappears unchanged before the next [`renew`](Self::renew).
     pub fn note_removed(&mut self, index: u32) {
         self.interface.iter_mut().filter(|known| known.index == index).for_each(|known| known.up = false);
     }
 
-    /// Sets whether the datagrams of a sender also reach the sockets of this host, as they do at first
-    /// and after its interface has changed. Without that, a member does not receive its own.
+    /// Sets whether a sender's multicast datagrams also reach sockets on this host. If not, a
+    /// member does not receive its own datagrams. Loopback is on initially, and again after the
+    /// interface has changed.
     pub fn set_loopback(&self, is_on: bool) {
         if let (Group::Multicast { address, .. }, Some(_)) = (&self.group, self.ttl) {
             // If the system refuses, the sender keeps the setting with which it has worked so far.

@@ -21,7 +21,8 @@ pub enum Interface {
     Address(IpAddr),
     /// The interface with this name, such as `eth0`.
     Named(String),
-    /// The interface of the route to this host, or loopback while there is no route.
+    /// The interface through which the given address is routed, or loopback while there is no
+    /// route.
     Toward(Address),
 }
 
@@ -107,7 +108,8 @@ pub struct LocalInterface {
 }
 
 impl LocalInterface {
-    /// Returns the name by which a socket joins and leaves IPv4 groups on this interface.
+    /// Returns the index or address by which a socket identifies this interface when it joins or
+    /// leaves an IPv4 group.
     pub(crate) fn for_ipv4_groups(&self) -> InterfaceIndexOrAddress {
         let first = self.addresses.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None });
         hovercraft_platform::network::multicast_interface(self.index, first.unwrap_or(Ipv4Addr::UNSPECIFIED))

@@ -11,10 +11,12 @@ use socket2::{Domain, Socket, Type};
 /// How this host sends to another one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Route {
-    /// The source of datagrams from a socket that is bound to all addresses.
+    /// The source address that the system chooses on this route for a socket that is bound to all
+    /// addresses.
     pub source: IpAddr,
-    /// Longest UDP payload without IP fragments, in bytes. It follows the MTU of the interface, and
-    /// the ICMP messages of routers. If the system does not tell, it is what every tunnel carries.
+    /// Longest UDP payload that needs no IP fragmentation, in bytes. It reflects the interface's
+    /// MTU and the ICMP messages of routers. If the system reports no MTU, it is a size that fits
+    /// through any tunnel.
     pub packet_max: usize,
 }
 

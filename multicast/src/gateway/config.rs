@@ -12,22 +12,26 @@ pub struct GatewayConfig {
     /// Destinations of requests to all nodes: a multicast address, or one address for each node
     /// until the nodes report others.
     pub receivers: Arc<[Address]>,
-    /// Addresses from which nodes send FEEDBACK. Other senders are ignored unless a known node
-    /// reports them as members.
+    /// Addresses from which nodes send FEEDBACK (reports of answered requests). Other senders are
+    /// ignored unless a known node reports them as members.
     pub nodes: BTreeSet<Address>,
     /// Limit on the admitted requests without a reply (at least 1).
     pub in_flight_max: usize,
-    /// Admit only as many requests as the group can answer within this time, judged by its latest
-    /// rate of replies. The value must be well above the delay of a reply without load.
+    /// Target delay of a reply. If set, the gateway admits only as many requests as the group can
+    /// answer within this time, at its latest reply rate. It must be well above the delay without
+    /// load.
     pub delay_target: Option<Duration>,
-    /// Time after which the credit of an unanswered request returns (at least 1 ms).
+    /// Time after which an unanswered request no longer counts as in flight, and its credit is
+    /// released (at least 1 ms).
     pub credit_deadline: Duration,
-    /// Time for which an operation is remembered. Clients may retransmit it for this long.
+    /// Time for which the gateway remembers an admitted operation. Within this time, its
+    /// retransmissions pass without a new admission.
     pub remember: Duration,
-    /// Limit on the operations remembered. Beyond it the oldest is forgotten, and a retransmission
-    /// of it needs a credit.
+    /// Maximum number of admitted operations that the gateway remembers. Beyond it the oldest is
+    /// forgotten, and a retransmission of that operation must be admitted again.
     pub remembered_max: usize,
-    /// Number of the latest FEEDBACK items of a node among which repetitions are recognised.
+    /// Number of a node's latest FEEDBACK items (reports of answered requests) among which
+    /// duplicates are detected.
     pub feedback_window: u64,
 }
 

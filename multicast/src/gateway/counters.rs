@@ -3,7 +3,8 @@
 use r2p2::wire::ParseErrors;
 
 r2p2::counters! {
-    /// Counters of a [`Gateway`](super::Gateway), except those of credits.
+    /// Counters of a [`Gateway`](super::Gateway), except those of its credits (the permits that
+    /// limit the requests in flight).
     pub struct GatewayCounters {
         /// Malformed packets.
         rejected: ParseErrors,
@@ -13,30 +14,36 @@ r2p2::counters! {
     packets_received,
     /// Packets forwarded to the nodes.
     packets_forwarded,
-    /// Requests that received a credit.
+    /// Requests that the gateway has admitted: each received a credit, the right to be in flight to
+    /// the nodes.
     requests_admitted,
     /// Requests answered with DROP.
     requests_refused,
-    /// Further packets of recently refused messages.
+    /// Further packets of multi-packet requests that the gateway has recently refused.
     packets_after_refusal,
     /// Further packets, copies and retransmissions of admitted requests.
     packets_of_known_requests,
-    /// Keep-alives, other session updates and SACKs, which need no credit.
+    /// Packets with keep-alives, other session updates or selective acknowledgements (SACKs). They
+    /// do not count towards the gateway's limit on requests in flight.
     packets_of_session_updates,
-    /// SACKs for messages dropped because they were too many or too long. Clients retransmit them.
+    /// Selective acknowledgements (SACKs) of the service's messages that the gateway has dropped,
+    /// because they were too many or too long. Clients retransmit them.
     sacks_dropped,
-    /// Retransmissions that received another credit, because the first had returned at its
-    /// deadline.
+    /// Retransmitted requests that were counted against the gateway's limit on requests in flight
+    /// again, because their first reservation (credit) had expired.
     credits_charged_again,
-    /// Operations forgotten early because too many were remembered.
+    /// Admitted operations that the gateway forgot early, because its table of admitted operations
+    /// was full.
     operations_forgotten,
-    /// Requests without a policy for replicated services.
+    /// Requests refused because the R2P2 routing policy in their header is not one for replicated
+    /// services.
     packets_refused_wrong_policy,
     /// Packets of requests for another cluster.
     packets_refused_other_cluster,
     /// Requests whose source cannot receive a reply.
     packets_refused_unusable_source,
-    /// Requests that were forwarded before, or whose header is too long.
+    /// Request packets refused because a gateway or router has already forwarded them, or because
+    /// their header is too long to forward.
     packets_refused_not_forwardable,
     /// Packets that are neither REQUEST nor FEEDBACK.
     packets_refused_unexpected_type,
@@ -44,7 +51,8 @@ r2p2::counters! {
     feedback_ignored_unknown_sender,
     /// Changes of the group's members.
     nodes_changed,
-    /// Reports of members with an earlier epoch, or of another cluster.
+    /// Membership reports from nodes that were ignored, because they describe an older membership
+    /// or another cluster.
     nodes_outdated,
 }
 
@@ -56,10 +64,12 @@ r2p2::counters! {
     in_flight_requests,
     /// Number of requests in flight at which further ones are refused.
     in_flight_requests_limit,
-    /// Admitted operations whose retransmissions need no credit.
+    /// Operations that the gateway remembers as admitted, so that their retransmissions pass even
+    /// when its limit on requests in flight is reached.
     remembered_operations,
     /// Epoch of the membership that the gateway knows.
     membership_epoch,
-    /// Nodes that get copies, because multicast does not reach them.
+    /// Nodes to which the gateway sends a unicast copy of each request, because multicast does not
+    /// reach them.
     nodes_without_multicast,
 }

@@ -22,41 +22,43 @@ use super::reach::Reach;
 /// Limit on the known addresses beyond those of the configuration. Beyond it the address reported
 /// first is forgotten.
 const LEARNT_MAX: usize = 64;
-/// Time after which an unconfirmed membership counts as ended. Nodes report their members four
-/// times within it.
+/// Time without a confirming report from a node after which the gateway treats the membership that
+/// it knows as outdated. Nodes report their members four times within it.
 const SILENCE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Directory {
     /// Addresses of the configuration, which are never forgotten.
     configured: BTreeSet<Address>,
-    /// Other known addresses. The latest reported one is at the end.
+    /// Addresses of nodes that are not in the configuration, and were learnt from membership
+    /// reports. The most recently reported one is last.
     learnt: VecDeque<Address>,
     /// Destinations of requests to all nodes.
     receivers: Arc<[Address]>,
-    /// The multicast address among them.
+    /// The multicast address among `receivers`, if there is one.
     multicast: Option<Address>,
-    /// The members of the latest report.
+    /// The members of the group, according to the latest report from a node.
     members: Vec<NodeAddresses>,
-    /// How multicast reaches each of them.
+    /// For each member, by its request address, whether the gateway's multicast reaches it.
     reach: BTreeMap<Address, Reach>,
     /// Id of the cluster; 0 while it is not known.
     cluster: u64,
     epoch: u64,
-    /// Latest time at which a node confirmed this cluster and epoch.
+    /// Latest time at which a node's membership report confirmed the cluster id and the membership
+    /// epoch that the gateway has stored.
     confirmed: Instant,
 }
 
-/// Effect of a report.
+/// Effect of a node's membership report on the gateway's directory.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Update {
     /// The members are known already.
     Unchanged,
-    /// The epoch is an earlier one.
+    /// The report is ignored, because it has an earlier membership epoch or names another cluster.
     Outdated,
     /// The members have changed.
     Changed {
-        /// Addresses that are no longer known.
+        /// Addresses of former nodes that the gateway has now removed from its directory.
         forgotten: Vec<Address>,
     },
 }
@@ -80,7 +82,8 @@ impl Directory {
         self.epoch
     }
 
-    /// Returns whether requests that name this cluster are for the nodes, as far as it is known.
+    /// Returns whether the nodes behind the gateway belong to `cluster`. Also `true` while their
+    /// cluster id is unknown.
     pub(super) fn serves(&self, cluster: u64) -> bool {
         self.cluster == 0 || self.cluster == cluster
     }
@@ -94,7 +97,9 @@ impl Directory {
         self.configured.contains(&address) || self.learnt.contains(&address)
     }
 
-    /// Returns whether to believe a report from an unknown address.
+    /// Returns whether to accept a membership report from the unknown address `from`, because all
+    /// nodes may have moved. The known nodes must have been silent for `SILENCE`, and the report
+    /// must name this cluster and list `from`.
     pub(super) fn has_moved(&self, now: Instant, from: Address, nodes: &Nodes) -> bool {
         now.since(self.confirmed) >= SILENCE
             && nodes.cluster != 0
@@ -102,7 +107,8 @@ impl Directory {
             && nodes.nodes.iter().any(|node| node.requests == from)
     }
 
-    /// Compares the packets that a node has received by multicast with those that were sent.
+    /// Compares the number of packets that `node` has received by multicast with the number that
+    /// the gateway has sent. Starts or stops unicast copies for that node accordingly.
     pub(super) fn compare(&mut self, node: Address, received: u64, sent: u64) {
         if self.multicast.is_none() || !self.members.iter().any(|member| member.requests == node) {
             return;
@@ -118,12 +124,14 @@ impl Directory {
         }
     }
 
-    /// Returns the nodes that get copies, because multicast does not reach them.
+    /// Returns the nodes to which the gateway sends a unicast copy of each request, because
+    /// multicast does not reach them.
     pub(super) fn unreached(&self) -> impl Iterator<Item = Address> {
         self.reach.iter().filter(|(_, reach)| reach.needs_copies).map(|(at, _)| *at)
     }
 
-    /// Checks that each member may send FEEDBACK, and that requests are sent to it.
+    /// Checks two invariants for each cluster member. The gateway must accept the member's FEEDBACK
+    /// packets (reports of answered requests), and must forward client requests to it.
     pub(super) fn check(&self) -> Result<(), String> {
         for NodeAddresses { requests, group_requests } in &self.members {
             invariant!(self.is_node(*requests), "the member at {requests} is no known node");

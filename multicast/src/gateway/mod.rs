@@ -66,32 +66,39 @@ pub use counters::{GatewayCounters, GatewayGauges};
 use directory::{Directory, Update};
 use pace::Pace;
 
-/// Limit on the refused messages whose further packets are refused too. Beyond it the oldest is
-/// forgotten, and its next packet needs admission again.
+/// Maximum number of refused multi-packet messages that the gateway remembers, so that it refuses
+/// their remaining packets too. Beyond it the oldest is forgotten, and its next packet needs
+/// admission again.
 const REFUSED_MAX: usize = 4096;
-/// Maximum number of session updates that pass without a credit within [`UPDATES_WINDOW`]. As many
-/// SACKs pass beside them.
+/// Maximum number of session updates, such as keep-alives, that bypass admission control within
+/// [`UPDATES_WINDOW`]. SACKs have a separate budget of the same size.
 const UPDATES_MAX: usize = 4096;
 const UPDATES_WINDOW: Duration = Duration::from_millis(100);
-/// Length of a session update's body with the tag of its seal, in bytes.
+/// Maximum length of a session update's body, including the authentication tag, in bytes.
 const UPDATE_LEN_MAX: usize = 9 + 16;
-/// Length limit of a SACK with the tag of its seal, in bytes. A SACK is longer than an update.
+/// Maximum length of a SACK, including the authentication tag, in bytes. A SACK is always longer
+/// than a session update.
 const SACK_LEN_MAX: usize = r2p2::wire::Sack::LEN_MAX + 16;
 const _: () = assert!(UPDATE_LEN_MAX < r2p2::wire::Sack::LEN_MIN);
-/// Delay of the timeouts, so that several of them are processed together.
+/// Time by which the gateway delays the handling of its timeouts, so that it can process several of
+/// them together.
 const SLACK: Duration = Duration::from_millis(1);
 
-/// Core of the gateway. See the module.
+/// State machine, without I/O, of a gateway: a proxy in front of the cluster that protects the
+/// nodes from overload. It admits or refuses client requests, and forwards the admitted ones to all
+/// nodes. See the module.
 #[derive(Debug)]
 pub struct Gateway {
     config: GatewayConfig,
     directory: Directory,
     credits: Credits<Owned>,
-    /// Number of credits of each client key.
+    /// Number of credits (requests in flight) held under each client key.
     shares: Shares,
-    /// Start of the current window, and the session updates and the SACKs of each client key in it.
+    /// Start of the current rate-limit window, and two counts for each client key in that window:
+    /// session updates, then SACKs.
     updates: (Instant, [Shares; 2]),
-    /// Admitted operations that are still remembered.
+    /// The operations that the gateway has recently admitted, so that it recognises their further
+    /// packets and retransmissions.
     admitted: ExpiringMap<Owned, Admitted>,
     /// Recently refused multi-packet messages.
     refused: ExpiringMap<Owned, ()>,
@@ -101,7 +108,8 @@ pub struct Gateway {
     counters: GatewayCounters,
 }
 
-/// An operation with the number of its client's key. Another client may name the same session.
+/// The number of a client's key, and an operation of that client. The key is included because a
+/// client with another key may name the same session.
 type Owned = (u32, Operation);
 
 /// Identity of a client's operation, the same for all its retransmissions.
@@ -122,7 +130,8 @@ enum Operation {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Admitted {
-    /// Whether FEEDBACK has returned its credit.
+    /// Whether a node has reported the operation as answered, so that it no longer counts against
+    /// the gateway's limit on requests in flight.
     answered: bool,
 }
 
@@ -146,7 +155,8 @@ impl Gateway {
         }
     }
 
-    /// Returns the epoch of the known members, or 0 while they are those of the configuration.
+    /// Returns the epoch (version number) of the membership that the gateway knows, or 0 while it
+    /// uses the configured nodes.
     pub fn epoch(&self) -> u64 {
         self.directory.epoch()
     }
@@ -161,22 +171,24 @@ impl Gateway {
         self.pace.as_ref().map_or(self.config.in_flight_max, Pace::limit)
     }
 
-    /// Returns the counters, except those of credits.
+    /// Returns the gateway's counters, except those of credits (the slots that limit the requests
+    /// in flight).
     pub const fn gateway_counters(&self) -> &GatewayCounters {
         &self.counters
     }
 
-    /// Returns the configuration after values that are too small were replaced.
+    /// Returns the effective configuration, in which values that were too small have been raised.
     pub const fn config(&self) -> &GatewayConfig {
         &self.config
     }
 
-    /// Returns the counters of credits.
+    /// Returns the counters of the gateway's credits. A credit is the right of one request to be in
+    /// flight behind the gateway.
     pub const fn credits(&self) -> &crate::credit::CreditsCounters {
         self.credits.counters()
     }
 
-    /// Returns whether this request holds a credit.
+    /// Returns whether this request holds a credit, which means that it counts as in flight.
     pub fn has_credit(&self, rpc: &RpcId) -> bool {
         self.credits.get(rpc).is_some()
     }
@@ -253,7 +265,7 @@ impl Role for Gateway {
     }
 }
 
-/// Admission.
+/// Admission control: which requests are forwarded, and which are refused.
 impl Gateway {
     fn handle_request(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>, header: &Header) {
         if !matches!(header.policy, Policy::Replicated | Policy::ReplicatedNoSideEffects) {
@@ -320,7 +332,8 @@ impl Gateway {
         }
     }
 
-    /// Takes back the credits whose deadline has passed, and forgets old operations.
+    /// Releases the credits of requests that are unanswered at their deadline, and forgets old
+    /// operations.
     fn expire(&mut self, now: Instant) {
         while let Some((_, held)) = self.credits.pop_expired(now) {
             self.shares.remove(held.owner.0, 1);
@@ -331,7 +344,8 @@ impl Gateway {
         while self.admitted.pop_ended(now).is_some() {}
     }
 
-    /// Counts a session update or a SACK. Returns whether it may pass without a credit.
+    /// Counts a session update or a SACK against the rate limit of the client key `key`. Returns
+    /// whether it is within the limit, and so bypasses admission control.
     fn admit_update(&mut self, now: Instant, key: u32, is_sack: bool) -> bool {
         if now.since(self.updates.0) >= UPDATES_WINDOW {
             self.updates = (now, Default::default());
@@ -342,8 +356,8 @@ impl Gateway {
         is_free
     }
 
-    /// Gives a request a credit and remembers its operation. Returns `false` if no credit is
-    /// available.
+    /// Admits a request: gives it a credit (a slot among the requests in flight) and remembers its
+    /// operation. Returns `false` if no credit is available.
     fn admit(&mut self, now: Instant, rpc: RpcId, operation: Owned) -> bool {
         // A credit of the same RPC id belongs to an earlier operation, for which the client no
         // longer waits.

@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Length of a window.
+/// Length of one window in which the reply rate is measured.
 const WINDOW: Duration = Duration::from_millis(10);
-/// Number of windows that are remembered.
+/// Number of measurement windows whose reply rates are remembered.
 const WINDOWS: usize = 10;
-/// Minimum limit. With 0 no request would ever be answered.
+/// Lowest value of the adaptive limit on requests in flight. With 0 no request would ever be
+/// answered.
 const FLOOR: usize = 16;
 
 /// Limit on the requests in flight: the measured rate of replies times a target delay.
@@ -25,20 +26,22 @@ const FLOOR: usize = 16;
 pub(super) struct Pace {
     target: Duration,
     ceiling: usize,
-    /// Start of the current window, or `None` before the first request.
+    /// Start of the current interval over which the gateway measures the rate of replies, or `None`
+    /// before the first request.
     began: Option<Instant>,
     completed: u64,
-    /// Whether a request was refused in this window, which means that the group had as many
-    /// requests as permitted.
+    /// Whether the gateway has refused a request in the current measurement interval, which means
+    /// that the nodes had as many requests in flight as permitted.
     saturated: bool,
-    /// Replies per second in the last windows, as a ring buffer.
+    /// Ring buffer of the reply rates, in replies per second, of the last measuring intervals.
     rates: [f64; WINDOWS],
     next: usize,
     limit: usize,
 }
 
 impl Pace {
-    /// Creates a limit that starts at `ceiling` and never exceeds it.
+    /// Creates an adaptive limit on the requests in flight that aims at the reply delay `target`.
+    /// It starts at `ceiling` and never exceeds it.
     pub(super) fn new(target: Duration, ceiling: usize) -> Self {
         Self {
             target,
@@ -57,7 +60,8 @@ impl Pace {
         self.limit
     }
 
-    /// Records that a request arrived, and whether it was refused.
+    /// Records that a client request arrived at the gateway, and whether admission control refused
+    /// it. A refusal marks the current measurement interval as saturated.
     pub(super) fn wanted(&mut self, now: Instant, refused: bool) {
         self.roll(now);
         self.saturated |= refused;

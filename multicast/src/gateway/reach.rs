@@ -3,22 +3,24 @@
 //! The gateway has no key for requests, so it cannot probe. Instead each node reports how many of
 //! the gateway's packets have arrived by multicast.
 
-/// How multicast reaches one node.
+/// Tracks whether the gateway's multicast reaches one node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reach {
     /// Number of packets that have arrived by multicast, according to the node's last report.
     received: u64,
-    /// Packets that the gateway had sent when that number last changed.
+    /// Number of packets that the gateway had sent when `received` last changed. `None` before the
+    /// node's first report.
     sent: Option<u64>,
-    /// Whether further packets were sent before the last report. They must have arrived by the
-    /// next.
+    /// Whether the gateway had sent further packets by the node's last report. If `received` is
+    /// still unchanged in the next report, multicast does not reach the node.
     is_due: bool,
     pub(super) needs_copies: bool,
 }
 
 impl Reach {
-    /// Handles a report of the node, which has received `received` of the gateway's `sent` packets.
-    /// Returns whether `needs_copies` has changed.
+    /// Handles a node's report that it has received `received` packets from this gateway, which has
+    /// multicast `sent`. Returns whether `needs_copies`, the node's need for unicast copies, has
+    /// changed.
     pub(super) fn report(&mut self, received: u64, sent: u64) -> bool {
         let before = self.needs_copies;
         if received != self.received || self.sent.is_none() {

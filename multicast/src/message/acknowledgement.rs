@@ -4,41 +4,44 @@ use super::{MessageError, Reader, Writer};
 use crate::Format;
 use crate::id::{LogIndex, Term};
 
-/// A follower's reply to an Append or a Heartbeat. With an arm id it is a member's acknowledgement
-/// for the aggregator.
+/// A follower's reply to an Append or a Heartbeat. If `arm` is not 0, it is a member's
+/// acknowledgement to the aggregator instead of the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendAck {
-    /// verified(term): highest index of a non-reject append response in this term (protocol.md §1).
-    /// A leader sends the highest index that it has persisted.
+    /// Highest index for which the follower has accepted an Append in this term: verified(term) in
+    /// protocol.md §1. A leader sends the highest index that it has persisted.
     pub matched: LogIndex,
     /// Highest applied index.
     pub applied: LogIndex,
     /// Highest index known to be committed.
     pub commit: LogIndex,
-    /// Arm id of the Append, or 0. With an arm id the message goes to the aggregator, and neither
-    /// answers a heartbeat nor rejects an Append.
+    /// The Append's arm id, which names the leader's use of an aggregator, or 0. If it is not 0,
+    /// this message goes to the aggregator, and neither answers a heartbeat nor rejects an Append.
     pub arm: u64,
-    /// Epoch of the latest membership in the sender's log, committed or not, if there is an arm id.
-    /// The acknowledgement counts only for this membership. 0 without an arm id.
+    /// Epoch (version number) of the latest membership in the sender's log, committed or not. The
+    /// aggregator counts the acknowledgement only for this membership. 0 in a message to the leader
+    /// (`arm` is 0).
     pub epoch: u64,
-    /// With an arm id, proves to other members that the sender has acknowledged `matched`. The
-    /// aggregator repeats it, and cannot compute it. 0 without an arm id, and without keys.
+    /// Authentication tag that proves to other members that the sender has acknowledged `matched`.
+    /// The aggregator passes it on, but cannot compute it. 0 in a message to the leader (`arm` is
+    /// 0), and in a cluster without keys.
     pub tag: u64,
-    /// The sender's time of day, in nanoseconds since 1970, if there is no arm id. 0 with an arm
-    /// id. The lowest bit says whether the sender refuses a jump of its clock.
+    /// The sender's time of day, in nanoseconds since 1970. The lowest bit is set if the sender's
+    /// clock has jumped and the sender refuses to follow that jump. 0 in a message to the
+    /// aggregator (`arm` is not 0).
     pub clock: u64,
     /// Version of the service in the sender's program; 0 if the message does not state it.
     pub version: u32,
-    /// The latest format that the sender's program knows. It counts only together with a
-    /// `fingerprint`.
+    /// The latest version of the data layouts that the sender's program knows. It is valid only if
+    /// `fingerprint` is not 0.
     pub format: Format,
-    /// Fingerprint of that service's name, version and schemas, if there is no arm id. 0 with an
-    /// arm id, and while the sender agrees to no change of the version.
+    /// Fingerprint of the name, version and schemas of the sender's service. 0 in a message to the
+    /// aggregator (`arm` is not 0), and while the sender does not agree to a version change.
     pub fingerprint: u64,
-    /// The message answers a Heartbeat. The leader may then retransmit a lost probe.
+    /// Whether this message answers a Heartbeat. The leader may then retransmit a lost probe.
     pub heartbeat: bool,
-    /// That Heartbeat was a copy by unicast, and none to the group has arrived since the last
-    /// reply.
+    /// Whether the answered Heartbeat came by unicast, and no multicast Heartbeat has arrived since
+    /// the sender's last reply.
     pub of_copy: bool,
     /// Mean time for which datagrams of clients have lately waited in the sender's socket, in
     /// microseconds. Only the reply to a Heartbeat carries it.
@@ -49,10 +52,12 @@ pub struct AppendAck {
     /// Mean time for which entries have lately waited for the sender's service, in microseconds. Only
     /// the reply to a Heartbeat carries it.
     pub service_wait_us: u32,
-    /// Number of the sender's question for a read index, or 0 (protocol.md §5.8). 0 with an arm id.
+    /// Number of the sender's request for a read index, or 0 for none (protocol.md §5.8). Always 0
+    /// in a message to the aggregator.
     pub read_question: u64,
-    /// Last index of an Append for catching up that has arrived since the last acknowledgement, or
-    /// 0. The follower may not have taken it into its log yet. 0 with an arm id.
+    /// Last index of a catch-up Append that has arrived since the previous acknowledgement, or 0
+    /// for none. The follower may not have appended its entries yet. Always 0 in a message to the
+    /// aggregator.
     pub arrived: LogIndex,
     /// Set if the Append did not match the follower's log, or if entries before it are missing.
     pub reject: Option<Reject>,
@@ -61,16 +66,18 @@ pub struct AppendAck {
 /// Position at which an Append did not match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reject {
-    /// Refused value of `prev`.
+    /// The `prev` index of the rejected Append.
     pub index: LogIndex,
-    /// Index at which the logs may match.
+    /// Index at which the follower's log may match the leader's, as a hint for where to retry after
+    /// the rejected Append.
     pub hint: LogIndex,
     /// The follower's term at `hint`.
     pub hint_term: Term,
 }
 
 impl AppendAck {
-    /// Length of the fields in bytes.
+    /// Length in bytes of this acknowledgement's encoded fields, including the optional ones that
+    /// are present.
     #[inline]
     pub fn encoded_len(&self) -> usize {
         let optional =

@@ -1,4 +1,4 @@
-//! The part of an Append that roles read.
+//! The header of an Append, which is the part that the aggregator reads.
 
 use super::{MessageError, Reader, Writer};
 use crate::id::{LogIndex, Term};
@@ -17,12 +17,12 @@ pub struct AppendHead {
     pub commit: LogIndex,
     /// Highest index that the leader itself has persisted as its durability setting demands.
     pub persisted: LogIndex,
-    /// Arm id. Followers acknowledge to the aggregator that was armed with this id, or to the
-    /// leader if it is 0.
+    /// The id that the aggregator gave the leader when it was armed (activated). Followers send
+    /// their acknowledgements to that aggregator, or to the leader if this is 0.
     pub arm: u64,
     /// Term of all entries in this message.
     pub entries_term: Term,
-    /// Number of the read indexes behind the entries.
+    /// Number of answers to followers' read index requests that follow the entries in this message.
     pub read_indexes: u8,
     /// Number of entries in this message, below 2²⁴.
     pub count: u32,

@@ -8,24 +8,27 @@ use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
 /// Limit on the members of a group that an aggregator serves.
 pub const MEMBERS_MAX: usize = 16;
 
-/// Request of a leader to collect acknowledgements from now on. The envelope has the leader's term.
+/// A leader's request that the aggregator collect the group's acknowledgements from now on. The
+/// envelope has the leader's term.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Arm {
-    /// The leader's number for this request. The reply repeats it, so that a late reply is not
-    /// taken for another.
+    /// The leader's number for this request. The reply echoes it, so that the leader does not
+    /// mistake a late reply for the current one.
     pub request: u64,
     /// Epoch of the latest membership in the leader's log. That membership is committed and not
     /// joint.
     pub epoch: u64,
     /// Index of the first entry of the term. The aggregator never announces a lower index.
     pub first: LogIndex,
-    /// Whether the aggregator must send copies, because multicast does not work.
+    /// Whether the aggregator must send its messages to each member by unicast, because multicast
+    /// does not work.
     pub unicast: bool,
     /// All members, including the leader.
     pub members: Vec<ArmMember>,
 }
 
-/// A member as known to the leader.
+/// A member of the group, as the leader describes it in the Arm message that sets up the aggregator
+/// of acknowledgements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ArmMember {
     /// Identity of the member.
@@ -33,33 +36,39 @@ pub struct ArmMember {
     /// Whether the member votes. The aggregator forwards the acknowledgements of learners without
     /// counting them.
     pub voter: bool,
-    /// Boot id of the member's process (protocol.md §7.5), or 0 if the leader has not heard from
-    /// it. Then this arming ignores the member.
+    /// Boot id (the random id of the member's process, protocol.md §7.5). If the leader has not
+    /// heard from the member, it is 0, and the aggregator ignores the member.
     pub boot_id: u64,
-    /// Source address of its internal messages, and their destination if there is no multicast.
+    /// Source address of the member's internal messages. Without multicast, the aggregator also
+    /// sends to this address.
     pub address: Address,
 }
 
-/// Reply of the aggregator to an [`Arm`].
+/// The aggregator's reply to an [`Arm`], with which a leader asks it to collect the followers'
+/// acknowledgements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Armed {
-    /// Number of the request.
+    /// The number that the leader gave its `Arm` request, which sets up the aggregator. This reply
+    /// echoes it, so that the leader can recognize late replies.
     pub request: u64,
-    /// Id of this arming. It is never 0, and no other arming ever has the same id.
+    /// The arm id, which the leader puts into its Appends to use the aggregator. It is never 0, and
+    /// never reused.
     pub arm: u64,
 }
 
-/// Commit index and acknowledgements of all members. The envelope has the term.
+/// The aggregator's message with the commit index and the acknowledged indexes of all members. The
+/// envelope has the term.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AggCommit {
-    /// Id of the arming to which all values belong.
+    /// The arm id, which names the leader's use of the aggregator. All values in this message
+    /// belong to that id.
     pub arm: u64,
-    /// Epoch of the membership.
+    /// Epoch (version number) of the cluster membership to which the indexes in this message refer.
     pub epoch: u64,
     /// Highest index that a majority of the voters has persisted. 0 until this covers the first
     /// entry of the term.
     pub commit: LogIndex,
-    /// Acknowledgements of each member.
+    /// For each member of the group, the log indexes that it has acknowledged.
     pub members: Vec<Figures>,
 }
 
@@ -70,16 +79,20 @@ pub struct Figures {
     pub id: MemberId,
     /// Highest acknowledged index. For the leader it is the highest persisted index.
     pub matched: LogIndex,
-    /// Highest applied index. For the leader it is 0 until the leader states it.
+    /// Highest log index that the member has applied. For the leader it is 0 until the leader
+    /// reports it.
     pub applied: LogIndex,
-    /// [Tag](super::AppendAck::tag) of the acknowledgement of `matched`; 0 if there was none.
+    /// [Authentication tag](super::AppendAck::tag) that proves that this member has acknowledged
+    /// the log up to `matched`; 0 if its acknowledgement had none.
     pub tag: u64,
 }
 
-/// Length of a member in an Arm, in bytes.
+/// Encoded length in bytes of one member in an Arm message, with which a leader sets up the
+/// aggregator.
 const ARM_MEMBER_LEN: usize = 36;
 
-/// Length of a member in an AggCommit, in bytes.
+/// Length in bytes of one member's record in an AggCommit, the aggregator's summary of the members'
+/// acknowledgements.
 const FIGURES_LEN: usize = 32;
 
 impl Arm {
@@ -135,13 +148,13 @@ impl Arm {
 }
 
 impl Armed {
-    /// Writes the fields.
+    /// Appends the wire encoding of this message's fields to `to`.
     pub fn emit(&self, to: &mut Writer) {
         to.u64(self.request);
         to.u64(self.arm);
     }
 
-    /// Parses the fields.
+    /// Parses the fields of an `Armed` message, the aggregator's reply to a leader that sets it up.
     ///
     /// # Errors
     /// [`MessageError`] if a field is missing or invalid.
@@ -151,7 +164,7 @@ impl Armed {
 }
 
 impl AggCommit {
-    /// Writes the fields.
+    /// Encodes the fields of this message into `to`.
     pub fn emit(&self, to: &mut Writer) {
         for number in [self.arm, self.epoch, self.commit] {
             to.u64(number);

@@ -1,14 +1,14 @@
-//! The messages for which the aggregator's key counts (protocol.md §8). All others are under the
-//! key of the members, which the aggregator does not have.
+//! Decides which messages use the aggregator's key (protocol.md §8). All other messages use the key
+//! of the members, which the aggregator does not have.
 
 use r2p2::wire::{Extensions, Header, MessageType, Packet};
 
 use super::{ENVELOPE_LEN, kind};
 
-/// Returns whether the aggregator has to read this packet, which the calling node has written.
+/// Returns whether the aggregator must be able to read this outgoing packet of a node.
 ///
-/// Every packet between nodes passes here before it is sealed. So this parses nothing, and looks only
-/// at the kind and the arm id.
+/// Every packet between nodes passes here before it is encrypted. So this function does no full
+/// parse, and looks only at the message kind and the arm id.
 pub fn is_for_aggregator(packet: &[u8]) -> bool {
     let Ok(view) = Packet::new_checked(packet) else { return false };
     let body = view.payload();
@@ -22,10 +22,13 @@ pub fn is_for_aggregator(packet: &[u8]) -> bool {
     is_read && view.kind() == MessageType::RaftMessage && view.is_first() && view.is_last()
 }
 
-/// Returns whether a node accepts this packet although an aggregator may have written it.
+/// Returns whether a node may accept this packet if it is authenticated with the aggregator's key.
+/// It must be a reply or commit announcement of the aggregator (Armed or AggCommit), or a leader's
+/// Append that the aggregator relays.
 ///
-/// An Append needs the extension *digest*, which the node checks with a key of the nodes. It must
-/// have no other extension: with a session, the identity of a request would pass as its digest.
+/// An Append needs the header extension *digest*, a keyed hash that the node checks with a key that
+/// only the nodes have. It must have no other extension. With a session extension, the keyed hash
+/// that identifies a client's request would pass as the Append's digest.
 pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
     whole_message(packet).is_some_and(|(extensions, body)| match body.get(1) {
         Some(&kind::APPEND) => {
@@ -35,8 +38,8 @@ pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
     })
 }
 
-/// Returns the internal message in a datagram, or `None` if the message has several packets or the
-/// datagram is malformed.
+/// Returns the header extensions and the body of the internal message in a datagram. `None` if the
+/// message has several packets or the datagram is malformed.
 pub(crate) fn whole_message(packet: &[u8]) -> Option<(Extensions, &[u8])> {
     let view = Packet::new_checked(packet).ok()?;
     let header = Header::parse(&view).ok()?;

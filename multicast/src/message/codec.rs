@@ -11,12 +11,12 @@ pub enum MessageError {
     /// Bytes follow the end of the message.
     #[error("{0} bytes follow the end of the message")]
     TrailingBytes(usize),
-    /// The message has another version of the layouts.
+    /// The sender uses another version of the wire format of internal messages than this program.
     #[error("the sender uses version {theirs} of the internal messages, this node uses {ours}; upgrade the older one")]
     Version {
         /// Version of the message.
         theirs: u8,
-        /// Version of this program.
+        /// Version of the internal message format that this program uses.
         ours: u8,
     },
     /// The kind of the message is unknown.
@@ -32,7 +32,8 @@ pub enum MessageError {
 pub struct Writer(Vec<u8>);
 
 impl Writer {
-    /// Creates a writer that begins behind so many zeros of `room`, and has space for `len` bytes.
+    /// Creates a writer whose buffer starts with `room` zero bytes, and has capacity for `len` more
+    /// bytes.
     #[inline]
     pub fn behind(room: usize, len: usize) -> Self {
         let mut bytes = Vec::with_capacity(room + len);
@@ -182,10 +183,10 @@ impl<'a> Reader<'a> {
         Ok(u128::from_be_bytes(self.array()?))
     }
 
-    /// Reads a length of two bytes and as many zeros. Returns the length.
+    /// Reads padding: a two-byte length, followed by that number of zero bytes. Returns the length.
     ///
     /// # Errors
-    /// [`MessageError::BadValue`] for other bytes. See also [`slice`](Self::slice).
+    /// [`MessageError::BadValue`] if a padding byte is not zero. See also [`slice`](Self::slice).
     #[inline]
     pub fn padding(&mut self) -> Result<u16, MessageError> {
         let len = self.u16()?;
@@ -202,11 +203,12 @@ impl<'a> Reader<'a> {
         if number < NUMBER_MAX { Ok(number) } else { Err(MessageError::BadValue("term or index")) }
     }
 
-    /// Reads the number of items in a list, so that a sender cannot cause a large allocation.
+    /// Reads and validates the number of items in a list, so that a sender cannot cause a large
+    /// allocation.
     ///
     /// # Errors
-    /// The number, which the error calls `name`, exceeds `max`. Or the rest of the message is too
-    /// short for so many items of `item_len_min` bytes.
+    /// The number exceeds `max`; the error calls the field `name`. Or the rest of the message is
+    /// too short for that number of items of `item_len_min` bytes.
     #[inline]
     pub fn count(&mut self, max: usize, item_len_min: usize, name: &'static str) -> Result<usize, MessageError> {
         let count = self.u32()? as usize;

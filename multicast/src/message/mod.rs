@@ -29,24 +29,26 @@ use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId, Term};
 /// it.
 pub const VERSION: u8 = 9;
 
-/// Length of the envelope in bytes.
+/// Length in bytes of the envelope, the header of every message between nodes.
 pub const ENVELOPE_LEN: usize = 48;
 
 /// Exclusive upper bound on terms and indexes in messages. Arithmetic on smaller numbers cannot
 /// overflow (protocol.md §11).
 pub const NUMBER_MAX: u64 = 1 << 62;
 
-/// Numbers of the message kinds that roles read or write.
+/// Numbers of the message kinds that the aggregator reads or writes.
 pub mod kind {
-    /// [`Append`](super::AppendHead).
+    /// Kind number of an [`Append`](super::AppendHead) message.
     pub const APPEND: u8 = 1;
-    /// [`AppendAck`](super::AppendAck).
+    /// Kind number of an [`AppendAck`](super::AppendAck) message.
     pub const APPEND_ACK: u8 = 2;
-    /// [`Arm`](super::Arm).
+    /// Kind number of an [`Arm`](super::Arm) message, with which a leader activates the aggregator.
     pub const ARM: u8 = 20;
-    /// [`Armed`](super::Armed).
+    /// Kind number of an [`Armed`](super::Armed) message, with which the aggregator confirms a
+    /// leader's request to use it.
     pub const ARMED: u8 = 21;
-    /// [`AggCommit`](super::AggCommit).
+    /// Kind number of an [`AggCommit`](super::AggCommit) message, with which the aggregator
+    /// announces the commit index.
     pub const AGG_COMMIT: u8 = 22;
 }
 
@@ -59,21 +61,22 @@ pub struct Envelope {
     pub from: MemberId,
     /// Cluster of the sender, as far as it is known (protocol.md §3.4).
     pub cluster: ClusterId,
-    /// Random number that the sending process drew at its start. It distinguishes two processes
-    /// with the same identity (protocol.md §7.5).
+    /// Random number that the sender drew when it started without data; a durable node keeps it
+    /// across restarts. It distinguishes two processes with the same member id (protocol.md §7.5).
     pub boot_id: u64,
     /// Term of the sender. In a vote request and its reply it is the term of the election. In
     /// [`Armed`] and [`AggCommit`] it is the term of the leader that armed the aggregator.
     pub term: Term,
-    /// Number of the last batch that the sender has stored; 0 if it stores nothing.
+    /// Number of the last batch of writes that the sender has stored on its disk; 0 if it stores
+    /// nothing.
     pub stored: u64,
-    /// Random number that the sending process drew at its start. The boot id of a durable node
-    /// stays the same when it restarts, this number does not.
+    /// Random number that the sending process drew at its start. It changes with every restart,
+    /// whereas a durable node keeps its `boot_id`.
     pub process: u32,
 }
 
 impl Envelope {
-    /// The envelope of a sender that knows no cluster and stores nothing.
+    /// Creates the envelope of a sender that knows no cluster id and has stored nothing on disk.
     pub const fn new(group: GroupId, from: MemberId, boot_id: u64, term: Term) -> Self {
         Self { group, from, cluster: ClusterId::UNKNOWN, boot_id, term, stored: 0, process: 0 }
     }
@@ -123,14 +126,16 @@ impl Envelope {
     }
 }
 
-/// A message of a node, as far as an aggregator reads it.
+/// A message between nodes, decoded only as far as the aggregator needs it. The aggregator is the
+/// process that merges the followers' acknowledgements.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Seen {
     /// A leader's Append, without its entries.
     Append(AppendHead),
     /// Acknowledgement of a member.
     AppendAck(AppendAck),
-    /// Request of a leader to arm the aggregator.
+    /// A leader's request to set up (arm) the aggregator, so that it merges the followers'
+    /// acknowledgements in this term.
     Arm(Arm),
     /// Any other message between nodes.
     Other,

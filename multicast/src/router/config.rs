@@ -15,11 +15,11 @@ pub enum Choice {
     /// and the others wait in the router.
     #[default]
     Jbsq,
-    /// The worker with the fewest unanswered requests, immediately.
+    /// Forwards each request immediately to the worker with the fewest unanswered requests.
     ShortestQueue,
-    /// All workers in turn, immediately.
+    /// Forwards each request immediately, to the servers behind the router in turn.
     RoundRobin,
-    /// A random worker, immediately.
+    /// Forwards each request immediately to a random one of the servers behind the router.
     Random,
 }
 
@@ -37,27 +37,32 @@ pub struct RouterConfig {
     /// they are never evicted. They get the clients' packets unchanged, with the client as the
     /// sender.
     pub servers: Vec<Address>,
-    /// Limit on the number of workers.
+    /// Limit on the number of workers, the servers over which the router distributes requests.
     pub workers_max: usize,
     /// Time without a packet after which a worker is evicted.
     pub silence: Duration,
-    /// Time after which the credit of an unanswered request returns; at least 1 ms.
+    /// Time after which an unanswered request no longer counts as in flight, and its credit is
+    /// released; at least 1 ms.
     pub credit_deadline: Duration,
-    /// Limit on the unanswered requests of all workers.
+    /// Maximum total number of unanswered requests at all workers (the servers behind the router).
     pub in_flight_max: usize,
-    /// Limit on the requests that wait for a worker. Further ones are refused.
+    /// Maximum number of requests that wait in the router until a backend server (worker) has room.
+    /// Further requests are refused.
     pub waiting_max: usize,
-    /// Limit on the bytes of waiting packets.
+    /// Maximum total size in bytes of the request packets that wait in the router for a free
+    /// server.
     pub waiting_bytes_max: usize,
     /// Time after which a waiting request is refused.
     pub waiting_age_max: Duration,
-    /// Number of the latest FEEDBACK items of a node among which repetitions are recognised.
+    /// Number of a worker's latest FEEDBACK items (reports of answered requests) among which
+    /// duplicates are detected.
     pub feedback_window: u64,
 }
 
 impl Default for RouterConfig {
-    /// JBSQ(2); 64 workers, evicted after 1 s of silence; credits for 1 s; 65 536 unanswered
-    /// requests; 16 384 waiting requests with 64 MiB for 100 ms.
+    /// Returns the defaults: JBSQ(2), up to 64 workers, and eviction after 1 s of silence. Up to 65
+    /// 536 requests may be unanswered, each for 1 s. Up to 16 384 requests of 64 MiB in total may
+    /// wait, each for 100 ms.
     fn default() -> Self {
         Self {
             choice: Choice::Jbsq,

@@ -8,16 +8,19 @@ r2p2::counters! {
     packets_received,
     /// Requests received, counted by their first packet to arrive.
     requests_received,
-    /// Requests that had to wait for a worker.
+    /// Requests that the router had to queue before it could forward them to a backend server.
     requests_waited,
-    /// Requests refused because too many were waiting.
+    /// Requests refused because the router's queue of requests that wait for a backend server was
+    /// full.
     requests_refused_full,
-    /// Requests refused because they had waited too long.
+    /// Requests refused because they had waited too long in the router's queue for a free backend
+    /// server.
     requests_refused_waited_too_long,
-    /// Further packets and copies of known requests.
+    /// Packets of requests that the router already knows: later packets of a long request, and
+    /// duplicates.
     packets_of_known_requests,
-    /// Requests that had to wait although a worker was free, because too many requests were
-    /// unanswered.
+    /// Requests that had to wait although a server behind the router was free, because too many
+    /// requests were unanswered in total.
     credits_exhausted,
     /// Malformed packets.
     packets_refused_malformed,
@@ -27,19 +30,23 @@ r2p2::counters! {
     packets_refused_wrong_policy,
     /// Requests whose source cannot receive a reply.
     packets_refused_unusable_source,
-    /// Requests that were forwarded before, or whose header is too long.
+    /// Request packets that the router refused because a gateway or router had already forwarded
+    /// them, or because their header is too long to be forwarded.
     packets_refused_not_forwardable,
     /// FEEDBACK packets from addresses that are not workers.
     feedback_ignored_unknown_sender,
-    /// Workers that registered, or registered again after a restart.
+    /// Workers (the servers behind the router) that registered with it, or registered again after a
+    /// restart.
     workers_registered,
-    /// Workers that left.
+    /// Workers (the servers behind the router) that deregistered from it.
     workers_left,
-    /// Workers evicted for their silence.
+    /// Workers (servers behind the router) that were removed because no packet came from them for
+    /// too long.
     workers_evicted,
-    /// Registrations from addresses that are not permitted.
+    /// Attempts of servers to register as backends of the router that were refused because their
+    /// addresses are not permitted.
     workers_refused_not_permitted,
-    /// Registrations refused because there were too many workers.
+    /// Registrations of servers (workers) that the router refused because it had too many already.
     workers_refused_full,
 }
 
@@ -51,7 +58,7 @@ r2p2::counters! {
     in_flight_requests,
     /// Requests that wait for a worker.
     waiting_requests,
-    /// Workers.
+    /// Number of workers (the servers to which the router distributes requests).
     workers,
 }
 

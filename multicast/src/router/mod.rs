@@ -60,7 +60,8 @@ pub use counters::{RouterCounters, RouterGauges, WorkerGauges};
 use waiting::{Full, Waiting};
 use workers::{WorkerRef, Workers};
 
-/// Core of the router. See the module.
+/// The router's state machine, without I/O. It distributes requests over workers, which are
+/// unreplicated servers. See the module.
 #[derive(Debug)]
 pub struct Router {
     config: RouterConfig,
@@ -119,7 +120,8 @@ impl Router {
         &self.counters
     }
 
-    /// Returns the counters of credits.
+    /// Returns the counters of the router's flow-control credits. Each forwarded request holds one
+    /// credit until it is reported as answered or times out.
     pub const fn credits_counters(&self) -> &CreditsCounters {
         self.credits.counters()
     }
@@ -129,12 +131,14 @@ impl Router {
         self.credits.out()
     }
 
-    /// Returns the number of requests that wait for a worker.
+    /// Returns the number of requests that wait in the router until it can forward them to a worker
+    /// (a server behind the router).
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Returns the address of each worker and the number of its unanswered requests.
+    /// Returns the address of each backend server (worker), and the number of requests that were
+    /// forwarded to it and are unanswered.
     pub fn workers(&self) -> impl Iterator<Item = (Address, usize)> {
         self.workers.iter()
     }
@@ -182,8 +186,8 @@ impl Role for Router {
         }
     }
 
-    /// Returns expired credits, evicts silent workers, and refuses requests that have waited too
-    /// long.
+    /// Releases the credits of requests that are unanswered at their deadline, evicts silent
+    /// workers, and refuses requests that have waited too long.
     fn handle_timeout(&mut self, now: Instant) {
         while let Some((_, Held { owner, .. })) = self.credits.pop_expired(now) {
             self.workers.relieve(owner);
@@ -229,7 +233,7 @@ impl Role for Router {
     }
 }
 
-/// Requests.
+/// The forwarding and queueing of client requests.
 impl Router {
     fn handle_request(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>, header: &Header) {
         if header.policy != Policy::LoadBalanced {
@@ -277,7 +281,8 @@ impl Router {
         }
     }
 
-    /// Sends a request to a worker, and returns whether one was available.
+    /// Sends a request to one of the router's backend servers (workers), and returns whether one
+    /// was available.
     fn send(&mut self, now: Instant, rpc: RpcId, packets: &[Bytes]) -> bool {
         let Some((worker, address)) = self.workers.choose() else { return false };
         // If the request holds a credit already, it was for a worker that is gone.
@@ -325,7 +330,8 @@ impl Router {
     }
 }
 
-/// Workers.
+/// Handling of FEEDBACK packets, with which backend servers (workers) register and report the
+/// requests that they have answered.
 impl Router {
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let answered = match Answered::of(packet) {
@@ -352,7 +358,8 @@ impl Router {
         self.send_waiting(now);
     }
 
-    /// Returns false if a later process has replaced the sender.
+    /// Handles the registration of the worker at `from`. Returns `false` only if a later process at
+    /// that address has replaced the sender.
     fn register(&mut self, now: Instant, from: Address, epoch: u64) -> bool {
         let permitted = self.config.permitted.as_ref().is_none_or(|permitted| permitted.contains(&from));
         if !permitted || !self.config.servers.is_empty() || from.port() == 0 {

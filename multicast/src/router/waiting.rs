@@ -29,7 +29,7 @@ struct Request {
 pub(super) enum Full {
     /// Too many requests are waiting.
     Requests,
-    /// The waiting packets have too many bytes.
+    /// The router's queue of waiting requests has reached its limit in bytes.
     Bytes,
     /// The packet is in the queue already.
     Copy,
@@ -54,8 +54,8 @@ impl Waiting {
 
     /// Queues a packet. `order` is its index in the request.
     ///
-    /// Other bytes under the same index belong to a new request, whose client has given up the
-    /// waiting one and uses its id again. The new request takes the place of the old one.
+    /// A different packet with the same index belongs to a new request: the client has given up the
+    /// waiting one and reused its id. The new request takes the old one's position in the queue.
     pub(super) fn push(&mut self, now: Instant, rpc: RpcId, order: u16, packet: Bytes) -> Result<(), Full> {
         // A duplicate needs no room, so it must not get its request refused in a full queue.
         if self.requests.get(&rpc).is_some_and(|request| request.packets.contains(&packet)) {
@@ -81,7 +81,8 @@ impl Waiting {
         Ok(())
     }
 
-    /// Returns the oldest request and its packets.
+    /// Returns the id and the packets of the request that has waited longest for a free backend
+    /// server.
     pub(super) fn first(&self) -> Option<(RpcId, &[Bytes])> {
         self.requests.oldest().map(|(rpc, request)| (rpc, &request.packets[..]))
     }
@@ -92,7 +93,8 @@ impl Waiting {
         }
     }
 
-    /// Removes the oldest request if it has waited too long, and returns it with its extensions.
+    /// Removes the oldest request if it has waited too long for a free server, and returns its id
+    /// and the extensions of its packet header.
     pub(super) fn pop_old(&mut self, now: Instant) -> Option<(RpcId, Extensions)> {
         let (rpc, request) =
             self.requests.oldest().filter(|_| self.requests.next_end().is_some_and(|end| end <= now))?;
@@ -102,7 +104,8 @@ impl Waiting {
         Some((rpc, extensions.unwrap_or_default()))
     }
 
-    /// Checks the sum of the bytes, and that no request becomes too old before the next `timeout`.
+    /// Checks the queue's invariants: its byte count matches the queued packets, and no queued
+    /// request expires before `timeout`, the router's next wake-up.
     pub(super) fn check(&self, timeout: Instant) -> Result<(), String> {
         let bytes: usize = self.requests.iter().flat_map(|(_, request, _)| &request.packets).map(Bytes::len).sum();
         invariant!(bytes == self.bytes, "the queue counts {} of {bytes} bytes", self.bytes);

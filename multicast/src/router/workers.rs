@@ -9,11 +9,13 @@ use rand::{Rng, SeedableRng};
 
 use super::Choice;
 
-/// Identifies one registration of a worker.
+/// Identifies one registration of a worker, a server to which the router distributes requests. A
+/// later registration of the same address is distinct.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WorkerRef {
     pub(super) address: Address,
-    /// Serial number of the registration, counted over all addresses.
+    /// Serial number of this registration of a worker (a server behind the router). One counter
+    /// serves all workers' addresses.
     number: u64,
 }
 
@@ -21,19 +23,21 @@ pub(super) struct WorkerRef {
 struct Worker {
     me: WorkerRef,
     epoch: u64,
-    /// Number of its unanswered requests.
+    /// Number of requests that were forwarded to this worker and are not answered yet.
     unanswered: usize,
     heard: Instant,
-    /// Value of `Workers::turn` when it was last chosen.
+    /// Value of the counter `Workers::turn` when this worker was last chosen. Among equally loaded
+    /// workers, the one with the lowest value is chosen next.
     chosen: u64,
 }
 
-/// Effect of a registration.
+/// Outcome of a backend server's (worker's) attempt to register with the router.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Registration {
     Known,
     New,
-    /// A later process has replaced the sender.
+    /// The backend server's registration with the router is outdated: a later process at the same
+    /// address has replaced the one that sent it.
     Replaced,
     Full,
 }
@@ -45,8 +49,8 @@ pub(super) struct Workers {
     limit: usize,
     /// All workers in the order of registration.
     all: Vec<Worker>,
-    /// Address and epoch of the processes that a successor has replaced, oldest first. There are at
-    /// most `limit`.
+    /// Address and epoch (the id of one run) of the servers behind the router that a newer process
+    /// has replaced, oldest first. There are at most `limit`.
     replaced: VecDeque<(Address, u64)>,
     next_number: u64,
     turn: u64,
@@ -68,7 +72,7 @@ impl Workers {
         }
     }
 
-    /// Adds a worker that is never evicted.
+    /// Adds a backend server that the router never removes for being silent.
     pub(super) fn add_server(&mut self, address: Address) {
         if let Registration::New = self.register(Instant::FAR_FUTURE, address, 0) {
             tracing::debug!(server = %address, "server added");
@@ -79,7 +83,8 @@ impl Workers {
         self.all.iter().map(|worker| (worker.me.address, worker.unanswered))
     }
 
-    /// Returns the address of a worker, if this registration is still current.
+    /// Returns the address of a server behind the router, or `None` if the registration that
+    /// `worker` refers to has ended.
     pub(super) fn address(&self, worker: WorkerRef) -> Option<Address> {
         self.all.iter().find(|known| known.me == worker).map(|known| known.me.address)
     }
@@ -109,21 +114,24 @@ impl Workers {
         Registration::New
     }
 
-    /// Records a packet from `address`, and returns whether a worker has that address.
+    /// Notes that a packet has arrived from `address`. Returns whether a worker (a server behind
+    /// this router) has that address.
     pub(super) fn heard(&mut self, now: Instant, address: Address) -> bool {
         let worker = self.all.iter_mut().find(|worker| worker.me.address == address);
         worker.map(|worker| worker.heard = worker.heard.max(now)).is_some()
     }
 
-    /// Removes the worker at `address` if it has registered with `epoch`, and returns whether it
-    /// has. The last message of a process may arrive after the first one of its successor.
+    /// Removes the worker (a server behind the router) at `address` if it registered with `epoch`,
+    /// and returns whether it was removed. The epoch tells the processes at one address apart: the
+    /// last message of one may arrive after the first message of its successor.
     pub(super) fn remove(&mut self, address: Address, epoch: u64) -> bool {
         let before = self.all.len();
         self.all.retain(|worker| (worker.me.address, worker.epoch) != (address, epoch));
         self.all.len() < before
     }
 
-    /// Removes the workers that were silent for `silence`, and returns their addresses.
+    /// Removes the workers (the servers behind this router) that have sent nothing for the time
+    /// `silence`, and returns their addresses.
     pub(super) fn pop_silent(&mut self, now: Instant, silence: Duration) -> Vec<Address> {
         let silent = |worker: &Worker| worker.heard + silence <= now;
         let gone = self.all.iter().filter(|worker| silent(worker)).map(|worker| worker.me.address).collect();
@@ -135,7 +143,8 @@ impl Workers {
         self.all.iter().map(|worker| worker.heard + silence).min()
     }
 
-    /// Returns whether [`choose`](Self::choose) would return a worker.
+    /// Returns whether any worker (a server behind the router) can take another request, so that
+    /// [`choose`](Self::choose) would return one.
     pub(super) fn any_free(&self) -> bool {
         self.all.iter().any(|worker| self.is_free(worker))
     }
@@ -163,8 +172,9 @@ impl Workers {
         free.min_by_key(|(_, worker)| key(worker)).map(|(index, _)| index)
     }
 
-    /// Checks that each worker has an address of its own, counts its credits, and cannot become
-    /// silent before the router's next `timeout`.
+    /// Checks the invariants of the workers, the servers to which the router sends requests. Each
+    /// has a unique address, and its count of unanswered requests equals `credits_of`. None is due
+    /// for eviction before the router's next `timeout`.
     pub(super) fn check(
         &self,
         timeout: Instant,
@@ -186,8 +196,8 @@ impl Workers {
         }
     }
 
-    /// Removes an unanswered request from a worker. Has no effect if the worker has registered
-    /// again.
+    /// Decrements the count of unanswered requests of `worker`, a server behind the router. Has no
+    /// effect if that server has since registered again.
     pub(super) fn relieve(&mut self, worker: WorkerRef) {
         if let Some(known) = self.all.iter_mut().find(|known| known.me == worker) {
             verify!(known.unanswered > 0, "each credit returns once");

@@ -1,4 +1,5 @@
-//! Runs the core of a role with sockets, a thread and a clock. All decisions are up to the core.
+//! Runs the state machine (core) of an aggregator, gateway or router with sockets, a thread and a
+//! clock. The core makes all decisions.
 
 use std::fmt;
 use std::io;
@@ -28,32 +29,35 @@ const BUDGET: usize = 256;
 /// Limit on the status requests answered in one iteration. Further ones are dropped, and clients
 /// retransmit them.
 const ADMIN_MAX: usize = 16;
-/// The socket at the role's own address, from which everything is sent.
+/// The socket that is bound to the role's own address. The role sends all its packets from it.
 const OWN: SocketId = SocketId(0);
 
-/// Options of a role's shell.
+/// Options for running a role (an aggregator, gateway or router) on its own thread.
 #[derive(Clone, Debug)]
 pub struct RoleOptions {
-    /// Id of the role's group for the status report, or 0 if it belongs to none.
+    /// Id of the replica group that this aggregator, gateway or router serves, for its status
+    /// report; 0 if it belongs to none.
     pub group: u32,
-    /// The kind of datapath. With `send_as_clients` it must be a built-in one.
+    /// The I/O backend that sends and receives the packets. With `send_as_clients` it must be a
+    /// built-in one.
     pub datapath: Provider,
-    /// How long a wait spins before it blocks.
+    /// How long the thread busy-polls for packets before it blocks.
     pub spin: Duration,
     /// Options of the sockets.
     pub socket: SocketOptions,
-    /// Whether the core sends packets with other sender addresses ([`Output::SendAs`]). This needs
-    /// a raw socket and a privilege.
+    /// Whether this process sends packets with its clients' source addresses instead of its own
+    /// ([`Output::SendAs`]). This needs a raw socket, and the privilege to open one.
     pub send_as_clients: bool,
-    /// Opens and seals the packets of the role; `None` if nothing is authenticated. Its sockets are
-    /// the role's own socket and those of `joined`, in this order.
+    /// Configuration for authenticating and encrypting the packets of the aggregator, gateway or
+    /// router; `None` turns both off. It lists that process's own socket first, and then the
+    /// sockets for the multicast groups in `joined`.
     pub protector: Option<ProtectorConfig>,
     /// Returns counters of the whole process for the status report, such as dropped log lines.
     pub process_counters: fn() -> Vec<(String, u64)>,
 }
 
 impl Default for RoleOptions {
-    /// No group, and 20 µs of spinning.
+    /// Returns the defaults: no group id, and 20 µs of spinning before a wait blocks.
     fn default() -> Self {
         Self {
             group: 0,
@@ -67,11 +71,12 @@ impl Default for RoleOptions {
     }
 }
 
-/// Runs `core` on a new thread. `own` is bound to the role's address and must be able to send to
-/// all destinations of the core. The role only receives on the sockets of `joined`.
+/// Runs the state machine `core` on a new thread. `own` is bound to the role's address and must be
+/// able to send to all destinations of the core. The sockets of `joined` are used only for
+/// receiving.
 ///
-/// Packets that arrive after this function returns are received. `clock` must be the clock of all
-/// instants that the core has received before.
+/// Packets that arrive after this function returns are received. All instants that the core was
+/// given earlier must come from `clock`.
 ///
 /// # Errors
 /// [`RoleStartError`] with the cause and a remedy.
@@ -139,17 +144,20 @@ fn new_protector(config: ProtectorConfig, joined: &[SocketId]) -> PacketProtecto
     protector
 }
 
-/// Where other processes reach a role whose socket is bound to another address, such as `0.0.0.0`.
+/// The addresses at which other processes reach an aggregator, gateway or router whose socket is
+/// bound to another address, such as `0.0.0.0`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Location {
-    /// The addresses, first the advertised one.
+    /// The addresses at which other processes reach this aggregator, gateway or router. The first
+    /// is the one that it advertises.
     pub addresses: Vec<Address>,
-    /// Source of its datagrams, or `None` if the routes choose it.
+    /// Source address of the datagrams that this aggregator, gateway or router sends, or `None` to
+    /// let the routing table choose it.
     pub source: Option<IpAddr>,
 }
 
-/// A role that runs on a thread of this process. Dropping it stops the thread and waits for its
-/// end.
+/// An aggregator, gateway or router that runs on a thread of this process. Dropping it stops the
+/// thread and waits for its end.
 #[derive(Debug)]
 pub struct RunningRole {
     name: &'static str,
@@ -172,14 +180,14 @@ impl RunningRole {
         self.address
     }
 
-    /// Returns a channel with room for one new location. The role adopts it before it reads the
-    /// next packets.
+    /// Returns a channel of capacity one that tells the role of its new addresses. The role adopts
+    /// them before it reads the next packets.
     pub fn relocator(&self) -> mpsc::SyncSender<Location> {
         self.relocator.clone()
     }
 
-    /// Returns a function that gives the role a packet protector with other keys. The role adopts
-    /// it before it reads the next packets, and senders prove themselves again as after a restart.
+    /// Returns a function that gives the role new keys for packet protection. The role adopts them
+    /// before it reads the next packets. Senders must then authenticate again, as after a restart.
     pub fn rekeyer(&self) -> impl Fn(ProtectorConfig) + Send + use<> {
         let (rekeyer, waker) = (self.rekeyer.clone(), self.stopper.waker.clone());
         move |config| {
@@ -224,7 +232,8 @@ impl Drop for RunningRole {
     }
 }
 
-/// Stops a role from any thread. Repeated calls have no effect.
+/// Handle that stops a running aggregator, gateway or router from any thread. Repeated calls have
+/// no effect.
 #[derive(Clone)]
 pub struct RoleStopper {
     asked: Arc<AtomicBool>,
@@ -245,7 +254,7 @@ impl fmt::Debug for RoleStopper {
     }
 }
 
-/// Reason why a role could not be started.
+/// Reason why an aggregator, gateway or router could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum RoleStartError {
     /// The sockets cannot be used.
@@ -257,7 +266,7 @@ pub enum RoleStartError {
          it as root, or give the program the capability: sudo setcap cap_net_raw+ep PROGRAM"
     )]
     Raw {
-        /// Name of the role.
+        /// Kind of process that failed to start: gateway, router or aggregator.
         role: &'static str,
         /// Error of the system.
         source: io::Error,
@@ -276,7 +285,7 @@ pub enum RoleError {
     /// The thread panicked, which is a bug.
     #[error("the thread of the {role} panicked; the message is on standard error; this is a bug, please report it")]
     Panicked {
-        /// Name of the role.
+        /// Name of the network role whose thread panicked: aggregator, gateway or router.
         role: &'static str,
     },
 }
@@ -285,28 +294,31 @@ struct Shell<R> {
     core: R,
     clock: Clock,
     datapath: Protected<Box<dyn Datapath>>,
-    /// Socket for packets with other sender addresses. It receives nothing, and is the last socket.
+    /// Raw socket for sending packets with a client's address as their source. It receives nothing,
+    /// and has the last socket id.
     raw: Option<SocketId>,
     group: u32,
     process_counters: fn() -> Vec<(String, u64)>,
     stop: Arc<AtomicBool>,
     locations: mpsc::Receiver<Location>,
-    /// The addresses of the last location, which a new packet protector needs too.
+    /// The addresses at which other processes reach this one, from the latest `Location` update.
+    /// They are kept because the packet encryption needs them when it is set up again after a key
+    /// change.
     addresses: Option<Vec<Address>>,
     protectors: mpsc::Receiver<ProtectorConfig>,
     /// The sockets that receive for multicast groups.
     joined: Vec<SocketId>,
-    /// Time of the core's next timeout.
+    /// Time of the next timeout of the aggregator, gateway or router that this thread runs.
     timeout: Instant,
     received: ReceiveBatch,
     outgoing: TransmitBatch,
-    /// Senders, rids and nonces of the status requests in this iteration.
+    /// The status requests of this iteration, each as sender, request id and nonce.
     questions: Vec<(Address, u16, Option<u64>)>,
     counters: ShellCounters,
 }
 
 r2p2::counters! {
-    /// Counters of the thread of a role.
+    /// Counters of the thread that runs an aggregator, gateway or router.
     pub struct ShellCounters;
 
     /// Iterations of the network thread.
@@ -451,15 +463,15 @@ enum Question {
     Status {
         /// The client's number for the request.
         rid: u16,
-        /// A random number that the reply repeats, so that an attacker cannot replay an old
-        /// reply.
+        /// A random number that the reply echoes, so that an attacker cannot replay an old reply.
         nonce: Option<u64>,
     },
-    /// Another request, which only nodes support.
+    /// Any admin request other than `status`. Only nodes support those requests.
     InvalidCommand,
 }
 
-/// Type of the extension *admin* (protocol.md §3.3).
+/// Type number of the R2P2 header extension *admin*, which marks an admin request such as a status
+/// query (protocol.md §3.3).
 const ADMIN: u8 = 7;
 
 impl Question {

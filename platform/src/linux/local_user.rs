@@ -7,11 +7,12 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::process::own_uid;
 
-/// Type of request and answer in sock_diag(7).
+/// Netlink message type of both the request and the reply in sock_diag(7).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// Length of `nlmsghdr` and `inet_diag_req_v2`.
+/// Length of a sock_diag request in bytes: an `nlmsghdr` and an `inet_diag_req_v2`.
 const REQUEST_LEN: u32 = 72;
-/// Offsets of the user and the inode in `nlmsghdr` and `inet_diag_msg`.
+/// Byte offset of the user id in a sock_diag reply, which is an `nlmsghdr` and an `inet_diag_msg`.
+/// `INODE_AT` is the offset of the inode.
 const UID_AT: usize = 80;
 const INODE_AT: usize = 84;
 
@@ -20,8 +21,9 @@ pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     is_local && owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
 }
 
-/// The user who owns the socket at `source` that is connected to `destination`. A search of
-/// /proc/net/tcp would take longer with every connection that a stranger opens.
+/// Returns the id of the user who owns the socket at `source` that is connected to `destination`.
+/// It uses sock_diag, because a search of /proc/net/tcp would get slower with every connection that
+/// an unauthenticated peer opens.
 fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
     let family = if source.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let ip = |address: SocketAddr| match address.ip().to_canonical() {

@@ -9,7 +9,8 @@ pub(crate) mod network;
 pub(crate) mod process;
 pub(crate) mod thread;
 
-/// Returns the number after `prefix` in a line of a file of the kernel. `None` also for "max".
+/// Returns the number after `prefix` in a line of a kernel file, such as one in /proc. `None` if
+/// the file or line is missing, or the value is not a number, such as "max".
 fn number(file: impl AsRef<std::path::Path>, prefix: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(prefix))?.split_whitespace().next()?.parse().ok()

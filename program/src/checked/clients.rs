@@ -27,9 +27,11 @@ use crate::output::Failure;
 
 /// Longest wait for completions before a client checks whether it may submit or has to pause.
 const PACE: Duration = Duration::from_millis(2);
-/// Number of final reads in flight.
+/// Maximum number of reads in flight while one client reads the final state, after the workload has
+/// stopped.
 const READS_IN_FLIGHT: usize = 64;
-/// Shortest time without a reply that counts as a [`Gap`]. Shorter ones are not worth a lock.
+/// Shortest time without a reply that counts as a [`Gap`]. Shorter gaps are ignored, so that they
+/// need not take the mutex.
 const GAP_MIN: Duration = Duration::from_millis(10);
 
 /// How many clients there are, and how they behave.
@@ -45,20 +47,25 @@ pub struct Plan {
     pub options: Box<dyn Fn(u64) -> io::Result<ClientOptions> + Send + Sync>,
     /// Whether a client may submit another operation now. This limits the rate.
     pub may_submit: Box<dyn Fn(Progress) -> bool + Send + Sync>,
-    /// Average number of waits for completions after which a client abandons its operations in
-    /// flight and is replaced by a new one, and the seed of that choice. `None` for never.
+    /// Simulated crashes of clients, as `(n, seed)`; `None` for no crashes. After each wait for
+    /// completions, a client crashes with probability 1/n. It then abandons its operations in
+    /// flight, and a new client replaces it.
     pub crashes: Option<(u32, u64)>,
-    /// Whether each [`read`](Clients::read) gets a new client. Otherwise client 0 sends the reads. It
-    /// knows the present members and keys even if those of its options are outdated.
+    /// Whether each call of [`read`](Clients::read) sends its requests through a newly created
+    /// cluster client. Otherwise the workload's first client sends them. That client has learned
+    /// the current members and authentication keys, even if the options that it was created with
+    /// are outdated.
     pub reads_with_new_client: bool,
 }
 
-/// The state of a round, for [`Plan::may_submit`].
+/// The elapsed time and the submitted operations of a round of test load. From them
+/// [`Plan::may_submit`] decides whether a client may submit another operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
-    /// Time since the round began.
+    /// Time since the clients began the current round of submitting operations.
     pub elapsed: Duration,
-    /// Operations that the asking client has submitted in this round.
+    /// Number of operations that one client has submitted in this round of load: the client that
+    /// asks whether it may submit another.
     pub own: u64,
     /// Operations that all clients have submitted in this round.
     pub all: u64,
@@ -79,11 +86,11 @@ pub struct Record {
     pub replies: BTreeMap<Address, u64>,
     /// Number of retransmissions.
     pub retransmitted: u64,
-    /// Number of operations that have shared their request with others.
+    /// Number of operations that were sent in a bundle (one request with several operations).
     pub bundled: u64,
     /// Number of times that a client was replaced by a new one.
     pub crashes: u64,
-    /// The membership epoch that each client knew when it paused.
+    /// For each client, the epoch (version number) of the membership that it knew when it paused.
     pub epochs: Vec<u64>,
 }
 
@@ -104,14 +111,15 @@ impl Record {
 /// A period in which no client got a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Gap {
-    /// Length of the period.
+    /// Length of the period in which no client got a reply.
     pub length: Duration,
-    /// Time of the reply that ended the period.
+    /// Time of the reply that ended this period without replies.
     pub until: Instant,
 }
 
 enum Task {
-    /// Submit the operations of this load until the pause. The round began at this time.
+    /// Submit operations from this workload until the clients are paused. The `Instant` is the time
+    /// at which this round of work began.
     Work(Arc<dyn CheckedLoad>, Instant),
     Read(Vec<Bytes>),
 }
@@ -122,7 +130,8 @@ struct Shared {
     is_paused: AtomicBool,
     /// Whether the clients have to end without waiting for their operations in flight.
     is_dropped: AtomicBool,
-    /// Whether [`Plan::may_submit`] has ever held a client back.
+    /// Whether the rate limit [`Plan::may_submit`] has ever kept a client from submitting an
+    /// operation.
     was_limited: AtomicBool,
     /// Operations submitted in this round.
     submitted: AtomicU64,
@@ -133,7 +142,8 @@ struct Shared {
     longest_gap: Mutex<Gap>,
     /// The time given to [`Clients::note_fault`]; `u64::MAX` before that call.
     fault: AtomicU64,
-    /// Time of the first reply to an operation submitted after `fault`; `u64::MAX` before it.
+    /// Time in nanoseconds of the first reply to an operation that was submitted after the injected
+    /// fault; `u64::MAX` until then.
     recovered: AtomicU64,
 }
 
@@ -159,12 +169,13 @@ pub struct Clients {
     shared: Arc<Shared>,
     tasks: Vec<Sender<Task>>,
     records: Receiver<Record>,
-    /// Number of tasks whose records have not been collected.
+    /// Number of tasks (a round of load, or the final reads) given to client threads whose recorded
+    /// operations have not been received back yet.
     working: usize,
 }
 
 impl Clients {
-    /// Starts the threads. They wait for the first round.
+    /// Starts the client threads. They send no requests until `begin` is called.
     pub fn start(plan: Plan) -> Self {
         let shared = Arc::new(Shared {
             is_paused: AtomicBool::new(false),
@@ -210,14 +221,14 @@ impl Clients {
         self.working += clients.min(self.tasks.len());
     }
 
-    /// Asks the clients to submit no more, and to return their records once no operation is in
-    /// flight.
+    /// Asks the clients to stop submitting operations. Each returns the record of what it has
+    /// observed once it has no operation in flight.
     pub fn pause(&self) {
         self.shared.is_paused.store(true, Ordering::SeqCst);
     }
 
-    /// Adds the records that clients have returned to `into`, without waiting. Returns whether all
-    /// clients have ended their tasks.
+    /// Adds to `into` the observations of the load-generating clients that have finished their
+    /// work, without waiting. Returns whether all clients have finished.
     pub fn collect(&mut self, into: &mut Record) -> bool {
         for record in self.records.try_iter() {
             into.add(record);
@@ -226,7 +237,8 @@ impl Clients {
         self.working == 0
     }
 
-    /// Pauses the clients, waits until they have ended their tasks, and returns their records.
+    /// Pauses the load-generating clients and waits until they have finished their current work.
+    /// Returns their combined observations, such as operations, replies and errors.
     pub fn finish(&mut self) -> Record {
         self.pause();
         let mut all = Record::default();
@@ -234,8 +246,8 @@ impl Clients {
         all
     }
 
-    /// Lets `load` judge the history of a round that has finished, and sends the final reads that
-    /// it asks for.
+    /// Lets `load` check the history of a finished round, and sends the final reads that `load`
+    /// asks for.
     pub fn judge(&mut self, load: &dyn CheckedLoad, history: ClientHistory) -> Judgement {
         load.judge(history, &mut |requests| {
             self.read(&requests);
@@ -254,7 +266,7 @@ impl Clients {
         self.answered().iter().sum()
     }
 
-    /// Whether [`Plan::may_submit`] has ever held a client back.
+    /// Whether the rate limit [`Plan::may_submit`] has ever delayed an operation of a client.
     pub fn was_limited(&self) -> bool {
         self.shared.was_limited.load(Ordering::Relaxed)
     }
@@ -292,7 +304,8 @@ struct Worker<'a> {
     rng: SmallRng,
     /// `None` before the first operation, and after a crash.
     client: Option<PipelinedClient>,
-    /// The operations in flight: their place in the history, their request and their start.
+    /// The operations in flight, each with its handle in the history, its request and its
+    /// submission time.
     waiting: BTreeMap<Ticket, (history::Ticket, Bytes, Instant)>,
     record: Record,
 }
@@ -304,8 +317,8 @@ impl<'a> Worker<'a> {
         Self { number, shared, options, rng, client: None, waiting: BTreeMap::new(), record: Record::default() }
     }
 
-    /// Executes a task. A panic of the load is an error in the record, so that no caller waits for
-    /// ever.
+    /// Runs this client's part of the workload, or a list of reads, and returns what the client has
+    /// observed. A panic becomes an error in the result, so that no caller waits for ever.
     fn execute(&mut self, task: Task) -> Record {
         let execute = std::panic::AssertUnwindSafe(|| match task {
             Task::Work(load, began) => self.work(&mut *load.client(self.number + 1), began),

@@ -14,11 +14,12 @@ pub trait CheckedLoad: Send + Sync {
     /// Names the kinds of operations, such as "get, set, del".
     fn operations(&self) -> String;
 
-    /// Creates client `id`, from 1.
+    /// Creates the request generator for client `id`. Ids start at 1.
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_>;
 
-    /// Decides whether a correct service can have given these replies. `read` sends reads to the
-    /// cluster after the load, and returns their history.
+    /// Decides whether a correct service could have given the replies that the clients have
+    /// recorded in `history`. `read` sends further reads to the cluster after the load has ended,
+    /// and returns their history.
     fn judge(
         &self,
         history: ClientHistory,
@@ -31,16 +32,16 @@ pub trait CheckedClient {
     /// Draws the next request.
     fn draw(&mut self) -> (Kind, Bytes);
 
-    /// Called for each reply.
+    /// Called with each reply that this client receives, and the request that it answers.
     fn answered(&mut self, _request: &Bytes, _reply: &Bytes) {}
 }
 
 /// The verdict on a history.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct Judgement {
-    /// Acknowledged writes that were not executed.
+    /// Number of acknowledged writes that were not executed.
     pub lost_acknowledged: i128,
-    /// Writes that were executed more than once.
+    /// Number of writes that were executed more than once.
     pub duplicated: i128,
     /// Whether one order of all operations explains every reply.
     pub linearizable: bool,
@@ -49,11 +50,12 @@ pub struct Judgement {
     /// The first violation, or else why the check could not decide.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Noun for the writes that are counted above, in the singular, such as "increment".
+    /// Singular noun for the writes that `lost_acknowledged` and `duplicated` count, such as
+    /// "increment".
     pub counted: &'static str,
     /// Number of independent parts of the history, such as keys.
     pub parts: usize,
-    /// Name of these parts, in the plural.
+    /// Plural noun for the independent parts of the history that `parts` counts, such as "keys".
     pub parts_name: &'static str,
 }
 

@@ -10,16 +10,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::replica::Call;
 
-/// First byte of a request of a client. The number of the operation and the request follow.
+/// First byte of a request that carries a client's operation for the recorded service. The
+/// operation's 8-byte number and the service's own request follow.
 pub(super) const OPERATION: u8 = 0;
-/// First byte of a request for the recorded writes. The number of the first one follows.
+/// First byte of a request that fetches the recorded calls. The number of the first call to return
+/// follows.
 pub(super) const RECORD: u8 = 1;
-/// Length of the first byte and the number.
+/// Length of a request's header in bytes: one byte for the kind, and an 8-byte number.
 pub(super) const HEAD_LEN: usize = 9;
-/// Upper limit for the length of a [`Place`] in a reply.
+/// Upper bound in bytes on an encoded [`Place`], the recorded context of a service call. This much
+/// room is reserved for it in a reply.
 const PLACE_LEN_MAX: usize = 130;
 
-/// The context in which the nodes called the service.
+/// The context in which a node called the service: log index, time, version, seed and client. A
+/// replay repeats the call with it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Place {
     pub(super) index: u64,
@@ -27,7 +31,9 @@ pub(super) struct Place {
     version: u32,
     seed: u64,
     client: Option<ClientId>,
-    /// The two values of an [`AgreedClock`].
+    /// The replicated wall clock during the call, as the fields `zero` and `floor` of
+    /// [`AgreedClock`]. They are the time of day at log time 0, and a lower bound on the time of
+    /// day.
     clock: (UnixTime, UnixTime),
     timeline: Timeline,
 }
@@ -72,7 +78,8 @@ impl<M> Recorded<M> {
         self.executed.push(Executed { place: Place::of(at), call, operation });
     }
 
-    /// Writes as many of the recorded calls as fit, from number `first` on.
+    /// Writes the recorded calls of the service into `reply`, starting with call number `first`,
+    /// for as long as they fit.
     fn report(&self, first: u64, reply: &mut Reply) {
         let first = usize::try_from(first).unwrap_or(usize::MAX);
         for executed in self.executed.iter().skip(first) {
@@ -86,7 +93,9 @@ impl<M> Recorded<M> {
     }
 }
 
-/// Splits a request into its kind, its number and its body.
+/// Splits a request to the recording test service into its kind byte, a 64-bit number and its body.
+/// The number is that of the operation, or of the first recorded call to fetch. `None` if the
+/// request is too short.
 pub(super) fn split(request: &[u8]) -> Option<(u8, u64, &[u8])> {
     let (head, body) = request.split_first_chunk::<HEAD_LEN>()?;
     let [kind, number @ ..] = *head;

@@ -1,9 +1,9 @@
 //! The load of `demo` for a service that has random requests and no check of its own.
 //!
 //! The nodes record all calls that change the state (`Recorded`). After the load, a new copy of the
-//! service executes them again. At the same place of the log, it must give the reply that the
-//! client got. No operation may have its place before one that had ended before it began. Both
-//! together prove that the history is linearizable, and need no model of the service.
+//! service executes them again. At each log index, it must give the reply that the client got.
+//! Also, no operation may be ordered before another one that had ended before it began. Together
+//! these checks prove that the history is linearizable, and they need no model of the service.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,12 +21,13 @@ use crate::any_app::Draw;
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
 
-/// Load and check of one demo.
+/// The workload of `demo` for a service without a check of its own. It sends random requests, and
+/// verifies the replies by replaying the recorded calls on a new copy of the service.
 pub(crate) struct Replay {
     draw: Draw,
     replica: Box<dyn Fn() -> Replica + Send + Sync>,
     show_request: fn(&[u8]) -> String,
-    /// Number of operations so far.
+    /// Number of operations that the demo's clients have generated so far.
     operations: AtomicU64,
 }
 
@@ -70,7 +71,7 @@ fn judgement(entries: usize) -> Judgement {
     Judgement { linearizable: true, counted: "write", parts: entries, parts_name, ..Judgement::default() }
 }
 
-/// Reads the whole record from the cluster.
+/// Fetches all recorded calls of the service from the cluster.
 fn fetch(read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>) -> Result<Vec<Executed>, String> {
     let mut all = Vec::new();
     loop {
@@ -90,7 +91,7 @@ fn fetch(read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>) -> 
     }
 }
 
-/// An answered operation, and its place in the log.
+/// An answered operation, and its position in the log.
 struct Answered {
     call: Instant,
     ret: Instant,
@@ -102,14 +103,16 @@ struct Answered {
 }
 
 impl Answered {
-    /// Order of effects: a read sees the entry with its index.
+    /// Returns a sort key for the order in which operations took effect: the log index, and whether
+    /// this is a read. A read sees the write at its own index, so it sorts after it.
     fn position(&self) -> (u64, bool) {
         (self.place.index, !self.writes)
     }
 }
 
 impl Replay {
-    /// `replica` creates a new copy of the service.
+    /// Creates the load. `draw` generates the requests, and `replica` creates a new copy of the
+    /// service for the replay.
     pub(crate) fn new(
         draw: Draw,
         replica: impl Fn() -> Replica + Send + Sync + 'static,
@@ -118,7 +121,8 @@ impl Replay {
         Self { draw, replica: Box::new(replica), show_request, operations: AtomicU64::new(0) }
     }
 
-    /// Executes the record again, and compares it with what the clients saw.
+    /// Replays the recorded calls on a new copy of the service, and compares the results with the
+    /// clients' `history`.
     fn replay(&self, history: &ClientHistory, executed: &[Executed]) -> Judgement {
         let writes = || executed.iter().filter_map(|executed| Some((executed.operation?, executed.place.index)));
         let mut judgement = judgement(writes().count());
@@ -186,7 +190,8 @@ impl Replay {
         None
     }
 
-    /// The first operation that took effect before another one that had ended before it began.
+    /// Describes the first violation of real-time order: an operation that took effect before
+    /// another, although it began after the other had ended. `None` if there is none.
     fn wrong_order(&self, answered: &mut [Answered]) -> Option<String> {
         let mut by_end: Vec<(Instant, (u64, bool))> = answered.iter().map(|it| (it.ret, it.position())).collect();
         by_end.sort_unstable();

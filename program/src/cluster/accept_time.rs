@@ -67,8 +67,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether the cluster has accepted the new time: no node refuses a jump of its clock, and the log
-/// time of a majority is near their clocks.
+/// Whether the cluster has accepted the new time. No node may refuse a jump of its clock, and on a
+/// majority of the voters the cluster's time of day must be close to the node's own clock.
 fn is_accepted(reports: &[StatusReport]) -> bool {
     let is_near = |report: &&StatusReport| {
         report.unready().is_none()

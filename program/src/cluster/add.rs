@@ -30,7 +30,7 @@ pub(super) struct Args {
     /// Id of the new node, 1 to 255.
     #[arg(value_name = "NODE", value_parser = parse_node)]
     node: NodeId,
-    /// Address and port at which it receives requests sent to it alone.
+    /// Address and port at which the new node receives unicast requests from clients.
     #[arg(long, value_name = "ADDRESS", requires = "peers")]
     requests: Option<String>,
     /// Address and port at which it receives messages from other nodes.

@@ -52,7 +52,7 @@ impl Contact {
     }
 }
 
-/// The failure of a command that has waited in vain for a leader.
+/// Returns the error of a command that timed out while it waited for a leader.
 pub(super) fn no_leader() -> Failure {
     Failure::new("the nodes that answer have no leader")
         .todo("Run `hovercraft doctor`, start the nodes that are down, and repeat the command.")

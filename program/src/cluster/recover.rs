@@ -31,7 +31,7 @@ use crate::output::{Failure, tell};
         hovercraft cluster recover 1 --lose-what-others-acknowledged"
 )]
 pub(super) struct Args {
-    /// Node that continues.
+    /// Id of the surviving node with which the cluster continues.
     #[arg(value_name = "NODE", value_parser = parse_node)]
     node: NodeId,
     /// Confirm that writes which only the other nodes have may be lost.

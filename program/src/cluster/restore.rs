@@ -119,8 +119,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Chooses the latest backup. If the backups belong to several timelines, it fails unless the
-/// operator has passed `--latest` (`takes_last`).
+/// Chooses the latest backup. Fails if the backups belong to several timelines (log histories, each
+/// begun by an init, restore or recovery), unless the operator has passed `--latest`
+/// (`takes_last`).
 pub(super) fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
     match backups::choose(all, takes_last) {
         Ok(backup) => Ok(backup),
@@ -166,7 +167,7 @@ fn describe(backup: &Backup) -> String {
     format!("{path} (cluster {cluster}, log entry {index}{})", label.unwrap_or_default())
 }
 
-/// A time in microseconds since 1970, as in RFC 3339.
+/// Formats a time in microseconds since 1970 as an RFC 3339 timestamp in UTC.
 fn utc(micros: u64) -> String {
     let seconds = (micros / 1_000_000) as libc::time_t;
     // SAFETY: all zeros are a valid `tm`, and both pointers are valid during the call.

@@ -1,4 +1,4 @@
-//! `hovercraft cluster skip`: lets the cluster continue behind an entry on which the service
+//! `hovercraft cluster skip`: lets the cluster continue past a log entry on which the service
 //! panics.
 
 use std::process::ExitCode;

@@ -103,7 +103,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(if report.leader.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The status of the member that knows the latest settings.
+/// Returns the status report with the highest commit index. Its member knows the latest settings of
+/// the cluster.
 fn newest(all: &[(MemberId, Member, Option<StatusReport>)]) -> Option<&StatusReport> {
     all.iter().filter_map(|(_, _, status)| status.as_ref()).max_by_key(|status| (status.commit, status.cluster > 0))
 }

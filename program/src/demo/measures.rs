@@ -8,25 +8,26 @@ use r2p2::Instant;
 use super::report::STEP_MS;
 use crate::checked::ClientHistory;
 
-/// Upper limit of the histogram. Clients give up earlier.
+/// Upper limit of the latency histogram, in microseconds. Clients give up earlier.
 const LATENCY_MAX_US: u64 = 600_000_000;
 
-/// Measurements of a history.
+/// Statistics, such as throughput and latency, of the operations that the demo's clients have
+/// recorded.
 #[derive(Clone, Debug)]
 pub(crate) struct Measures {
     pub(crate) answered: u64,
     pub(crate) unknown: u64,
     pub(crate) throughput_ops_s: u64,
     pub(crate) latency_us: Histogram<u64>,
-    /// From the last completion before the kill to the first completion of an operation submitted
-    /// after it. `None` if there is no such completion.
+    /// Time from the last completion before the leader was killed to the first completion of an
+    /// operation submitted after the kill. `None` if no such operation completed.
     pub(crate) failover: Option<Duration>,
-    /// Completions in each step of [`STEP_MS`].
+    /// Number of operations that completed in each interval of [`STEP_MS`] milliseconds.
     pub(crate) timeline: Vec<u32>,
 }
 
-/// Measures the operations submitted from `start` to `end`, with a kill that began at `killed` and
-/// was complete at `dead`.
+/// Measures the operations submitted from `start` to `end`. The leader got the kill signal at
+/// `killed`, and its process was gone at `dead`.
 pub(crate) fn measure(
     history: &ClientHistory,
     start: Instant,

@@ -82,7 +82,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 const OPERATIONS_MAX: f64 = 1e6;
 /// Interval at which the demo checks a condition that it waits for.
 const PACE: Duration = Duration::from_millis(5);
-/// Text of the failure with which the demo ends when it is asked to.
+/// Error text with which the demo ends when a signal such as Ctrl-C stops it.
 const INTERRUPTED: &str = "interrupted";
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -159,7 +159,8 @@ struct Run<'a> {
     clients: Clients,
     clock: Clock,
     start: Instant,
-    /// Planned duration. The load lasts longer if the kills and recoveries take longer.
+    /// Planned duration of the demo's client load. The load lasts longer if killing nodes and
+    /// waiting for the cluster to recover takes longer.
     length: Duration,
 }
 
@@ -263,7 +264,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Kills the aggregator, if there is one, and starts a new one after a tenth of the load.
+    /// Kills the aggregator, if there is one, and starts a new one after a tenth of the planned
+    /// duration of the load.
     fn kill_the_aggregator(&mut self) -> Result<(), Failure> {
         let missed = |cluster: &LocalCluster| {
             let of = |name| cluster.reports().iter().map(|report| counter(report, name)).sum::<u64>();

@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::checked::Judgement;
 use crate::output::grouped;
 
-/// Length of one step of the timeline, in ms.
+/// Length of one interval in the report's chart of completed operations, in milliseconds.
 pub(crate) const STEP_MS: u64 = 10;
 
 /// All results of a demo run.
@@ -21,9 +21,9 @@ pub(crate) struct Report {
     pub passed: bool,
     /// Number of nodes at the start.
     pub nodes: usize,
-    /// Name of the mode.
+    /// Name of the replication mode, such as `hovercraft`.
     pub mode: String,
-    /// `multicast` or `unicast`.
+    /// How requests reached all nodes: `multicast` or `unicast`.
     pub fan_out: String,
     /// Number of concurrent clients.
     pub clients: usize,
@@ -44,18 +44,19 @@ pub(crate) struct Report {
     pub limited_by_clients: bool,
     /// Median time from submission to completion.
     pub p50_us: u64,
-    /// 99th percentile of the same time.
+    /// 99th percentile of the time from submission to completion, in microseconds.
     pub p99_us: u64,
-    /// Maximum of the same time: an operation that waited for the new leader.
+    /// Longest time from submission to completion, in microseconds. It belongs to an operation that
+    /// waited for the new leader.
     pub max_us: u64,
     /// Node id of the killed leader.
     pub killed: u16,
     /// Node id of the leader at the end.
     pub leader_after: u16,
-    /// From the last completion before the kill to the first completion of an operation submitted
-    /// after it.
+    /// Milliseconds from the last completion before the leader was killed to the first completion
+    /// of an operation submitted after the kill.
     pub failover_ms: f64,
-    /// Time of the kill, since the start of the load.
+    /// Time at which the leader was killed, in milliseconds since the start of the load.
     pub killed_at_ms: f64,
     /// The verdict on the history. If the check gave up before it was decided, the run has not
     /// passed.
@@ -68,12 +69,12 @@ pub(crate) struct Report {
     pub bodies_fetched: u64,
     /// Number of retransmissions by the clients.
     pub retransmitted: u64,
-    /// Number of operations that have shared their request with others.
+    /// Number of operations that were sent in a bundle (one request with several operations).
     pub bundled: u64,
     /// Path of the HTML report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub report: Option<PathBuf>,
-    /// Completions in each step of [`STEP_MS`].
+    /// Number of operations that completed in each interval of [`STEP_MS`] milliseconds.
     #[serde(skip)]
     pub timeline: Vec<u32>,
 }
@@ -100,7 +101,8 @@ impl Report {
         }
     }
 
-    /// Writes both files, and returns the path of the HTML report.
+    /// Writes `report.json` and `report.html` into `directory`, and returns the path of the HTML
+    /// file.
     pub(crate) fn write(&mut self, directory: &Path) -> io::Result<PathBuf> {
         trusted::create_directory(directory)?;
         let html = directory.join("report.html");
@@ -156,7 +158,8 @@ impl Report {
         )
     }
 
-    /// Completions over time, with a mark at the kill.
+    /// Returns an SVG chart of the completed operations over time, which marks when the leader was
+    /// killed.
     fn to_svg(&self) -> String {
         const WIDTH: f64 = 960.0;
         const HEIGHT: f64 = 260.0;

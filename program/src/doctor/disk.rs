@@ -1,4 +1,4 @@
-//! Checks of the disk that has `data_dir`.
+//! Checks of the disk that holds `data_dir`.
 
 use std::io::{self, Write as _};
 use std::path::Path;

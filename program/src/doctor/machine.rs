@@ -9,7 +9,8 @@ use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};
 use crate::output::short_bytes;
 
-/// Limits of a process, with their names, the lowest safe value and the ways to raise it.
+/// The process limits that `doctor` checks. Each entry has the resource, its name, the lowest safe
+/// value, and the ways to raise it.
 const LIMITS: [(Resource, &str, u64, &str); 3] = [
     (Resource::OpenFiles, "open files", 512, "`ulimit -n` or LimitNOFILE="),
     (Resource::Processes, "processes", 64, "`ulimit -u` or LimitNPROC="),

@@ -35,8 +35,9 @@ pub(crate) struct Args {
     /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Check only this machine, with the checks of the start of a node: its name, key, ports and
-    /// stored data. This changes no file. Whether the other nodes admit it shows only at its start.
+    /// Check only this machine, as a node does when it starts: its name, key, ports and stored
+    /// data. This changes no file. Whether the other nodes admit the node shows only when it
+    /// starts.
     #[arg(long)]
     before_start: bool,
     /// Node that is to start [default: all with an address of this machine].
@@ -175,7 +176,7 @@ fn print(heading: &str, findings: &[Finding]) {
     say("");
 }
 
-/// Returns the lines that show a finding in a terminal with so many columns.
+/// Formats a finding as lines for a terminal that is `columns` wide.
 fn lines(finding: &Finding, columns: usize) -> Vec<String> {
     let mut margin = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
     let (blank, width) = (" ".repeat(margin.len()), columns.saturating_sub(margin.len()).max(30));

@@ -11,7 +11,8 @@ use crate::catalog::catalog;
 use crate::health::Finding;
 use crate::health::Severity::{self, Critical, Warning};
 
-/// Tries the start of each of `nodes` with the service `app`, or with `None` with any service.
+/// Runs the startup checks for each of `nodes`, without starting them. `app` names their service;
+/// with `None`, any service of this program may be used.
 pub(super) fn check(config: &ClusterConfig, nodes: &[NodeId], app: Option<&str>) -> Vec<Finding> {
     if nodes.is_empty() {
         let finding = Critical.of("ports", "no node has an address of this machine, so no start was checked");

@@ -14,8 +14,8 @@ use crate::output::{counted, short_bytes, short_time};
 
 /// Longest median time of a sync on a healthy disk.
 pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
-/// Minimum number of missed requests for a finding. With fewer, their share of all requests may be
-/// chance.
+/// Minimum number of requests that a node must have missed before `diagnose` reports it. With
+/// fewer, their share of all requests may be due to chance.
 const MISSED_MIN: u64 = 3;
 /// Largest harmless difference between two clocks, in seconds.
 const SKEW_MAX: f64 = 2.0;
@@ -105,7 +105,8 @@ fn without_leader(interval: &Interval) -> Option<Finding> {
     })
 }
 
-/// Describes a node without an identity. Its own reason says what to do.
+/// Returns the finding for a node that has no data, and waits to be added or for a cluster to
+/// start. The remedy is taken from the node's own report.
 fn waiting(interval: &Interval, node: &Activity) -> Finding {
     let severity = if interval.leader().is_some() { Warning } else { Critical };
     let reason = node.now.unready().unwrap_or_default();
@@ -146,8 +147,8 @@ fn halted(node: &Activity) -> Option<Finding> {
     Some(Critical.of("ServiceHalted", what).todo(todo))
 }
 
-/// Finds a node that has missed the change of the format. It may not understand the leader any
-/// more, and then cannot learn of the change.
+/// Reports a node whose program is too old for the cluster's active data format. Such a node may no
+/// longer understand the leader, and then cannot learn of the format change.
 fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
     let (has, needed) = (node.now.program_format, leader.format_in_force);
     (1..needed).contains(&has).then(|| {
@@ -193,7 +194,8 @@ fn slow_disk(node: &Activity) -> Option<Finding> {
     )
 }
 
-/// Says what the disk of the node with this report lacks, if anything.
+/// Returns a finding if the node that sent `report` lacks disk space. It says how much is missing,
+/// and the effect.
 pub(crate) fn missing_room(report: &StatusReport) -> Option<Finding> {
     let MissingRoom { bytes, effect } = report.missing_room.as_ref()?;
     let what = format!("the disk of n{} lacks at least {} of room, so {effect}", report.node, short_bytes(*bytes));
@@ -273,7 +275,8 @@ fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     (share > 0.02).then(|| Warning.of("PacketLoss", what).todo(todo))
 }
 
-/// Finds a change of the version that waits. A hold is deliberate, so it gets only an advice.
+/// Reports a pending change of the service's version. If an operator holds the change on purpose,
+/// the finding is only advice; otherwise it is a warning.
 fn upgrade(interval: &Interval) -> Option<Finding> {
     let leader = interval.leader()?;
     let reason = leader.upgrade_waits.as_ref()?;
@@ -286,7 +289,8 @@ fn upgrade(interval: &Interval) -> Option<Finding> {
     })
 }
 
-/// Warns against the previous program, if the node with this report has a pair that it could not decode.
+/// Warns against a rollback to the previous program, if `report` names a key-value pair of a table
+/// that the previous program cannot decode.
 pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
     let (pair, version) = (report.premature_pair.as_ref()?, report.version_in_force);
     let what = format!("the program of version {version} cannot decode {pair}");
@@ -300,7 +304,8 @@ fn elections(interval: &Interval) -> Option<Finding> {
     (won > 1).then(|| Warning.of("LeaderFlapping", format!("the leader has changed {won} times")).todo(todo))
 }
 
-/// Says that the cluster is overloaded and what limits it, if the node with this report finds so.
+/// Returns a finding if the node that sent `report` is overloaded. The finding names the
+/// bottleneck.
 pub(crate) fn overload_of(report: &StatusReport) -> Option<Finding> {
     let bottleneck = report.overload()?;
     let todo = match bottleneck {
@@ -317,7 +322,8 @@ pub(crate) fn overload_of(report: &StatusReport) -> Option<Finding> {
     Some(Advice.of(OVERLOADED, what).todo(todo))
 }
 
-/// Finds an overload. It gets only an advice, because the cluster serves as fast as it can.
+/// Reports an overload of the cluster. The finding is only advice, because the cluster still serves
+/// as fast as it can.
 fn overload(interval: &Interval) -> Option<Finding> {
     interval.leader()?;
     // Behind a router, each unreplicated node judges for itself.

@@ -34,7 +34,8 @@ pub struct Finding {
 }
 
 impl Severity {
-    /// Returns a finding of this severity, for the check with this name and its observation.
+    /// Creates a finding of this severity. `check` is the name of the check, and `what` is its
+    /// observation.
     pub fn of(self, check: &'static str, what: impl Display) -> Finding {
         Finding { severity: self, check, what: own(&what.to_string()).into_owned(), todo: String::new() }
     }

@@ -4,7 +4,7 @@ use hovercraft_core::node::{Histogram, StatusReport};
 
 use crate::status::counter;
 
-/// The activity of a cluster between two rounds of reports.
+/// The activity of a cluster between two successive polls of its status reports.
 #[derive(Clone, Debug, Default)]
 pub struct Interval {
     /// The nodes that have answered, by id.

@@ -25,7 +25,8 @@ pub struct Observer {
     /// Aggregator, gateway and router: the name, the address, and the number of requests that each
     /// had refused by its last report.
     roles: Vec<(&'static str, Address, Option<u64>)>,
-    /// Epoch of the membership in `nodes`; 0 for that of the configuration.
+    /// Epoch (version number) of the membership that `nodes` reflects; 0 while the nodes come from
+    /// the configuration file.
     epoch: u64,
     last: Interval,
 }

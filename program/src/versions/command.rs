@@ -39,7 +39,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the file of the present version, unless it exists. Returns the report for the user.
+/// Writes a file that records how the service's present version behaves, unless that file exists
+/// and `force` is false. Returns the report for the user.
 pub(super) fn record(
     candidate: &Candidate,
     name: &str,

@@ -1,4 +1,5 @@
-//! Draws a history for the present version, and records what the service does in it.
+//! Generates a random history of calls for the service's current version, and records their
+//! results.
 
 use std::time::Duration;
 
@@ -15,26 +16,30 @@ use crate::catalog::missing_requests;
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
 
-/// Number of parts of a history. Each ends with a snapshot.
+/// Number of parts in the random history of calls that is recorded for a service version, to test
+/// later code against. Each part ends with a snapshot.
 const PARTS: usize = 2;
 
-/// A part ends after this many log entries.
+/// Maximum number of log entries in one part of a recorded history.
 const PART_ENTRIES_MAX: usize = 120;
 
-/// A part ends after this many entries as soon as a timer is pending, so that its snapshot has one.
+/// Number of log entries after which a part of a recorded history ends as soon as a timer is
+/// pending. Its snapshot then contains a timer.
 const PART_ENTRIES_MIN: usize = 100;
 
-/// A part also ends when the text of its steps has reached this many bytes.
+/// Size limit in bytes for the text of the service calls recorded between two snapshots. When it is
+/// reached, that part of the recorded history ends early.
 const PART_BYTES_MAX: usize = 16_000;
 
 /// Number of clients. Each has at most one session at a time.
 const CLIENTS: usize = 3;
 
-/// Longest time for which the history waits for a timer. A service may set one for "never".
+/// Maximum time by which a generated history jumps ahead to fire a timer. A service may set a timer
+/// in the far future to mean "never".
 const WAIT_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 
-/// Records the present version. Without `requests`, the clients send random values of the request
-/// type.
+/// Generates a random history of calls for the service's current version, and records their
+/// results. Without `requests`, the clients send random values of the request type.
 ///
 /// # Errors
 /// The service has no descriptor or no requests, panics in a write, or is not deterministic.
@@ -88,23 +93,26 @@ fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
     }
 }
 
-/// The log of an imagined cluster, and the replica that executes it.
+/// A simulated log of random entries, and the copy of the service that executes it.
 struct Log<'a> {
     candidate: &'a Candidate,
     requests: Option<&'a Draw>,
     trial: &'a Trial<'a>,
     replica: Replica,
     rng: SmallRng,
-    /// Index and log time of the last entry.
+    /// Index of the last entry generated for this simulated log. The field `now` is that entry's
+    /// timestamp.
     index: u64,
     now: Instant,
     sessions: [Option<ClientId>; CLIENTS],
-    /// Sessions end for each reason in turn, because a history has only a few ends.
+    /// The reasons for which sessions end, used in rotation. A history ends only a few sessions, so
+    /// a random choice could miss a reason.
     ends: [SessionEnd; 3],
 }
 
 impl Log<'_> {
-    /// Executes the entries up to the next snapshot.
+    /// Generates and executes a series of random log entries, and then takes a snapshot of the
+    /// service. Returns both as one part of the recorded history.
     fn part(&mut self) -> Result<Part, Failure> {
         let (mut steps, mut bytes) = (Vec::new(), 0);
         for entries in 1..=PART_ENTRIES_MAX {
@@ -120,7 +128,8 @@ impl Log<'_> {
         Ok(Part { steps, snapshot, text })
     }
 
-    /// Executes the next entry, after the timers that are due with it.
+    /// Generates a random log entry and executes it, after the service's timers that are due by its
+    /// time. Appends each call of the service to `steps`.
     fn entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
         self.index += 1;
         self.now = self.next_time();
@@ -155,7 +164,8 @@ impl Log<'_> {
     }
 
     /// Draws the log time of the next entry. Most entries follow within milliseconds, so that they
-    /// meet pending timers. Some wait for the next timer, and a few for seconds or hours.
+    /// execute while timers are pending. Some jump to the next timer, and a few jump by seconds or
+    /// hours.
     fn next_time(&mut self) -> Instant {
         let timer = self.next_timer().map(|(at, _)| at).filter(|at| *at <= self.now + WAIT_MAX);
         let millis_max = match (self.rng.random_range(0..100), timer) {

@@ -57,7 +57,8 @@ pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
         .todo(format!("Run `{}`, and commit the file.", record_command(directory))))
 }
 
-/// Replays a recording of `directory`, and explains a difference.
+/// Replays `recording`, which was read from `directory`, on the current code. The error explains
+/// the first difference.
 fn compare(candidate: &Candidate, name: &str, recording: &Recording, directory: &Path) -> Result<(), Failure> {
     let Err(finding) = replay::replay(candidate, name, recording) else { return Ok(()) };
     let version = recording.descriptor.version();

@@ -40,26 +40,29 @@ const FOUNDED: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS);
 /// Nanoseconds in a second.
 const NANOS: u64 = 1_000_000_000;
 
-/// Number of bytes in a line of a state, and in the longest reply that is written out.
+/// Number of bytes of a snapshot's state in one line of the file. It is also the length of the
+/// longest reply that is written in full instead of as a hash.
 const LINE_BYTES: usize = 40;
 
 const SESSION_ENDS: [(SessionEnd, &str); 3] =
     [(SessionEnd::Closed, "close"), (SessionEnd::Expired, "expire"), (SessionEnd::Evicted, "evict")];
 
-/// One version of a service, and what it did in one history.
+/// The contents of the file for one version of a service: its description, and a history of calls
+/// with their results.
 #[derive(Clone, Debug)]
 pub(super) struct Recording {
     pub(super) descriptor: Descriptor,
-    /// The history, which begins with the initial state. There is at least one part.
+    /// The recorded calls of the service from its initial state on, in sections that each end with
+    /// a snapshot. There is at least one section.
     pub(super) parts: Vec<Part>,
 }
 
-/// Consecutive steps, and the snapshot after them.
+/// A section of a recorded history: consecutive calls of the service, and the snapshot after them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Part {
     pub(super) steps: Vec<Step>,
     pub(super) snapshot: Snapshot,
-    /// The state of the snapshot for people.
+    /// The snapshot's state in human-readable form.
     pub(super) text: String,
 }
 
@@ -69,25 +72,28 @@ pub(super) struct Step {
     /// Index of the log entry. Timers have the index of the entry that they precede.
     pub(super) index: u64,
     pub(super) now: Instant,
-    /// The sender of a request.
+    /// The client that sent the request. `None` for a timer or a session callback.
     pub(super) client: Option<ClientId>,
     pub(super) call: Call,
-    /// The request for people.
+    /// The request in human-readable form.
     pub(super) text: String,
     pub(super) facts: Vec<Fact>,
 }
 
-/// One result of a call: its reply, a message, or a change of a timer.
+/// One recorded result of a call to the service: its reply, a message to a client, or a change of a
+/// timer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Fact {
-    /// The form that is compared, such as `reply 0003`.
+    /// The exact text of this result of a service call, such as `reply 0003`. A replay of the
+    /// recording is compared with it.
     pub(super) exact: String,
-    /// The value for people, such as `Left(3)`. It may be empty.
+    /// The result in human-readable form, such as `Left(3)`. It may be empty, and is not compared.
     pub(super) text: String,
 }
 
 impl Step {
-    /// The context of the call while `version` is in force.
+    /// Returns the context that the service gets for this call while `version` is its active
+    /// version.
     pub(super) fn context(&self, version: u32) -> QueryContext {
         let at = QueryContext::at(self.index).with_time(self.now).with_version(version);
         let at = at.with_seed(hash(&self.index.to_le_bytes()));
@@ -96,7 +102,7 @@ impl Step {
         self.client.map_or(at, |client| at.with_client(client))
     }
 
-    /// Names the step in a message.
+    /// Returns a description of the step for error messages, such as "step 3, timer 7".
     pub(super) fn title(&self) -> String {
         let call = match &self.call {
             Call::Write(_) => format!("the write {}", self.text),
@@ -108,7 +114,8 @@ impl Step {
         format!("step {}, {call}", self.index)
     }
 
-    /// Parses the words of a step's first line.
+    /// Parses the first line of a recorded step, which is one call of the service. `words` are its
+    /// log index, time, kind, client id or timer id, and request if it has one.
     fn parse(words: &[&str], text: &str) -> Option<Self> {
         let [index, now, kind, number, request @ ..] = words else { return None };
         let number: u64 = number.parse().ok()?;
@@ -147,7 +154,8 @@ impl fmt::Display for Step {
 }
 
 impl Recording {
-    /// Counts the requests by variant, and names the variants that the history lacks.
+    /// Returns a text that counts the recorded requests by their enum variant, and names the
+    /// service's request variants that were never recorded.
     pub(super) fn summary(&self) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for step in self.parts.iter().flat_map(|part| &part.steps) {
@@ -224,17 +232,20 @@ impl FromStr for Recording {
     }
 }
 
-/// The history in the lines that were read so far.
+/// Parser state for a file of recorded calls to a service: the calls and snapshots in the lines
+/// read so far.
 #[derive(Default)]
 struct Reader {
     parts: Vec<Part>,
-    /// The steps since the last snapshot.
+    /// The recorded calls of the service, with their results, that were read from the file since
+    /// its last snapshot.
     steps: Vec<Step>,
     has_ended: bool,
 }
 
 impl Reader {
-    /// Takes the next line. Returns `None` if it is malformed or in the wrong place.
+    /// Parses the next line of the file in which a service version's calls and results are
+    /// recorded. Returns `None` if the line is malformed or in the wrong place.
     fn take(&mut self, line: &str) -> Option<()> {
         let (exact, text) = line.split_once(" # ").unwrap_or((line, ""));
         let words: Vec<&str> = exact.split_whitespace().collect();
@@ -258,7 +269,8 @@ impl Reader {
     }
 }
 
-/// Writes a line with an optional text for people.
+/// Writes `exact` as one line of the file, followed by the human-readable `text` as a `#` comment
+/// unless it is empty.
 fn line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
     if text.is_empty() { writeln!(f, "{exact}") } else { writeln!(f, "{exact} # {}", text.replace('\n', " ")) }
 }
@@ -269,7 +281,8 @@ pub(super) fn fingerprint(value: &[u8]) -> String {
     if value.len() <= LINE_BYTES { bytes(value) } else { format!("{}:{:016x}", value.len(), hash(value)) }
 }
 
-/// FNV-1a. The hashes of the protocol may change with its version, and this one must not.
+/// Hashes `bytes` with FNV-1a. Recorded files depend on the result, so it must never change. The
+/// hashes of the protocol may change with its version, and so are not used.
 fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }

@@ -17,30 +17,34 @@ const UPGRADE_REMEDY: &str = "Correct the migration, or the defaults of the new 
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) what: String,
-    /// The remedy. `None` for changed behaviour, and empty if `what` already says it.
+    /// Advice for the author of the service. `None` if the behaviour has changed, so that the
+    /// caller adds its general advice. Empty if `what` already contains the advice.
     pub(super) remedy: Option<&'static str>,
 }
 
-/// The restarts of a node that executes a recorded history.
+/// Selects whether and how a simulated node restarts while it replays a recorded history.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Course {
-    /// The node executes the whole history without a restart.
+    /// The simulated node executes all recorded calls of the service without a restart.
     Whole,
-    /// The node starts from the recorded snapshot of the part with this number.
+    /// The node starts from the snapshot recorded after this part of the history, counted from 0,
+    /// and executes only the later parts.
     After(usize),
     /// The node restarts from a snapshot of its own before every step.
     Restarting,
 }
 
 impl Course {
-    /// All courses of a recording, beginning with [`Whole`](Self::Whole).
+    /// Returns all ways to replay `recording`, with and without restarts, beginning with
+    /// [`Whole`](Self::Whole).
     pub(super) fn all(recording: &Recording) -> Vec<Self> {
         let restored = (0..recording.parts.len()).map(Self::After);
         [Self::Whole].into_iter().chain(restored).chain([Self::Restarting]).collect()
     }
 
-    /// Calls `execute` for each step. Returns the last replica, and the snapshots that the node has
-    /// written at the ends of the parts.
+    /// Replays `recording`, and calls `execute` for each recorded call of the service. Returns the
+    /// final replica, and the snapshots that the simulated node has written at the end of each
+    /// section of the recording.
     pub(super) fn run(
         self,
         trial: &Trial<'_>,
@@ -77,8 +81,8 @@ impl Course {
     }
 }
 
-/// Checks that a node with today's code can take the place of one with the recorded version, and
-/// can then change to today's version. The service is now called `name`.
+/// Checks that a node with the current code can replace a node with the recorded version, and can
+/// then upgrade to the current version. `name` is the current name of the service.
 pub(super) fn replay(candidate: &Candidate, name: &str, recording: &Recording) -> Result<(), Finding> {
     let explained = |what: String| Finding { what, remedy: Some("") };
     let (versions, recorded) = (candidate.versions(name).map_err(explained)?, &recording.descriptor);
@@ -109,18 +113,20 @@ pub(super) fn is_same(one: &[Fact], other: &[Fact]) -> bool {
     one.iter().map(|fact| &fact.exact).eq(other.iter().map(|fact| &fact.exact))
 }
 
-/// Today's code beside one recording.
+/// The state for comparing the service's current code with one recorded version.
 struct Comparison<'a> {
     candidate: &'a Candidate,
     own: &'a Descriptor,
     recording: &'a Recording,
-    /// Today's code with the recorded version in force, and with its own.
+    /// The current code, run with the recorded version as the active one. The field `new` runs it
+    /// with its own version.
     old: Trial<'a>,
     new: Trial<'a>,
 }
 
 impl Comparison<'_> {
-    /// Executes the history, and compares results and snapshots. Returns the replica at its end.
+    /// Replays the calls that were recorded for a service version on today's code, and compares
+    /// results and snapshots with the recorded ones. Returns the replica after the last call.
     fn history(&self, course: Course) -> Result<Replica, String> {
         let (replica, written) =
             course.run(&self.old, self.recording, &mut |replica, step| self.step(replica, step))?;
@@ -149,7 +155,8 @@ impl Comparison<'_> {
         Ok(replica)
     }
 
-    /// Executes a step, and compares its class and its results.
+    /// Executes a step, and compares it with the recording: whether it is a read or a write, and
+    /// its results.
     fn step(&self, replica: &mut Replica, step: &Step) -> Result<(), String> {
         if let Call::Read(request) | Call::Write(request) = &step.call {
             let today = catch(|| replica.classify(self.recording.descriptor.version(), request))
@@ -190,8 +197,8 @@ impl Comparison<'_> {
         write(&replica)
     }
 
-    /// Checks that replicas at the end of the history all change to the same state, and that a
-    /// node can restart from it.
+    /// Checks that all replicas at the end of the history upgrade to the same state, and that a
+    /// node can restart from that state.
     fn upgrade(&self, replicas: Vec<Replica>) -> Result<(), String> {
         let last = &self.recording.parts.last().expect("a recording has a part").snapshot;
         let first = self.upgraded(self.old.restore(last)?)?;
@@ -210,7 +217,8 @@ impl Comparison<'_> {
     }
 }
 
-/// Shows a result for people: without its bytes, unless `with_bytes` or there is no other text.
+/// Formats one result of a call for an error message. Its exact bytes are shown only with
+/// `with_bytes`, or if there is no other text.
 fn show(fact: Option<&Fact>, with_bytes: bool) -> String {
     let Some(Fact { exact, text }) = fact else { return "nothing more".to_owned() };
     match exact.split(' ').collect::<Vec<_>>()[..] {

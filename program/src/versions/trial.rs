@@ -1,5 +1,5 @@
-//! Today's code of a service ([`Candidate`]), and its calls while one version is in force
-//! ([`Trial`]).
+//! The current code of a service ([`Candidate`]), and its execution with a given version as the
+//! active one ([`Trial`]).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,14 +14,15 @@ use super::recording::{Fact, Step, fingerprint, time};
 use crate::output::to_hex;
 use crate::replica::{Call, Replica, Snapshot};
 
-/// Number of copies that must agree before a result counts as independent of the order of a
-/// `HashMap`. Two entries have the same order in all copies with a probability of 2^-31.
+/// Number of copies of the service that must agree before a result counts as independent of
+/// `HashMap` iteration order. Two map entries have the same order in all copies with a probability
+/// of 2^-31.
 pub(super) const COPIES: usize = 32;
 
-/// The fact of a call that has panicked.
+/// The text that is recorded as the result of a call that has panicked.
 const PANIC: &str = "panic";
 
-/// Today's code of a service, without its type.
+/// The current code of a service, type-erased, which is checked against recorded versions.
 pub struct Candidate {
     new: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     version: u32,
@@ -51,7 +52,8 @@ impl Candidate {
         self.version
     }
 
-    /// The versions that the code can execute, if the service is called `name`.
+    /// Returns the service versions that the code under test can execute, for a service called
+    /// `name`.
     pub(super) fn versions(&self, name: &str) -> Result<Versions, String> {
         (self.new)().versions(name)
     }
@@ -61,28 +63,31 @@ impl Candidate {
         (self.draw)(rng)
     }
 
-    /// Describes a request of the present version.
+    /// Formats an encoded request as text, using the types of the service's current code.
     pub(super) fn request_text(&self, request: &[u8]) -> String {
         (self.request_text)(request)
     }
 
-    /// The structure of a state of the present version. `None` for a `StateMachine`.
+    /// Decodes the state in a snapshot of the current version into a generic value. `None` for a
+    /// `StateMachine`, whose state is raw bytes.
     pub(super) fn state_value(&self, snapshot: &Snapshot) -> Option<Value> {
         (self.state_value)(&snapshot.state)
     }
 }
 
-/// Today's code while one version is in force. A panic of the service is a result like any other.
+/// Runs the current code of a service with a given version as the active one. A panic of the
+/// service counts as an ordinary result.
 pub(super) struct Trial<'a> {
     candidate: &'a Candidate,
     in_force: &'a Descriptor,
-    /// Whether today's types can show the replies and messages of the version in force. After a
-    /// migration they might show other values than were meant.
+    /// Whether the current types can decode the replies and messages of the active version for
+    /// display. After a migration they might show wrong values.
     knows_values: bool,
 }
 
 impl<'a> Trial<'a> {
-    /// `own` describes today's code, which must be able to execute the version `in_force`.
+    /// Creates a trial in which the current code of a service runs as the service version
+    /// `in_force`. `own` describes the current code, which must be able to execute that version.
     pub(super) fn new(candidate: &'a Candidate, own: &Descriptor, in_force: &'a Descriptor) -> Self {
         Self { candidate, in_force, knows_values: matches!(in_force.client_hello().fit(own), Fit::Covered) }
     }
@@ -100,7 +105,8 @@ impl<'a> Trial<'a> {
         catch(|| replica.restore(snapshot))?.map(|()| replica)
     }
 
-    /// Executes the call of a step, and returns its results.
+    /// Executes the service call of `step` on `replica`, and returns its results: the reply,
+    /// messages to clients, and changes of timers.
     pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
         let mut before = replica.effects().timers.clone();
         if let Call::Timer(id) = step.call {

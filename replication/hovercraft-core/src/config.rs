@@ -19,12 +19,13 @@ use crate::requests::sessionless_dedup::SessionlessDedupLimits;
 use crate::requests::unordered::UnorderedLimits;
 use crate::service::Versions;
 
-/// The proof that a node continues from a stale store.
+/// Evidence that a node runs on a stale store: a data directory that has returned to an earlier
+/// state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StaleStore {
-    /// The member that knows of later data.
+    /// The member that remembers later data of this node than the store contains.
     pub by: NodeId,
-    /// Number of the last batch that the node had stored.
+    /// Number of the last journal batch that the node had stored before it lost data.
     pub stored: u64,
 }
 
@@ -71,70 +72,79 @@ pub struct NodeConfig {
     pub group: GroupId,
     /// Identity of this node.
     pub me: MemberId,
-    /// Random number that identifies this process, or this store if the node has one. Peers use it
-    /// to tell two processes with the same identity apart (protocol.md §7.5).
+    /// Random number that identifies this process, or the node's store if it has one. Peers use it
+    /// to distinguish two processes with the same member id (protocol.md §7.5).
     pub boot_id: u64,
-    /// The first membership of the group, or the membership that a joining node was told. A
+    /// The first membership of the group, or the membership that a joining node has received. A
     /// membership in the log takes precedence.
     pub membership: Membership,
-    /// Addresses at which others reach this node, if the driver knows them. They take precedence
-    /// over those in the membership, and the group adopts them (protocol.md §7.14).
+    /// Addresses at which peers and clients reach this node, if the driver knows them. They take
+    /// precedence over the addresses in the membership, and the group adopts them (protocol.md
+    /// §7.14).
     pub addresses: Option<Addresses>,
     /// How requests are replicated.
     pub mode: Mode,
     /// The versions of the service that this program can execute.
     pub service: Arc<Versions>,
-    /// Whether the service has partitions, so that replicas may answer entries out of order.
+    /// Whether the service's state is split into partitions that execute requests in parallel.
+    /// Replicas may then answer log entries out of order.
     pub has_partitions: bool,
-    /// Number of requests that the applier can execute at the same time beside its own thread.
+    /// Number of requests that the applier can execute in parallel, in addition to its own thread.
     pub workers: usize,
     /// The settings with which a new cluster begins. Settings in the log take precedence. The
-    /// lengths of requests and replies are those of `limits`. A joining node was told the id of its
-    /// cluster, and a node in mode `unreplicated` needs one from the start.
+    /// maximum lengths of requests and replies come from `limits`. The settings include the cluster
+    /// id for a joining node, and must include it for a node in mode `unreplicated`.
     pub settings: Settings,
     /// Whether the node accepts requests that name no cluster. Sessionless clients of other
     /// implementations cannot name one. A cluster that accepts them needs addresses that no other
     /// cluster uses.
     pub sessionless_clients: bool,
-    /// Random number for the id of a cluster that this node begins. Each process draws a new one.
+    /// Random number from which this node derives the cluster id if it founds a new cluster. Each
+    /// process draws a new one.
     pub cluster_seed: u64,
     /// Whether votes and acknowledgements count only after the driver has persisted them; see
     /// [`crate::storage`]. Otherwise it suffices that a majority has them in memory, and a process
     /// that has ended must not return under the same identity.
     pub durable: bool,
-    /// The proof that the store is stale, if an earlier process has received it
-    /// ([`Node::stale_store`](crate::Node::stale_store)).
+    /// Evidence that the data directory has returned to an earlier state, if an earlier process of
+    /// this node has received such evidence ([`Node::stale_store`](crate::Node::stale_store)).
     pub stale_store: Option<StaleStore>,
-    /// Number that tells this executable from others with the same version of the service. It
-    /// decides whether a difference between replicas is blamed on an upgrade (protocol.md §7.13).
+    /// Number that distinguishes this executable from others with the same version of the service.
+    /// It decides whether a difference between replicas is blamed on an upgrade (protocol.md
+    /// §7.13).
     pub build: u64,
-    /// The index of a [`ChangedReplies`](crate::node::ChangedReplies) that an operator accepts. It
-    /// has no effect on a difference at other entries.
+    /// Lets the node continue although replaying its log gives another state hash than a quorum
+    /// confirmed before the restart. The operator sets it to the log index in the
+    /// [`ChangedReplies`](crate::node::ChangedReplies) error. It does not accept a difference that
+    /// is reported at another index.
     pub accept_changed_replies: Option<LogIndex>,
     /// Seed for random choices, such as election timeouts and the peer asked first.
     pub seed: u64,
-    /// Key of the request identities. It must be the same on all nodes and clients of a group.
+    /// Key of the hash that computes request identities. It must be the same on all nodes and
+    /// clients of a group.
     pub digest_key: DigestKey,
     /// Address of the aggregator in mode `hovercraft++`. Without one that mode works like
     /// `hovercraft`.
     pub aggregator: Option<Address>,
-    /// Whether the network has no IP multicast. An armed aggregator then sends the copies of the
-    /// leader's Appends.
+    /// Whether the network has no IP multicast. If the leader uses an aggregator, the aggregator
+    /// then copies the leader's Appends to the followers.
     pub unicast: bool,
     /// Intervals and timeouts.
     pub timing: Timing,
     /// Sizes of queues, messages and buffers.
     pub limits: Limits,
-    /// How the leader chooses the replier of a request.
+    /// How the leader chooses the replier (the node that sends the reply) for a request.
     pub replier_choice: ReplierChoice,
-    /// Addresses of gateways and routers. Their packets count as sent by the client that they name,
-    /// and the node tells them which requests are answered or refused (protocol.md §9).
+    /// Addresses of gateways and routers. The node treats a forwarded packet as sent by the client
+    /// that it names, and reports to the forwarder which requests are answered or refused
+    /// (protocol.md §9).
     pub forwarders: Vec<Address>,
     /// Whether this node registers as a worker with its forwarders, which are then routers.
     /// Requires [`Mode::Unreplicated`].
     pub registers: bool,
-    /// Epoch under which the node numbers its feedback to forwarders ([`r2p2::feedback`]). Each
-    /// process draws a new one, also when it continues from its storage.
+    /// Identifies the sequence of numbered reports in which the node tells gateways and routers of
+    /// answered requests ([`r2p2::feedback`]). Each process draws a new value, also when it
+    /// restarts from its stored data.
     pub feedback_epoch: u64,
 }
 
@@ -145,8 +155,8 @@ pub struct Timing {
     /// ticks. A follower suspects its leader after 7 to 80 silent ticks (protocol.md §7.3). Without
     /// a leader it starts an election after 20 to 40 ticks: see [`Timing::ELECTION_TICKS`].
     pub tick: Duration,
-    /// R: maximum time since a node's last acknowledgement for the node to be chosen as a replier
-    /// and to count as in step.
+    /// The parameter R: maximum age of a node's last acknowledgement. Beyond it, the leader neither
+    /// chooses the node to send replies, nor counts it as in step (receiving the shared Append).
     pub fresh: Duration,
     /// Minimum time before an unacknowledged Append is retransmitted. The timeout adapts upwards,
     /// and doubles while there is no reply.
@@ -154,37 +164,42 @@ pub struct Timing {
     /// Maximum time before an unacknowledged Append is retransmitted, unless two round trips to the
     /// follower take longer.
     pub append_retry_max: Duration,
-    /// H: time for which a follower holds an unordered request before it sends the leader a
-    /// ForwardIds message.
+    /// The parameter H: time for which a follower holds a request that has no log entry yet. Then
+    /// it reports the request's identity to the leader in a ForwardIds message.
     pub forward_ids_after: Duration,
-    /// D: interval over which the leader measures how many requests it received only through
-    /// ForwardIds messages. A leader that misses the clients' multicast hands over leadership.
+    /// The parameter D: interval over which the leader counts the requests that it learned of only
+    /// from followers (in ForwardIds messages). A leader that misses the clients' multicast
+    /// transfers leadership.
     pub deaf_window: Duration,
-    /// Time after which a leader hands over leadership if it has committed entries to execute,
-    /// executes none, and another node makes progress. The same holds if its disk is late for so
+    /// Time after which a leader transfers leadership if it executes none of its committed entries
+    /// while another node makes progress. The leader also does so if its disk is late for this
     /// long.
     pub stuck_after: Duration,
-    /// Maximum age of a request that the leader still orders. It is smaller than the age limit of
-    /// the unordered set by more than two retransmission timeouts of a client. Otherwise followers
-    /// could drop the body while the request is still queued at the leader (§7.1).
+    /// Maximum age of a request that the leader still gives a log entry. It is more than two client
+    /// retransmission timeouts below the age at which nodes drop requests that have no entry.
+    /// Otherwise followers could drop the body while the request is still queued at the leader
+    /// (§7.1).
     pub order_age_max: Duration,
-    /// Maximum time before a follower without a pending acknowledgement reports what it has
-    /// applied.
+    /// Maximum time before a follower reports its applied index, if no acknowledgement that would
+    /// carry it is pending.
     pub applied_report: Duration,
-    /// Minimum time for which a leader waits for an AggCommit before it continues without the
-    /// aggregator. It adapts upwards to the measured delay, at most to
+    /// Minimum time for which a leader waits for the aggregator's commit announcement (AggCommit)
+    /// before it continues without the aggregator. The aggregator is a process that merges the
+    /// followers' acknowledgements. The wait adapts upwards to the measured delay, at most to
     /// [`Timing::append_retry_max`].
     pub aggregate_min: Duration,
-    /// Initial time before a leader tries to arm the aggregator again. It doubles with each
-    /// failure.
+    /// Initial time before a leader retries arming the aggregator (setting it up for the current
+    /// term). It doubles with each failure.
     pub arm_retry_min: Duration,
-    /// Maximum time before a leader tries to arm the aggregator again.
+    /// Maximum time before a leader retries arming the aggregator (setting it up for the current
+    /// term).
     pub arm_retry_max: Duration,
     /// Minimum pause between two passes in which a durable node checks its disk (§7.5). Within a
     /// pass it reads 256 KiB in a fiftieth of this time.
     pub scrub_pause: Duration,
-    /// Maximum time since the last heartbeat that a new leader adds to log time (§3.3). Without a
-    /// leader no client can keep its session alive.
+    /// Maximum time since the last heartbeat that a new leader adds to log time, the clock in log
+    /// entries by which sessions expire (§3.3). The limit exists because no client can keep its
+    /// session alive without a leader.
     pub leaderless_max: Duration,
 }
 
@@ -235,35 +250,38 @@ pub struct SnapshotLimits {
     pub after_bytes: usize,
     /// A durable node takes a snapshot when it has written this many entries since the last one.
     pub after_entries: u64,
-    /// Upper bound on the bytes of changes after which a checkpoint is due. Four times as many may be in
-    /// memory.
+    /// Upper bound on the bytes of table changes after which a checkpoint is due. Up to four times
+    /// this amount may be in memory.
     pub checkpoint_bytes_max: usize,
-    /// Minimum number of bytes of journal that a node keeps behind its checkpoint: those of one segment.
+    /// Minimum number of bytes of journal that a node keeps from before its checkpoint: the size of
+    /// one journal segment.
     pub journal_kept_min: usize,
     /// Maximum number of chunks that a node receiving a snapshot has requested and not yet stored.
-    /// Its window grows up to this number.
+    /// The transfer's congestion window grows up to this number.
     pub chunks_in_flight_max: usize,
-    /// Maximum number of chunks that are being read for other nodes. Further requests are ignored,
-    /// and the other node retransmits them.
+    /// Maximum number of snapshot chunks that a node is reading at once to send to other nodes. It
+    /// ignores further requests for chunks, and the other node retransmits them.
     pub reads_in_flight_max: usize,
-    /// How long a snapshot that this node does not need itself is kept after another node has last
-    /// read from it, and how long the log is kept for a node whose transfer makes no progress.
+    /// How long a node keeps a snapshot that it no longer needs after another node last read from
+    /// it. Also how long it keeps the log for a node whose snapshot transfer makes no progress.
     pub keep_after_use: Duration,
     /// Maximum number of entries that a node without a disk keeps in its log for a node that is
     /// receiving a snapshot.
     pub hold_entries_max: usize,
-    /// Maximum size of those entries and their bodies, in bytes.
+    /// Maximum size in bytes of the entries and bodies that a node without a disk keeps for a node
+    /// that is receiving a snapshot.
     pub hold_bytes_max: usize,
     /// Time until the next attempt to take a snapshot when there was no room for it.
     pub retry_after: Duration,
 }
 
 impl SnapshotLimits {
-    /// Ratios between the limits for a snapshot and those for a checkpoint, in bytes and in
-    /// entries. The defaults give 16 MiB and 62 500 entries.
+    /// The divisors (for bytes, for entries) that turn the thresholds for a snapshot into the
+    /// thresholds for a checkpoint. The defaults give 16 MiB and 62 500 entries.
     const CHECKPOINT_RATIOS: (usize, u64) = (32, 128);
 
-    /// These limits, with the growth after which a checkpoint of tables is due (protocol.md §7.18).
+    /// Returns these limits with `after_bytes` and `after_entries` lowered to the thresholds at
+    /// which a checkpoint of tables is due (protocol.md §7.18).
     pub(crate) fn for_checkpoints(self) -> Self {
         let (bytes, entries) = Self::CHECKPOINT_RATIOS;
         Self {
@@ -273,7 +291,8 @@ impl SnapshotLimits {
         }
     }
 
-    /// Returns the limits with which a checkpoint is due after this many bytes or entries.
+    /// Returns these limits, changed so that a checkpoint is due after `bytes` bytes or `entries`
+    /// entries.
     #[must_use]
     pub fn with_checkpoints_after(self, bytes: usize, entries: u64) -> Self {
         let ratios = Self::CHECKPOINT_RATIOS;
@@ -305,46 +324,50 @@ pub struct Limits {
     pub request_max: usize,
     /// Maximum length of a reply in bytes.
     pub reply_max: usize,
-    /// B: maximum number of entries per replier that it has not reported as applied. The
-    /// window of a replier begins at 32 entries, and grows up to this number.
+    /// The HovercRaft parameter B: maximum number of log entries whose clients one node must
+    /// answer, and that it has not reported as applied. Each node's own limit begins at 32 entries,
+    /// and grows up to this number.
     pub replier_queue_max: usize,
-    /// P: maximum number of ordered entries that the group has not applied yet.
+    /// Maximum number of log entries that the leader has ordered and the group has not applied yet.
+    /// The protocol specification calls this limit P.
     pub window_entries_max: usize,
-    /// Maximum size of the bodies of these entries, in bytes.
+    /// Maximum total size in bytes of the bodies of the entries that are ordered but not applied
+    /// yet.
     pub window_bytes_max: usize,
-    /// W: maximum number of entries by which a follower may be behind the leader's last index and
-    /// still count as in step.
+    /// The parameter W: maximum number of entries by which a follower may lag the leader's last
+    /// index and still count as in step (receiving the shared Append).
     pub in_step_entries_max: u64,
     /// Maximum number of entries per proposal.
     pub batch_entries_max: usize,
-    /// Maximum number of unacknowledged entries that are sent to a node when it catches up or an
-    /// Append is retransmitted. The node must be able to keep them behind a gap ([`Self::held`]).
+    /// Maximum number of unacknowledged entries that the leader sends to a node during catch-up or
+    /// retransmission. The node must be able to buffer that many after a gap ([`Self::held`]).
     pub catch_up_entries_max: u64,
     /// Maximum UDP payload between nodes in bytes: 1472 on Ethernet, more on the loopback
     /// interface.
     pub packet_max: usize,
-    /// Maximum number of direct reads on a node that are not known to be executed. Writes wait
-    /// behind those that the applier has.
+    /// Maximum number of direct reads (reads without a log entry) that a node holds and does not
+    /// know to be executed. Writes must wait for the reads that the applier already has.
     pub direct_reads_max: usize,
-    /// Maximum number of session updates that wait for an entry. Further ones are dropped, and
-    /// their clients retransmit them.
+    /// Maximum number of clients' session updates, such as keep-alives, that wait for the leader to
+    /// put them into a log entry. Further ones are dropped, and their clients retransmit them.
     pub session_updates_max: usize,
-    /// Maximum number of pieces that other members have asked for, and that wait for the journal.
-    /// Further ones count as lost, and are asked for again.
+    /// Maximum number of pieces of request bodies that other members have requested and that must
+    /// first be read from the journal. Further requests count as lost, and the members retry them.
     pub deferred_pieces_max: usize,
-    /// Maximum size in bytes of the incomplete messages of clients, and of those of other nodes.
+    /// Maximum size in bytes of partly received messages. The limit applies once to clients, and
+    /// once to other nodes.
     pub reassembly_bytes_max: usize,
-    /// Requests that have no log entry yet.
+    /// Limits on the requests that have no log entry yet.
     pub unordered: UnorderedLimits,
-    /// Log entries kept in memory.
+    /// Limits on the log entries kept in memory.
     pub retention: Retention,
-    /// Missing bodies that are being fetched.
+    /// Limits on fetching missing request bodies from other nodes.
     pub fetch: FetchLimits,
-    /// Appends that wait in the reorder buffer.
+    /// Limits on the Appends that wait in a follower's reorder buffer.
     pub held: PendingAppendLimits,
-    /// Sessionless requests that are remembered for deduplication.
+    /// Limits on the sessionless requests that are remembered for deduplication.
     pub plain: SessionlessDedupLimits,
-    /// Snapshots.
+    /// Limits on taking, keeping and transferring snapshots.
     pub snapshots: SnapshotLimits,
 }
 
@@ -395,12 +418,13 @@ impl Limits {
 }
 
 impl NodeConfig {
-    /// Time after its entry for which a follower is expected to have the body of a request.
+    /// How long after a request is ordered a follower can be expected to still have its body.
     pub(crate) fn bodies_kept_for(&self) -> Duration {
         self.limits.unordered.age_max.saturating_sub(self.timing.order_age_max)
     }
 
-    /// Whether the nodes share a secret. Only then do they distrust clients and the aggregator.
+    /// Whether the nodes share a secret key. Only then do they treat clients and the aggregator as
+    /// untrusted.
     pub fn has_keys(&self) -> bool {
         self.digest_key != DigestKey::default()
     }

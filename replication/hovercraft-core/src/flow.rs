@@ -9,47 +9,54 @@ use std::time::Duration;
 use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 use r2p2::{Instant, RttEstimator};
 
-/// Maximum number of bytes in flight in one flow: 1 Gbit/s with a round trip of 67 ms.
+/// Maximum number of bytes in flight in one flow: enough for 1 Gbit/s with a round trip of 67 ms.
 pub(crate) const FLOW_BYTES_MAX: usize = 8 << 20;
 
-/// Bytes in flight at the start. They occupy a link of 10 Mbit/s for half an election timeout.
+/// Initial congestion window in bytes. That much data occupies a link of 10 Mbit/s for half an
+/// election timeout.
 pub(crate) const INITIAL: usize = 64 << 10;
 
-/// Growth in bytes for each round trip. If 1 % of the datagrams are lost at random, growth and loss
-/// balance at half a megabyte in flight or more.
+/// Growth of the congestion window per round trip, in bytes. If 1 % of the datagrams are lost at
+/// random, growth and loss balance at half a megabyte in flight or more.
 const UNIT: usize = 32 << 10;
 
-/// Bytes that may be in flight however long the queues are, so that clients cannot starve a flow.
+/// Minimum congestion window in bytes, however long the queues are, so that clients cannot starve a
+/// flow.
 const MIN: usize = 8 << 10;
 
 /// Maximum number of bytes by which one lost message shrinks the window. One lost datagram loses a
 /// whole message, so random loss would otherwise allow only one long message in each round trip.
 const LOSS_MAX: usize = 8 << 10;
 
-/// Longest wait for a reply, however long the round trip is.
+/// Upper bound on the retransmission timeout of bulk transfers between nodes, however long the
+/// measured round trip is.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The meaning of one round trip for a window.
+/// The queueing delay that a measured round trip indicates, which decides how the congestion window
+/// changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) enum Queueing {
-    /// The message is not known to have waited, so the window may grow.
+    /// The message is not known to have waited in a queue, so the congestion window may grow.
     #[default]
     None,
-    /// The message has waited, perhaps only for a burst. The window stays as it is: it would
-    /// multiply before the queue counts as standing.
+    /// The message has waited in a queue, perhaps only because of a burst. The congestion window
+    /// stays unchanged: otherwise it would grow severalfold before the queue has lasted long enough
+    /// to count as congestion.
     Begun,
-    /// The path has a standing queue with this excess, so the window shrinks.
+    /// The network path has a persistent (standing) queue, so the congestion window shrinks. The
+    /// value is the delay in excess of the target.
     Standing(Duration),
 }
 
 impl Queueing {
-    /// Records a round trip of a path, and returns its meaning.
+    /// Records a round trip on `path`, and returns the queueing that it indicates.
     pub(crate) fn observe(path: &mut PathDelay, now: Instant, round_trip: Duration) -> Self {
         let excess = path.observe(now, round_trip);
         excess.map_or(if path.has_waited() { Self::Begun } else { Self::None }, Self::Standing)
     }
 
-    /// Adapts a window to a message that has arrived.
+    /// Adapts a congestion window to the delivery of `message`, according to the queueing (`self`)
+    /// that was observed on its path.
     pub(crate) fn adapt(self, window: &mut Window, now: Instant, message: InFlight) {
         match self {
             Self::None => window.acknowledged(now, message, None),
@@ -59,7 +66,8 @@ impl Queueing {
     }
 }
 
-/// The bytes that one flow has in flight, and their limit.
+/// The congestion window and the bytes in flight of one bulk transfer between nodes, such as
+/// catching up a follower or copying a snapshot.
 #[derive(Debug)]
 pub(crate) struct Flow {
     window: Window,
@@ -67,18 +75,20 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    /// Creates an idle flow whose window grows to at most `bytes_max`.
+    /// Creates the state of a bulk transfer between nodes, with nothing in flight. Its congestion
+    /// window grows to at most `bytes_max`.
     pub(crate) fn new(bytes_max: usize) -> Self {
         let limits = WindowLimits { unit: UNIT, initial: INITIAL, min: MIN.min(bytes_max), max: bytes_max };
         Self { window: Window::new(limits), in_flight: 0 }
     }
 
-    /// Size of the window in bytes.
+    /// Size of the transfer's congestion window in bytes.
     pub(crate) fn size(&self) -> usize {
         self.window.size()
     }
 
-    /// Number of bytes that the window has room for. The last message may exceed them.
+    /// Number of further bytes that the congestion window allows in flight. The last message that
+    /// is sent may exceed this number.
     pub(crate) fn room(&self) -> usize {
         self.size().saturating_sub(self.in_flight)
     }
@@ -90,18 +100,20 @@ impl Flow {
         self.window.admits(now, self.in_flight, len);
     }
 
-    /// Ends the flight of a message that has arrived.
+    /// Removes a delivered message from the bytes in flight, and adapts the window to `queue`.
     pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queue: Queueing) {
         queue.adapt(&mut self.window, now, InFlight { sent, cost: len, total: self.in_flight });
         self.forget(len);
     }
 
-    /// Shrinks the window for a lost message. The call does not end the message's flight.
+    /// Shrinks the congestion window because a message was lost. The message still counts as in
+    /// flight afterwards.
     pub(crate) fn lost(&mut self, now: Instant, sent: Instant, len: usize) {
         self.window.lost(now, InFlight { sent, cost: len.min(LOSS_MAX), total: self.in_flight });
     }
 
-    /// Ends the flight of `len` bytes, and leaves the window as it is.
+    /// Removes `len` bytes from the count of bytes in flight, without changing the congestion
+    /// window.
     pub(crate) fn forget(&mut self, len: usize) {
         self.in_flight -= len;
     }
@@ -111,15 +123,16 @@ impl Flow {
 #[derive(Debug)]
 pub(crate) struct RoundTrip {
     estimator: RttEstimator,
-    /// Longest wait for a node whose round trip is less than half as long.
+    /// Maximum timeout for a nearby node, that is, one whose round trip is less than half of this
+    /// value.
     near_wait_max: Duration,
     /// A time that the round trip probably does not exceed.
     bound: Duration,
 }
 
 impl RoundTrip {
-    /// Creates an estimate that waits for `initial` until the first reply, and never less than
-    /// `min`. Waits double up to `near_wait_max`, or up to two round trips if that is longer.
+    /// Creates an estimate whose timeout is `initial` until the first reply, and never less than
+    /// `min`. Timeouts double up to `near_wait_max`, or up to two round trips if that is longer.
     pub(crate) fn new(initial: Duration, min: Duration, near_wait_max: Duration) -> Self {
         let estimator = RttEstimator::new(initial, min, WAIT_MAX.max(near_wait_max));
         Self { estimator, near_wait_max, bound: Duration::ZERO }
@@ -135,11 +148,11 @@ impl RoundTrip {
         self.estimator.smoothed()
     }
 
-    /// Records a reply that came `elapsed` after the first copy of its message.
+    /// Records a reply that arrived `elapsed` after the first transmission of its message.
     ///
     /// If the message was retransmitted, the round trip may be shorter. Such replies still raise
-    /// the longest wait step by step. Otherwise every message to a distant node would be repeated,
-    /// and its round trip would never be measured.
+    /// the maximum timeout step by step. Otherwise every message to a distant node would be
+    /// retransmitted, and its round trip would never be measured.
     pub(crate) fn answered(&mut self, elapsed: Duration, was_retransmitted: bool) {
         if was_retransmitted {
             let before = self.bound.max(self.near_wait_max);
@@ -150,7 +163,7 @@ impl RoundTrip {
         }
     }
 
-    /// Records that no reply came within `waited`. Returns the next wait.
+    /// Records that no reply arrived within `waited`. Returns the next timeout.
     pub(crate) fn timed_out(&mut self, waited: Duration) -> Duration {
         self.estimator.timed_out(waited);
         self.estimator.doubled(waited).min(self.wait_max())

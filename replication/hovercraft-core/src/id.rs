@@ -10,9 +10,10 @@ pub use hovercraft_multicast::id::{ClusterId, GroupId, Incarnation, LogIndex, Me
 /// The program that a node runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Program {
-    /// Version of its service.
+    /// Version of the service that the program implements.
     pub version: u32,
-    /// See [`NodeConfig::build`](crate::NodeConfig::build).
+    /// Number that distinguishes this executable from others with the same service version; see
+    /// [`NodeConfig::build`](crate::NodeConfig::build).
     pub build: u64,
 }
 

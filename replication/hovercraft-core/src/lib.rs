@@ -16,9 +16,8 @@
 #[macro_use(invariant, verify)]
 extern crate r2p2;
 
-/// Whether the deliberate mistake of this name is active; see `mutation`. Only test builds have
-/// mutations. In all other builds the reply is the constant `false`, so the mistake is not
-/// compiled.
+/// Whether the named mutation (a deliberate bug) is active; see `mutation`. Only test builds have
+/// mutations. In all other builds the macro expands to `false`, so the bug is not compiled.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($($mutation:ident)|+) => {

@@ -5,7 +5,8 @@
 //! inputs.
 
 const ROUND: u64 = 0x9e37_79b9_7f4a_7c15;
-/// Four independent lanes, so that the multiplications of a long text can run in parallel.
+/// Constants of the hash's four independent lanes, which let the multiplications for a long input
+/// run in parallel.
 const LANES: [u64; 4] = [0xa076_1d64_78bd_642f, 0xe703_7ed1_a0b4_28db, 0x8ebc_6af0_9c88_c6e3, 0x5899_65cc_7537_4cc3];
 const BLOCK_LEN: usize = 16 * LANES.len();
 
@@ -56,8 +57,8 @@ fn mix_block(lanes: &mut [u64; LANES.len()], block: &[u8; BLOCK_LEN]) {
     }
 }
 
-/// Combines both halves of the product. Every bit of the result then depends on every bit of both
-/// factors.
+/// Multiplies `a` and `b`, and XORs the two halves of the 128-bit product. Every bit of the result
+/// then depends on every bit of both factors.
 const fn fold(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
     product as u64 ^ (product >> 64) as u64

@@ -20,7 +20,8 @@ macro_rules! mutations {
         }
 
         impl Mutation {
-            /// All mutations.
+            /// All mutations: deliberate bugs with which tests check that the simulator detects
+            /// such bugs.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
             /// The mutation's name on the command line.
@@ -28,7 +29,8 @@ macro_rules! mutations {
                 match self { $(Self::$variant => $name),* }
             }
 
-            /// The name by which the crates below this one know the mutation.
+            /// The name of the enum variant, by which lower-level crates such as `r2p2` identify
+            /// the mutation.
             const fn variant(self) -> &'static str {
                 match self { $(Self::$variant => stringify!($variant)),* }
             }
@@ -228,13 +230,14 @@ thread_local! {
     static ACTIVE: Cell<Option<Mutation>> = const { Cell::new(None) };
 }
 
-/// Activates a mutation in this thread, or none.
+/// Activates a mutation (a deliberate bug) in this thread; `None` deactivates it.
 pub fn set(mutation: Option<Mutation>) {
     ACTIVE.set(mutation);
     r2p2::mutation::set(mutation.map(Mutation::variant));
 }
 
-/// The mutation that is active in this thread.
+/// Returns the mutation (a deliberate protocol bug that the simulator should find) that is active
+/// in this thread, if any.
 pub fn active() -> Option<Mutation> {
     ACTIVE.get()
 }

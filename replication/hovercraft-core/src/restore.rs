@@ -15,7 +15,7 @@ use crate::storage::StorageError;
 /// the service's part of the snapshot. Otherwise the state is unspecified.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum RestoreError {
-    /// The bytes are damaged, or were written under another configuration.
+    /// The snapshot's bytes are damaged, or were written under another configuration.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// Reading the snapshot failed.
@@ -71,7 +71,8 @@ impl RestoreError {
     }
 }
 
-/// Reads `len` bytes. A damaged length reserves little memory.
+/// Reads exactly `len` bytes. At most 64 KiB are allocated in advance, because `len` may come from
+/// damaged data.
 pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, RestoreError> {
     let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
     from.take(len).read_to_end(&mut bytes).map_err(|error| read_error(&error))?;

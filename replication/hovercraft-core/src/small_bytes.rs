@@ -5,14 +5,15 @@ use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
 
-/// Maximum length that is stored without an allocation. It fills the space that the tag leaves beside
-/// a [`Bytes`].
+/// Maximum length that is stored inline, without an allocation. It fills the space that the enum
+/// needs anyway for a [`Bytes`] and its tag.
 const SHORT_MAX: usize = 38;
 
-/// A cached reply, or a value of a table.
+/// A byte string that is stored inline if it is short. It holds a cached reply, or a value of a
+/// table.
 ///
-/// Every node stores both for every write, and most have a few bytes. Long ones are shared, because
-/// snapshots and views copy them.
+/// Every node stores both for every write, and most have only a few bytes. Long ones are
+/// reference-counted, because snapshots and views copy them.
 #[derive(Clone)]
 pub(crate) enum SmallBytes {
     Short { len: u8, bytes: [u8; SHORT_MAX] },
@@ -30,7 +31,8 @@ impl SmallBytes {
         Self::Short { len: from.len() as u8, bytes }
     }
 
-    /// Replaces the bytes. It keeps their memory if that fits, and nothing else shares it.
+    /// Replaces the contents by `from`. Reuses the existing memory if it has a suitable size and is
+    /// not shared.
     #[inline(always)]
     pub(crate) fn overwrite(&mut self, from: &[u8]) {
         match self {
@@ -53,7 +55,8 @@ impl SmallBytes {
         }
     }
 
-    /// Returns the bytes for a caller that keeps them.
+    /// Returns the contents as an owned `Bytes`. Short contents are copied, and long ones are
+    /// shared.
     pub(crate) fn to_bytes(&self) -> Bytes {
         match self {
             Self::Short { .. } => Bytes::copy_from_slice(self),

@@ -29,7 +29,8 @@ const OPEN_PAUSE: Duration = Duration::from_millis(10);
 pub(super) struct Sled {
     db: Db,
     log: File,
-    /// The files of a copy. It is the last field, so they are removed after sled has closed them.
+    /// The temporary files, if this is a copy of a database. It is the last field, so they are
+    /// removed after sled has closed them.
     _scratch: Option<ScratchCopy>,
 }
 
@@ -84,7 +85,7 @@ impl Default for ScratchCopy {
 }
 
 impl ScratchCopy {
-    /// Copies the database in `path`, and returns the path of the copy.
+    /// Copies the database at `path` into this scratch directory, and returns the path of the copy.
     fn fill(&self, path: &Path) -> Result<&Path, StorageError> {
         let failed =
             |error| StorageError::Io(format!("cannot copy {} to {}: {error}", path.display(), self.0.display()));
@@ -113,8 +114,9 @@ fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a file that sled 0.34 has begun while it was opened, before a kill or on a full disk. It would
-/// take that for its newest snapshot, and report damage.
+/// Removes the `.generating` files that sled 0.34 leaves if it is killed, or the disk is full,
+/// while it opens a database. Sled would mistake such a file for its newest snapshot, and report
+/// damage.
 fn remove_unfinished(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let file = entry?.path();

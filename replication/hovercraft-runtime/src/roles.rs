@@ -21,7 +21,8 @@ use crate::network::bind::BindError;
 use crate::network::{Periodic, RoleAddress};
 use crate::system::entropy;
 
-/// Reason why a network role cannot be started. Every message says what to do.
+/// Reason why a gateway, router or aggregator cannot be started. Every error message says what to
+/// do.
 #[derive(Debug, thiserror::Error)]
 pub enum RoleStartError {
     /// The configuration is invalid.
@@ -30,10 +31,10 @@ pub enum RoleStartError {
     /// The key file cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The configuration does not have the role.
+    /// The configuration has no section for the gateway or router that should start.
     #[error("the configuration has no section [{section}]; add it, with the `address` of the {section}")]
     NoSection {
-        /// Name of the missing section.
+        /// Name of the section that the configuration file lacks, such as `gateway`.
         section: &'static str,
     },
     /// The socket cannot be opened at the role's address.
@@ -60,9 +61,9 @@ pub enum RoleStartError {
          for all groups, or start a separate aggregator for each"
     )]
     DifferentAddresses {
-        /// Number of the group.
+        /// Number of the group whose aggregator address differs from that of the first group.
         group: u32,
-        /// The aggregator address of that group.
+        /// The aggregator address that differs from that of the first group.
         address: Address,
         /// Aggregator address of the first group.
         first: Address,
@@ -73,7 +74,8 @@ pub enum RoleStartError {
          separate aggregator for each"
     )]
     DifferentKeys {
-        /// Number of the group.
+        /// Id of the replication group whose encryption key differs from that of the first group
+        /// that shares the aggregator.
         group: u32,
     },
     /// Two groups have the same number.
@@ -82,7 +84,7 @@ pub enum RoleStartError {
          group its own number"
     )]
     SameGroup {
-        /// The number of both groups.
+        /// The Raft group id that both configurations use, although each needs its own.
         group: u32,
     },
     /// The groups use different multicast interfaces or TTLs.
@@ -91,15 +93,16 @@ pub enum RoleStartError {
          groups from one socket; write the same values for both, or start a separate aggregator for each"
     )]
     DifferentInterfaces {
-        /// Number of one group.
+        /// Number of the group whose `interface` or `ttl` differs from that of the group `other`.
         group: u32,
-        /// Number of the other group.
+        /// Id of the replica group whose multicast `interface` or `ttl` differs from that of
+        /// `group`.
         other: u32,
     },
     /// The role's metrics cannot be served.
     #[error(transparent)]
     Metrics(#[from] MetricsError),
-    /// The role's thread or sockets cannot be started.
+    /// The thread or the sockets of the gateway, router or aggregator cannot be started.
     #[error(transparent)]
     Role(#[from] shell::RoleStartError),
 }
@@ -241,15 +244,16 @@ fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     RoleOptions { group: config.group, spin: config.spin(), socket, process_counters, ..RoleOptions::default() }
 }
 
-/// The socket of a role with its address, and the sockets that have joined multicast groups.
+/// The sockets of a gateway, router or aggregator: its own socket with its address, and the sockets
+/// that have joined multicast groups.
 struct RoleSockets {
     own: UdpSocket,
     at: RoleAddress,
     joined: Vec<UdpSocket>,
 }
 
-/// Starts a role. `protector` derives the role's packet protector from the keys, and is called
-/// again whenever the key file is replaced.
+/// Starts a gateway, router or aggregator. `protector` derives its configuration for encrypting and
+/// authenticating packets from the keys, and is called again whenever the key file is replaced.
 fn start<R: Role>(
     config: &ClusterConfig,
     core: R,
@@ -288,7 +292,8 @@ pub struct StartedRole {
 }
 
 impl StartedRole {
-    /// Keeps sockets attached to their groups while the role runs.
+    /// Starts a thread that attaches these multicast sockets to their groups again when their
+    /// interface changes. The thread runs as long as the role does.
     fn keep(mut self, sockets: Vec<std::io::Result<Option<Attachment>>>) -> Result<Self, RoleStartError> {
         let sockets: Result<Vec<_>, _> = sockets.into_iter().filter_map(Result::transpose).collect();
         let mut sockets = sockets.map_err(shell::RoleStartError::Thread)?;
@@ -300,7 +305,7 @@ impl StartedRole {
         Ok(self)
     }
 
-    /// Name of the role.
+    /// Name of the network role that is running: gateway, router or aggregator.
     pub fn name(&self) -> &'static str {
         self.running.name()
     }
@@ -315,15 +320,15 @@ impl StartedRole {
         self.running.stop();
     }
 
-    /// Returns a handle that can stop the role from any thread.
+    /// Returns a handle that can stop this gateway, router or aggregator from any thread.
     pub fn stopper(&self) -> RoleStopper {
         self.running.stopper()
     }
 
-    /// Waits until the role has stopped.
+    /// Waits until the gateway, router or aggregator has stopped.
     ///
     /// # Errors
-    /// Why the role stopped, if it was not asked to.
+    /// Why it stopped, if it was not asked to.
     pub fn wait(self) -> Result<(), RoleError> {
         self.running.wait()
     }

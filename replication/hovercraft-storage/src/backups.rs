@@ -16,7 +16,7 @@ use crate::directory::parent;
 use crate::file_system::{Access, Files};
 use crate::snapshot_store::FileSnapshotStore;
 
-/// Maximum length of a label in bytes.
+/// Maximum length in bytes of a label, the file that describes a backup.
 const LABEL_LEN_MAX: u64 = 4096;
 
 /// Facts about a backup that its snapshot does not contain. The file is TOML, for scripts.
@@ -30,7 +30,7 @@ pub struct Label {
     pub written_us: u64,
 }
 
-/// A backup in a directory: a snapshot file, and the label beside it.
+/// A backup in a directory: a snapshot file, and the label file that describes it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Backup {
     /// Path of the snapshot file.
@@ -39,7 +39,8 @@ pub struct Backup {
     pub info: SnapshotInfo,
     /// The cluster that has taken the snapshot; unknown if another version of the program did.
     pub cluster: ClusterId,
-    /// The label beside the snapshot file. Earlier versions of the program wrote none.
+    /// The contents of the label file beside the snapshot file: the backup's cluster, service and
+    /// time of writing. `None` for backups of earlier program versions, which wrote no label.
     pub label: Option<Label>,
 }
 
@@ -65,7 +66,8 @@ impl Backup {
         Ok(all)
     }
 
-    /// Writes the label of a new backup of `service`.
+    /// Writes the label file that describes a new backup of `service`. `written_us` is the time of
+    /// the backup, in microseconds since 1970.
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -84,7 +86,8 @@ impl Backup {
         Ok(())
     }
 
-    /// Time at which the backup was written, in microseconds since 1970, if it has a label.
+    /// Time at which the backup was written, in microseconds since 1970. `None` if the backup has
+    /// no label, the metadata stored beside its snapshot file.
     pub fn written_us(&self) -> Option<u64> {
         self.label.as_ref().map(|label| label.written_us)
     }
@@ -95,7 +98,7 @@ impl Backup {
     }
 }
 
-/// Path of the label of a snapshot file.
+/// Returns the path of the label file that describes the backup in `snapshot`.
 pub fn label_path(snapshot: &Path) -> PathBuf {
     snapshot.with_extension("label")
 }
@@ -115,8 +118,8 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
     label.map(Some).ok_or_else(|| StorageError::Damaged(format!("the label {} cannot be parsed", path.display())))
 }
 
-/// The latest backup of each timeline, ordered by the time at which they were written; see
-/// [`restore::latest`].
+/// Returns the latest backup of each timeline (the part of a log that one cluster has written).
+/// They are ordered by the time at which they were written; see [`restore::latest`].
 pub fn latest(all: &[Backup]) -> Vec<&Backup> {
     restore::latest(all, Backup::place)
 }
@@ -124,7 +127,7 @@ pub fn latest(all: &[Backup]) -> Vec<&Backup> {
 /// Chooses the backup that a restore takes; see [`restore::choose`].
 ///
 /// # Errors
-/// The backups among which the operator has to choose.
+/// If the choice is ambiguous, returns the backups among which the operator has to choose.
 pub fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Vec<&Backup>> {
     restore::choose(all, takes_last, Backup::place)
 }

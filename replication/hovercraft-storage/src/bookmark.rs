@@ -24,27 +24,33 @@ use crate::file_system::{Access, Files};
 use crate::index::{Extent, Point};
 use crate::record::{SegmentHeader, VERSION};
 
-/// Maximum length of the file in bytes: that for a journal of about 160 GiB.
+/// Maximum length in bytes of the file `bookmark`, which lets a starting node skip part of its
+/// journal. It suffices for a journal of about 160 GiB.
 const LEN_MAX: u64 = 64 << 20;
 
-/// See the [module](self). All batches before `next` are safe.
+/// The result of reading the journal up to the batch `next`, saved so that a start can skip that
+/// part. All batches before `next` are persisted. See the [module](self).
 pub(crate) struct Bookmark {
     pub(crate) next: u64,
-    /// Offset of the batch before `next`, with which the last segment ends.
+    /// Byte offset, within the last segment file of the write-ahead log, of the last batch of
+    /// records that the bookmark covers. That is the batch before `next`.
     pub(crate) last_at: u64,
-    /// Consecutive segments, each with the highest index of its entries.
+    /// The consecutive segment files of the journal, each with the highest log index that it
+    /// contains.
     pub(crate) segments: Vec<(Extent, LogIndex)>,
     pub(crate) points: Vec<Point>,
     pub(crate) summary: Payload<'static>,
 }
 
-/// Path of the bookmark of the store in `path`.
+/// Path of the bookmark file of the store in the directory `path`. The bookmark summarizes the
+/// journal up to one batch, so that a start reads only the rest.
 pub(crate) fn bookmark_path(path: &Path) -> PathBuf {
     path.join("bookmark")
 }
 
 impl Bookmark {
-    /// Replaces the bookmark of the store with this boot id in `path`.
+    /// Writes this bookmark to the store in `path`, and replaces the previous one. `boot_id`
+    /// identifies the store.
     pub(crate) fn write(&self, files: &Files, path: &Path, boot_id: u64) -> io::Result<()> {
         let mut to = Vec::new();
         let mut put = |words: &[u64]| words.iter().for_each(|word| to.put_u64(*word));
@@ -61,7 +67,9 @@ impl Bookmark {
         files.rename(&part, &bookmark_path(path))
     }
 
-    /// Reads it; `None` if it is missing or damaged, or belongs to another store.
+    /// Reads the bookmark of the store in `path`: a file that lets a starting node skip reading the
+    /// older part of its journal. `None` if it is missing or damaged, or belongs to a store with
+    /// another `boot_id`.
     pub(crate) fn read(files: &Files, path: &Path, boot_id: u64) -> Option<Self> {
         let file = files.open(&bookmark_path(path), Access::Read).ok()?;
         let mut bytes = vec![0; file.size().ok().filter(|len| *len <= LEN_MAX)? as usize];

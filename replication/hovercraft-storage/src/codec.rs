@@ -34,19 +34,23 @@ const FLAG_STARTS: u16 = 4;
 const FLAG_HASHES: u16 = 8;
 const FLAG_REPAIR: u16 = 16;
 const FLAG_SUMMARY: u16 = 32;
-/// Maximum length of a batch without starts, hashes, terms, boot ids, peers and records.
+/// Maximum length in bytes of an encoded journal batch without its variable parts: process starts,
+/// state hashes, terms, boot ids, peers and log records.
 const HEAD_LEN: usize = 74;
 
-/// A batch as the journal has it. [`crate::contents`] explains the additions.
+/// The contents of a journal record: a batch, and the data that helps to recover from lost earlier
+/// batches. [`crate::contents`] explains that data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Payload<'a> {
     pub(super) before: Position,
     pub(super) batch: Cow<'a, Persist>,
-    /// The terms of the whole log, if the batch is a summary.
+    /// The terms of all log entries. Only a summary, which repeats the store's whole state without
+    /// the entries, has them.
     pub(super) log: Option<Terms>,
 }
 
-/// The place of a batch in the history of a store.
+/// The state of a node's storage before a batch of writes: its revision, and the end of its log.
+/// The revision counts the batches that did more than append entries of the last term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Position {
     pub(super) revision: u32,
@@ -61,7 +65,8 @@ pub(crate) fn checksum(bytes: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// Appends the stored form of a batch.
+/// Encodes a batch of writes as the contents of a record in the write-ahead log, and appends the
+/// bytes to `to`.
 pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>) {
     let records: usize = batch.records.iter().map(|record| StoredRecord::HEAD_LEN + record.body.len()).sum();
     to.reserve(HEAD_LEN + 16 * batch.boot_ids.len() + 20 * batch.peers.len() + records);
@@ -129,8 +134,9 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
     }
 }
 
-/// Parses the batch at the start of `from`, which is in the record `number`. Returns it with the
-/// remaining bytes. Its bodies share the memory of `from`.
+/// Parses the batch at the start of `from`, and returns it with the remaining bytes. `number`
+/// identifies the journal record in error messages. The request bodies in the batch share the
+/// memory of `from`.
 ///
 /// # Errors
 /// [`StorageError::Damaged`] if the format is invalid.

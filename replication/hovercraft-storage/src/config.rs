@@ -12,7 +12,7 @@ use crate::file_system::Files;
 /// Size at which a segment is full, in bytes.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// The file system, the policy and the random seed of a [`DiskStorage`](crate::DiskStorage).
+/// The file system, the sync policy and the random seed of a [`DiskStorage`](crate::DiskStorage).
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     files: Files,
@@ -22,10 +22,10 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
-    /// Returns the configuration of a store with segments of 64 MiB.
+    /// Returns the configuration of a store with journal segments of 64 MiB.
     ///
-    /// The boot id of a restored store and the salts of segments follow from `seed`. So each process
-    /// needs a new seed, which clients cannot guess.
+    /// `seed` determines the random identifier (boot id) of a restored store, and the salts for the
+    /// checksums of segments. So each process needs a new seed, which clients cannot guess.
     pub fn new(files: Files, safety: Safety, seed: u64) -> Self {
         Self { files, safety, seed, segment_bytes: SEGMENT_BYTES }
     }
@@ -36,7 +36,8 @@ impl StoreConfig {
         Self { segment_bytes, ..self }
     }
 
-    /// Returns this configuration with segments that fit the disk which has `path`.
+    /// Returns this configuration with the segment size reduced, if necessary, to suit the size of
+    /// the disk that holds `path`.
     pub(crate) fn for_disk(&self, path: &Path) -> Self {
         let fitting = self.files.room(path).map_or(u64::MAX, Room::segment_max);
         self.clone().with_segment_bytes(self.segment_bytes.min(fitting))
@@ -47,7 +48,8 @@ impl StoreConfig {
         &self.files
     }
 
-    /// How safe a synced batch is.
+    /// The sync policy: whether a persisted batch must be on the disk, or only handed to the
+    /// operating system.
     pub fn safety(&self) -> Safety {
         self.safety
     }
@@ -56,19 +58,20 @@ impl StoreConfig {
         self.segment_bytes
     }
 
-    /// Boot id of a store that this process restores.
+    /// Returns the boot id (the random id of a store) for a store that this process restores from a
+    /// backup.
     pub(crate) fn boot_id(&self) -> u64 {
         derive(self.seed, 0)
     }
 
-    /// The source of the salts of a store that this process creates. The boot id is public, and does
-    /// not reveal it.
+    /// Returns the secret from which a new store derives the salts of its segments. The boot id
+    /// comes from the same seed and is public, but does not reveal this secret.
     pub(crate) fn secret(&self) -> u64 {
         derive(self.seed, 1)
     }
 }
 
-/// The value with this number that follows from a secret, and does not reveal it.
+/// Derives a pseudorandom value from `secret` and `number`. The result does not reveal the secret.
 pub(crate) fn derive(secret: u64, number: u64) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(secret, 0);
     hasher.write(&number.to_be_bytes());

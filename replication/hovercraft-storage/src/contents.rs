@@ -10,7 +10,8 @@ use hovercraft_core::storage::{HardState, PeerStorage, Persist, Stored};
 
 use super::codec::{Payload, Position};
 
-/// See the [module](self).
+/// The state of a store without its log entries, as the batches so far have changed it. See the
+/// [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
     stored: Stored,
@@ -22,17 +23,19 @@ impl Contents {
         &self.stored
     }
 
-    /// Revision and end of the log.
+    /// Returns the index of the last log entry, and the revision: the number of batches that did
+    /// more than append entries of the last term.
     pub(super) fn position(&self) -> Position {
         Position { revision: self.revision, last: self.stored.log.last() }
     }
 
-    /// The payload of the record for the next batch.
+    /// Returns the payload of the journal record for `batch`, which must be the next batch.
     pub(super) fn payload<'a>(&self, batch: &'a Persist) -> Payload<'a> {
         Payload { before: self.position(), batch: Cow::Borrowed(batch), log: None }
     }
 
-    /// A payload that changes nothing, for the place behind `batch`. That must be no
+    /// Returns the empty payload of the journal record that follows `batch` and states that it is
+    /// persisted (a safety marker). The batch may only append log entries: it must not begin a new
     /// [revision](Self::is_revision).
     pub(super) fn mark_after(&self, batch: &Persist) -> Payload<'static> {
         let appended = if batch.is_repair { 0 } else { batch.records.len() as u64 };
@@ -41,8 +44,9 @@ impl Contents {
         Payload { before, batch: Cow::Owned(mark), log: None }
     }
 
-    /// A payload that repeats the state. The hashes are many, and losing some of them does no harm.
-    /// So they are only included on request.
+    /// Returns a summary: the payload of a journal record that repeats the store's whole state,
+    /// except the log entries. It includes the hashes of the replicated state only if `with_hashes`
+    /// is set, because they are many, and losing some does no harm.
     pub(super) fn summary(&self, with_hashes: bool) -> Payload<'static> {
         let Stored { number, hard_state, boot_ids, peers, starts, hashes, log, .. } = &self.stored;
         let batch = Persist {
@@ -61,7 +65,9 @@ impl Contents {
         Payload { before: self.position(), batch: Cow::Owned(batch), log: Some(log.clone()) }
     }
 
-    /// Whether `batch` changes something that later records do not state.
+    /// Whether `batch` does more than append log entries of the last term, such as changing the
+    /// vote or truncating the log. Such a batch begins a new *revision* of the journal. If it is
+    /// lost, later records do not show what it changed.
     pub(super) fn is_revision(&self, batch: &Persist) -> bool {
         let Stored { hard_state, boot_ids, log, .. } = &self.stored;
         let is_other_log = |term| term != log.last_term() || batch.first != log.last() + 1;
@@ -95,13 +101,15 @@ impl Contents {
         }
     }
 
-    /// The facts that later records do not state, so that only a summary makes up for their loss.
+    /// Returns the parts of the state that ordinary journal records do not repeat, such as term and
+    /// vote. If they are lost, only a summary of the whole state restores them.
     fn unstated(&self) -> impl PartialEq + use<> {
         let Stored { hard_state, boot_ids, starts, log, .. } = &self.stored;
         (*hard_state, boot_ids.len(), starts.iter().last(), log.base(), log.last_term())
     }
 
-    /// Applies those parts of a batch that do not depend on the batches before it.
+    /// Applies the parts of a journal batch that do not depend on earlier batches, such as the Raft
+    /// hard state. It leaves the log entries unchanged.
     pub(super) fn apply_without_log(&mut self, batch: &Persist) {
         let stored = &mut self.stored;
         stored.number = stored.number.max(batch.number);
@@ -116,7 +124,8 @@ impl Contents {
         }
     }
 
-    /// Takes the state from a summary. Returns false if the payload is none.
+    /// Replaces the store's state by that in the journal record `payload`, if the record is a
+    /// summary of the whole state. Otherwise returns `false` and changes nothing.
     pub(super) fn adopt(&mut self, payload: &Payload<'_>) -> bool {
         let Some(log) = &payload.log else { return false };
         (self.stored.boot_ids, self.stored.peers) = (Vec::new(), Vec::new());
@@ -126,8 +135,8 @@ impl Contents {
         true
     }
 
-    /// Makes up for lost batches before a record that states `position`. Returns false if one of them
-    /// was a revision.
+    /// Skips lost batches by extending the log to `position`, which the next intact record states.
+    /// Returns `false` if a lost batch did more than append entries of the last term.
     pub(super) fn skip_to(&mut self, position: Position) -> bool {
         let is_same = position.revision == self.revision;
         if is_same && !mutated!(LostEntriesForgotten) {

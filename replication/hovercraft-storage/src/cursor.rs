@@ -13,24 +13,27 @@ use super::record::{ALIGNMENT, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN};
 /// Minimum number of bytes that are read from the file at a time.
 const READ_AHEAD: usize = 64 << 10;
 
-/// Maximum number of pages that count as damage if they cannot be read. With more, the disk has failed.
+/// Maximum number of unreadable pages that are treated as damaged data. With more, the disk counts
+/// as failed.
 const UNREADABLE_MAX: u32 = 16;
 
 /// A position in the file of a segment. See the [module](self).
 #[derive(Debug)]
 pub(super) struct Cursor {
     file: Box<dyn File>,
-    /// The offsets that remain to be read.
+    /// The byte range of the journal segment's file that remains to be read.
     rest: Range<u64>,
     /// Contents of the file from the offset `buffered` on.
     buffer: Vec<u8>,
     buffered: u64,
-    /// The offset behind the last page that could not be read, the number of such pages, and the error.
+    /// If any page could not be read: the end offset of the last such page, the number of such
+    /// pages, and the last error.
     unreadable: Option<(u64, u32, StorageError)>,
 }
 
 impl Cursor {
-    /// Opens segment `number` of the store in `path`, to read those of the `offsets` that it has.
+    /// Opens segment `number` of the store in `path`, to read the byte range `offsets`. The range
+    /// is cut at the end of the file.
     pub(super) fn open(files: &Files, path: &Path, number: u64, offsets: Range<u64>) -> Result<Self, StorageError> {
         let file = files.open(&segment_path(path, number), Access::Read).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StorageError::Damaged(format!("segment {number} is missing")),
@@ -55,7 +58,7 @@ impl Cursor {
         self.rest.start
     }
 
-    /// Reads nothing behind the offset `end`.
+    /// Makes the cursor stop at the offset `end`.
     pub(super) fn limit(&mut self, end: u64) {
         self.rest.end = self.rest.end.min(end);
     }
@@ -68,13 +71,15 @@ impl Cursor {
         Ok(header)
     }
 
-    /// Offset behind the next record according to its header, which may be damaged.
+    /// Returns the offset at which the next record ends according to its header, which may be
+    /// damaged.
     pub(super) fn record_end(&mut self, salt: u64) -> Result<u64, StorageError> {
         let stated = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
         Ok(self.at() + stated.unwrap_or(0) as u64)
     }
 
-    /// Takes the next record if it is valid and its number is `wanted`.
+    /// Reads the next record of the journal segment if it is valid and `wanted` accepts its number.
+    /// `salt` is the segment's unique value, which each record's checksum covers.
     pub(super) fn take(
         &mut self,
         salt: u64,
@@ -85,7 +90,7 @@ impl Cursor {
         Ok(record.filter(|(number, _)| wanted(*number)).map(|(number, safe)| self.pass(number, safe, len)))
     }
 
-    /// Takes the next valid record, whatever comes before it.
+    /// Takes the next valid record, and skips any invalid bytes before it.
     pub(super) fn find(&mut self, salt: u64) -> Result<Option<Record<'_>>, StorageError> {
         while self.left() >= ALIGNMENT as u64 {
             let words = self.peek(ALIGNMENT)?.chunks_exact(ALIGNMENT);
@@ -101,18 +106,21 @@ impl Cursor {
         Ok(None)
     }
 
-    /// Returns the error of the last page that could not be read, unless it ends before `offset`.
+    /// Fails with the read error of the last unreadable page, if that page ends after `offset`.
     pub(super) fn check_readable_from(&self, offset: u64) -> Result<(), StorageError> {
         self.unreadable.as_ref().filter(|(end, ..)| *end > offset).map_or(Ok(()), |(.., error)| Err(error.clone()))
     }
 
-    /// Reads as many bytes as the header of the next record states, and returns their number.
+    /// Loads the next journal record into the buffer, and returns the length that its header
+    /// states. Returns `None` if the header lacks `salt`, the value that marks this segment's
+    /// records, or if the record exceeds the remaining bytes.
     fn load_record(&mut self, salt: u64) -> Result<Option<usize>, StorageError> {
         let stated = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
         stated.filter(|len| *len as u64 <= self.left()).map(|len| self.peek(len).map(|_| len)).transpose()
     }
 
-    /// Moves behind the next record, which is valid, and returns it.
+    /// Advances past the next record, which is already validated and `len` bytes long, and returns
+    /// it.
     fn pass(&mut self, number: u64, safe: u64, len: usize) -> Record<'_> {
         let at = (self.rest.start - self.buffered) as usize;
         self.rest.start += len as u64;

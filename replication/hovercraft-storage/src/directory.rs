@@ -13,7 +13,8 @@ use super::file_system::{Files, Kind};
 pub const SNAPSHOTS: &str = "snapshots";
 /// Prefix of the names of segment files.
 const SEGMENT_NAME: &str = "segment-";
-/// File of a removed segment, kept for the next one because its disk blocks are already allocated.
+/// Name of the spare file: the file of a removed segment. The next segment reuses it, because its
+/// disk blocks are already allocated.
 const SPARE: &str = "spare";
 /// Directory of the manifest.
 pub const MANIFEST: &str = "registers";

@@ -26,7 +26,7 @@ use hovercraft_core::storage::{Room, StorageError};
 
 /// Size of a memory page in bytes. Everything written to a segment ends at a page boundary.
 pub const PAGE: u64 = 4096;
-/// Length of a [`Window`] in bytes.
+/// Length in bytes of a [`Window`], a part of a file that can be written without blocking.
 pub const WINDOW_BYTES: u64 = 256 << 10;
 
 /// A shared handle of a file system.
@@ -69,7 +69,8 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Removes the name of a file, or a directory with its files. An open file remains readable.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Measures the file system that has `path`; `None` if that fails, or if it has no size.
+    /// Returns the free space and the size of the file system that holds `path`. `None` if that
+    /// fails, or if it reports no size.
     fn room(&self, path: &Path) -> Option<Room>;
 
     /// Makes sure that `path` is a directory that no other user can change. Its parent exists.
@@ -92,7 +93,7 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Opens a temporary copy of the database in a directory, and changes no file there.
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
 
-    /// Runs `job` beside the caller, at the latest when the caller waits for it.
+    /// Starts `job` in the background. It runs at the latest when the caller waits for it.
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>>;
 }
 
@@ -115,26 +116,30 @@ pub trait File: Debug + Send {
         self.sync_data()
     }
 
-    /// Asks the system to drop its copy of these bytes, so that the next read shows what the disk
-    /// has. A page that continues behind them stays, and so may one that is not synced.
+    /// Asks the system to drop its cached copy of these bytes, so that the next read comes from the
+    /// disk. A page that extends beyond `offsets` stays cached, and so may a page that is not
+    /// synced.
     fn bypass_cache(&self, offsets: Range<u64>);
 
-    /// Notes that the contents now end at `end`. Returns whether they grow fast enough to fill a
-    /// window before it expires.
+    /// Records that the file's contents now end at the offset `end`. Returns whether they grow fast
+    /// enough to fill a memory-mapped `Window` before it expires.
     fn is_window_worthwhile(&mut self, end: u64) -> bool;
 
-    /// Opens a window at `end`, behind which the file has nothing of value. The window begins with
-    /// the page of `end`, and the file has zeros from `end` to the end of the window.
+    /// Opens a `Window` for writes that do not block. It begins with the page of the offset `end`.
+    /// Any contents from `end` to the end of the window are replaced by zeros.
     fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>>;
 }
 
-/// [`WINDOW_BYTES`] of a file that can be written without blocking, for a limited time.
+/// A region of a file, [`WINDOW_BYTES`] long, that can be written without blocking for a limited
+/// time.
 pub trait Window: Debug + Send {
-    /// Number of bytes from the offset `at` to the end of the window.
+    /// Number of bytes from the file offset `at` to the end of this window, the part of the file
+    /// that can be written without blocking.
     fn room_from(&self, at: u64) -> u64;
 
-    /// Writes a record at the offset `at`, and then a safety marker behind it. Returns false if
-    /// there is not enough room or the window has expired.
+    /// Writes `record` at the file offset `at` without blocking, and then `marker` directly after
+    /// it. The marker states that the record is persisted. Returns `false` if the bytes do not fit
+    /// into this writable part of the file, or if its time limit has passed.
     fn write(&mut self, at: u64, record: &[u8], marker: &[u8]) -> bool;
 }
 

@@ -1,32 +1,37 @@
-//! The *high-water mark* of a segment: an offset behind which no record was ever written.
+//! The *high-water mark* of a segment: an offset beyond which no record was ever written.
 //!
-//! A start searches behind the last batch for later ones, which show damage. The mark spares it most of a
-//! prepared file. It lies in the last page of that file, as offset and checksum, and rises ahead of the
-//! records. So the usual syncs make it safe before a record needs it.
+//! At a start, the store searches beyond the last readable batch for later ones, which would show
+//! damage. The mark lets it skip most of a preallocated file. The mark is stored in the last page
+//! of that file, as offset and checksum, and is raised ahead of the records. So the usual syncs
+//! persist it before a record needs it.
 
 use std::io;
 
 use super::config::derive;
 use super::file_system::{File, PAGE};
 
-/// The mark of a segment that is written with syncs.
+/// Maintains the high-water mark of a segment that is written with syncs: an offset beyond which no
+/// record was ever written.
 #[derive(Debug)]
 pub(super) struct HighWater {
     salt: u64,
-    /// Offset of the mark in the file, and its usual distance from the records.
+    /// `at` is the file offset at which the high-water mark is stored. `ahead` is the number of
+    /// bytes by which a raised mark exceeds the end of the records.
     at: u64,
     ahead: u64,
-    /// The value that was written last, and the one that is safe.
+    /// The high-water mark that was last written to the file, and the one that was last synced.
     written: u64,
     safe: u64,
 }
 
-/// Offset of the mark in a file of this length.
+/// Returns the offset at which a file of `len` bytes stores its high-water mark: the start of its
+/// last whole page.
 fn place(len: u64) -> Option<u64> {
     (len / PAGE).checked_sub(1).map(|page| page * PAGE)
 }
 
-/// Returns the mark of the segment with this salt, if it has an intact one.
+/// Reads the high-water mark of a journal segment: the offset beyond which no record was ever
+/// written. Returns `None` unless its checksum matches `salt`, the segment's unique value.
 pub(super) fn read(file: &dyn File, salt: u64) -> Option<u64> {
     let mut words = [[0; 8]; 2];
     file.read_exact_at(words.as_flattened_mut(), place(file.size().ok()?)?).ok()?;
@@ -35,13 +40,15 @@ pub(super) fn read(file: &dyn File, salt: u64) -> Option<u64> {
 }
 
 impl HighWater {
-    /// Returns the mark for a file of `len` bytes whose records end at `end`; `None` if they have its page.
+    /// Creates the high-water mark for a file of `len` bytes whose records end at `end`. `None` if
+    /// the records already reach into the last page, where the mark would be stored.
     pub(super) fn new(salt: u64, len: u64, end: u64, ahead: u64) -> Option<Self> {
         let at = place(len).filter(|at| *at >= end)?;
         Some(Self { salt, at, ahead, written: 0, safe: 0 })
     }
 
-    /// Prepares a write up to the offset `end`.
+    /// Makes sure that the synced high-water mark is at least `end`, before records are written up
+    /// to that offset.
     pub(super) fn raise_for(&mut self, file: &dyn File, end: u64) -> io::Result<()> {
         if end.saturating_add(self.ahead / 2) > self.written {
             // Records may overwrite the last value.
@@ -56,7 +63,8 @@ impl HighWater {
         Ok(())
     }
 
-    /// Notes that the file was synced.
+    /// Notes that the journal segment's file was synced, so the high-water mark last written to it
+    /// is now durable. No record is ever written beyond that offset.
     pub(super) fn synced(&mut self) {
         self.safe = self.written;
     }

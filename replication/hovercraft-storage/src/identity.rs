@@ -18,7 +18,7 @@ use super::codec;
 /// Version of the format that this program writes.
 pub(super) const VERSION: u16 = 3;
 
-/// Returns the stored form.
+/// Encodes a node's identity for the disk, with version and checksum.
 pub(super) fn emit(identity: &Identity) -> Vec<u8> {
     let mut to = Vec::new();
     to.put_u16(VERSION);
@@ -32,7 +32,7 @@ pub(super) fn emit(identity: &Identity) -> Vec<u8> {
     to
 }
 
-/// Parses the stored form.
+/// Decodes a node's stored identity, and verifies its checksum and version.
 pub(super) fn parse(bytes: &[u8]) -> Result<Identity, StorageError> {
     let damaged = || StorageError::Damaged("the store's identity does not match its checksum".to_owned());
     let checked = bytes.split_last_chunk().filter(|(rest, sum)| codec::checksum(rest) == u64::from_be_bytes(**sum));

@@ -19,32 +19,37 @@ use hovercraft_core::storage::{Persist, Terms};
 
 use super::record::SegmentHeader;
 
-/// Number of bytes of the journal after which a batch gets a point.
+/// Number of journal bytes after which the sparse index gets another point (the position of a
+/// batch).
 pub(super) const POINT_EVERY: u64 = 64 << 10;
 
-/// A handle of the index. See the [module](self).
+/// A shared handle of the sparse index that maps log indexes to positions in the journal. See the
+/// [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Index(Arc<Mutex<Contents>>);
 
 #[derive(Debug, Default)]
 struct Contents {
-    /// Consecutive segments.
+    /// The journal's segment files, oldest first. Their numbers are consecutive.
     segments: VecDeque<Extent>,
-    /// Ordered by log index.
+    /// The indexed positions of batches in the journal, ordered by log index.
     points: VecDeque<Point>,
-    /// Index of the last compacted entry, and of the last entry.
+    /// Index of the last log entry that compaction has removed. The next field, `last`, is the
+    /// index of the last entry in the log.
     base: LogIndex,
     last: LogIndex,
 }
 
-/// A segment, and the offset behind its last safe batch.
+/// A segment file of the write-ahead log, and the offset at which its last persisted batch of
+/// records ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extent {
     pub(super) header: SegmentHeader,
     pub(super) end: u64,
 }
 
-/// The place of a batch whose first record has the log index `first`.
+/// An element of the sparse index: the segment and byte offset of a batch whose first entry has the
+/// log index `first`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Point {
     pub(super) first: LogIndex,
@@ -52,7 +57,8 @@ pub(super) struct Point {
     pub(super) at: u64,
 }
 
-/// Entries that follow each other in a segment, in the batches from the offset `at` on.
+/// A range of consecutive log entries that one segment stores in order, in the batches from the
+/// offset `at` on.
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) entries: RangeInclusive<LogIndex>,
@@ -61,7 +67,8 @@ pub(super) struct Span {
 }
 
 impl Index {
-    /// Returns at most `count` consecutive spans, of which the first begins with the entry `first`.
+    /// Returns where the journal stores the log from the entry `first` on, as at most `count`
+    /// consecutive spans of entries.
     pub(super) fn spans(&self, first: LogIndex, count: usize) -> Vec<Span> {
         let mut spans = Vec::with_capacity(count);
         let contents = self.lock();
@@ -87,7 +94,7 @@ impl Index {
         contents.segments.front().copied().zip(contents.segments.back().copied())
     }
 
-    /// Number of safe bytes in all segments.
+    /// Total length in bytes of the persisted parts of all segments.
     pub(super) fn size(&self) -> u64 {
         self.lock().segments.iter().map(|segment| segment.end).sum()
     }
@@ -104,17 +111,19 @@ impl Contents {
     }
 }
 
-/// The writer's side of the index.
+/// The journal writer's handle for updating the sparse index, which tells readers where log entries
+/// are in the segment files.
 #[derive(Debug, Default)]
 pub(super) struct IndexWriter {
     index: Index,
-    /// Points of the batches that are not safe yet.
-    /// That of a repair comes with the index of the first entry behind its records.
+    /// Index entries for the journal batches that are not persisted yet. If a batch repairs damaged
+    /// log entries, the `Option` holds the log index after its last entry.
     pending: Vec<(Point, Option<LogIndex>)>,
-    /// Number of the last segment, and the offset of its last point.
+    /// Number of the last journal segment. `pointed` is the offset of the last batch in that
+    /// segment that the sparse index records.
     segment: u64,
     pointed: Option<u64>,
-    /// Log index behind the last record.
+    /// Log index that follows the last entry added so far.
     next: LogIndex,
 }
 
@@ -123,24 +132,29 @@ impl IndexWriter {
         self.index.clone()
     }
 
-    /// Returns the published segments and points.
+    /// Returns the contents of the journal's sparse index that readers can see: the segment files,
+    /// and the points that map log indexes to file offsets.
     pub(super) fn to_parts(&self) -> (Vec<Extent>, Vec<Point>) {
         let contents = self.index.lock();
         (contents.segments.iter().copied().collect(), contents.points.iter().copied().collect())
     }
 
-    /// Takes the points that an earlier process has published.
+    /// Replaces the points of the sparse index, which map log indexes to file positions, with those
+    /// that an earlier process has saved.
     pub(super) fn set_points(&mut self, points: Vec<Point>) {
         self.index.lock().points = points.into();
     }
 
-    /// Adds a segment that is safe up to the offset `end`. Further batches are in this segment.
+    /// Adds a segment that is persisted up to the offset `end`. Batches that are added from now on
+    /// belong to this segment.
     pub(super) fn add_segment(&mut self, header: SegmentHeader, end: u64) {
         (self.segment, self.pointed) = (header.number, None);
         self.index.lock().segments.push_back(Extent { header, end });
     }
 
-    /// Notes a batch at these offsets. Readers find it after the next [`Self::publish`].
+    /// Adds a batch of log entries to the journal's sparse index. `offsets` is the batch's byte
+    /// range in the current segment. Readers of the journal find it after the next
+    /// [`Self::publish`].
     pub(super) fn add_batch(&mut self, batch: &Persist, offsets: Range<u64>) {
         if batch.records.is_empty() {
             return;
@@ -160,12 +174,14 @@ impl IndexWriter {
         self.next = end;
     }
 
-    /// Notes that a reader cannot go on from the last batch to the next one.
+    /// Records that a reader of the journal cannot continue sequentially from the last batch to the
+    /// next one. The next batch therefore gets its own entry in the sparse index.
     pub(super) fn interrupt(&mut self) {
         self.pointed = None;
     }
 
-    /// States that all batches are safe, and that they end at the offset `end` with this log.
+    /// Makes the added batches visible to readers, after all of them are persisted. `end` is the
+    /// offset at which they end, and `log` is the resulting log.
     pub(super) fn publish(&mut self, end: u64, log: &Terms) {
         let mut contents = self.index.lock();
         let Contents { segments, points, base, last } = &mut *contents;
@@ -195,7 +211,8 @@ impl IndexWriter {
     }
 }
 
-/// Lets `point` stand for the entries from its first one up to the one before `end`.
+/// Inserts `point` as the position of the entries `point.first..end`. Entries from `end` on keep
+/// their previous position.
 fn insert(points: &mut VecDeque<Point>, point: Point, end: LogIndex) {
     let from = points.partition_point(|other| other.first < point.first);
     let to = points.partition_point(|other| other.first <= end);

@@ -10,8 +10,8 @@
 #[macro_use(verify)]
 extern crate r2p2;
 
-/// Whether the deliberate mistake of this name is active; see `hovercraft_core::mutation`. Without
-/// the feature `mutations` the reply is the constant `false`.
+/// Whether the deliberately injected bug of this name is active; see `hovercraft_core::mutation`.
+/// Without the feature `mutations`, the result is the constant `false`.
 #[cfg(feature = "mutations")]
 macro_rules! mutated {
     ($mutation:ident) => {

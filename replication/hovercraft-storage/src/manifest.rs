@@ -22,14 +22,14 @@ use super::{Safety, codec, record};
 const IDENTITY: &str = "identity";
 const SAFE: &str = "safe";
 
-/// A register that contains a number.
+/// A key of the manifest whose value is a number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ManifestKey {
     /// Number of the first segment.
     First,
-    /// Number of the last segment.
+    /// Key under which the manifest stores the number of the journal's last segment file.
     Last,
-    /// The source of all salts.
+    /// The random secret from which the salts of all segments are derived.
     Secret,
 }
 
@@ -66,8 +66,8 @@ impl Manifest {
         self.db.get(IDENTITY)?.map(|bytes| identity::parse(&bytes)).transpose()
     }
 
-    /// Writes the whole manifest of a new store, which has only `segment`. From here on, the store
-    /// exists.
+    /// Writes the whole manifest of a new store, whose journal consists only of the file with the
+    /// number `segment`. From then on, the store counts as existing.
     pub(super) fn initialize(
         &self,
         identity: &Identity,
@@ -81,12 +81,13 @@ impl Manifest {
         self.make_safe()
     }
 
-    /// Reads a number.
+    /// Reads the number that the manifest has under the key `register`.
     pub(super) fn number(&self, register: ManifestKey) -> Result<u64, StorageError> {
         Ok(self.get(register.key())?.0)
     }
 
-    /// Reads the number of the first batch that was not safe, and the summary of the batches before.
+    /// Reads the journal progress that the manifest has recorded. Returns the number of the first
+    /// batch that was not yet persisted then, and a summary of the state before that batch.
     pub(super) fn safe(&self) -> Result<(u64, Payload<'static>), StorageError> {
         let (number, summary) = self.get(SAFE)?;
         Ok((number, codec::parse(number, summary)?.0))
@@ -108,19 +109,21 @@ impl Manifest {
         }
     }
 
-    /// Overwrites a number. The new value is as safe as the policy requires.
+    /// Sets the key `register` to `number`, and syncs the manifest if the sync policy requires it.
     pub(super) fn put(&self, register: ManifestKey, number: u64) -> Result<(), StorageError> {
         self.db.put(&[(register.key(), emit(number, None))])?;
         self.make_safe()
     }
 
-    /// Overwrites what [`Self::safe`] returns. The new value is as safe as the policy requires.
+    /// Records the journal progress that [`Self::safe`] returns: the first batch that is not
+    /// persisted, and a summary of the state before it. Syncs the manifest if the sync policy
+    /// requires it.
     pub(super) fn put_safe(&self, number: u64, summary: &Payload<'_>) -> Result<(), StorageError> {
         self.db.put(&[(SAFE, emit(number, Some(summary)))])?;
         self.make_safe()
     }
 
-    /// Makes all values as safe as the policy requires.
+    /// Syncs the manifest to the disk, if the sync policy requires it.
     pub(super) fn make_safe(&self) -> Result<(), StorageError> {
         match self.safety {
             Safety::Written => Ok(()),
@@ -129,10 +132,11 @@ impl Manifest {
     }
 }
 
-/// Length of the version and the number in a stored value.
+/// Length in bytes of the two fields that begin each value in the manifest: the format version
+/// (u16) and the stored number (u64).
 const NUMBER_END: usize = 10;
 
-/// Returns the stored form: version, number, summary, checksum.
+/// Encodes a value of the manifest: version, `number`, `summary` if any, and checksum.
 fn emit(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
     let mut to = Vec::new();
     to.put_u16(record::VERSION);

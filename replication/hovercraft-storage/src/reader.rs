@@ -18,7 +18,8 @@ use super::file_system::{Files, WINDOW_BYTES};
 use super::index::{Extent, Index, POINT_EVERY, Span};
 use super::record::{RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader};
 
-/// Maximum number of spans in one read. It limits the time for which the index is locked.
+/// Maximum number of spans (ranges of consecutive entries) that one read takes from the journal's
+/// index. It limits the time for which the index is locked.
 const SPANS_MAX: usize = 128;
 
 /// A reader of the journal of a [`DiskStorage`](super::DiskStorage), for any thread.
@@ -27,19 +28,19 @@ pub struct DiskJournal {
     files: Files,
     path: PathBuf,
     index: Index,
-    /// A long batch in which the last read has ended, with its segment and offset. Without it, each
-    /// read of a part would read the whole batch.
+    /// Cache of the long batch in the middle of which the last read ended, with its segment and
+    /// offset. Without it, each read of a part of that batch would load the whole batch again.
     unfinished: Option<((u64, u64), Persist)>,
     pass: Option<Pass>,
 }
 
-/// Progress of a scrub.
+/// Progress of a scrub, a pass that verifies the checksums of the whole journal.
 #[derive(Clone, Copy, Debug)]
 struct Pass {
-    /// Segment and offset of the next step.
+    /// Number of the journal segment in which the check for damage continues, at the offset `at`.
     segment: u64,
     at: u64,
-    /// The last segment as it was when the pass began.
+    /// Extent of the journal's last segment when this checksum verification of the journal began.
     last: Extent,
 }
 
@@ -48,7 +49,7 @@ struct Gathered {
     records: Vec<StoredRecord>,
     /// Log index of the next record.
     next: LogIndex,
-    /// Number of bytes that are still wanted.
+    /// Number of bytes of log entries and request bodies that this read may still collect.
     room: usize,
 }
 
@@ -57,7 +58,8 @@ impl Gathered {
         self.room > 0 && span.entries.contains(&self.next)
     }
 
-    /// Adds the wanted records of a batch in `span`. Returns whether the batch has later ones.
+    /// Adds those records of `batch` that belong to `span`, until the limit on bytes is reached.
+    /// Returns whether the batch has further records of the span.
     fn add(&mut self, batch: &Persist, span: &Span) -> bool {
         let passed = self.next.checked_sub(batch.first).and_then(|passed| usize::try_from(passed).ok());
         for record in batch.records.iter().skip(passed.unwrap_or(usize::MAX)) {
@@ -91,9 +93,9 @@ impl DiskJournal {
         }
     }
 
-    /// Returns the files and the offsets of the readable batches that state this term and vote,
-    /// oldest first. The last item is the place of a safety marker. Tests damage these batches with
-    /// it.
+    /// Returns the files and byte ranges of the readable batches that contain this term and vote,
+    /// oldest first. The last item is the position of the safety marker that may follow the last
+    /// batch. Tests use the result to damage these batches.
     pub fn locate_vote(&self, hard_state: HardState) -> Vec<(PathBuf, Range<u64>)> {
         let Some((first, last)) = self.index.ends() else { return Vec::new() };
         let path = |number| segment_path(&self.path, number);
@@ -150,8 +152,9 @@ impl DiskJournal {
         Ok(())
     }
 
-    /// Checks a segment from the offset `at` on, and returns the offset for the next step. The
-    /// system's cache is bypassed before the offset `cached`.
+    /// Verifies the next part of a segment, from the offset `at` on, and returns the offset for the
+    /// next step. Bytes before the offset `cached` are read from the disk, bypassing the system's
+    /// cache.
     fn check(&self, Extent { header, end }: Extent, at: u64, cached: u64) -> Result<u64, StorageError> {
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end)?;
         let until = end.min(at + SCRUB_STEP_BYTES as u64);
@@ -219,7 +222,8 @@ impl Journal for DiskJournal {
     }
 }
 
-/// Takes the next record, which is known to be safe.
+/// Reads the next record, which is known to have been persisted. An invalid record is therefore
+/// reported as damage.
 fn next_record<'a>(cursor: &'a mut Cursor, header: &SegmentHeader) -> Result<Record<'a>, StorageError> {
     let (number, at) = (header.number, cursor.at());
     cursor.take(header.salt, |number| number != super::record::SAFETY_MARKER)?.ok_or_else(|| {

@@ -36,8 +36,8 @@ use super::codec::{self, Payload};
 /// The only version of the format that this program writes and reads.
 pub(super) const VERSION: u16 = 9;
 
-/// Number of a safety marker. Such a record only states which batches are safe, until the next
-/// batch overwrites it.
+/// The reserved batch number of a safety marker. Such a record follows the last batch and only
+/// states which batches are persisted. The next batch overwrites it.
 pub(super) const SAFETY_MARKER: u64 = u64::MAX;
 
 const MAGIC: [u8; 8] = *b"hvrcraft";
@@ -46,11 +46,11 @@ const MAGIC: [u8; 8] = *b"hvrcraft";
 pub(super) const SEGMENT_HEADER_LEN: usize = 64;
 /// Offset of the boot id in the header.
 const BOOT_ID_OFFSET: usize = 28;
-/// Length of a record without its batch.
+/// Length in bytes of the header of a journal record, which precedes the record's payload.
 pub(super) const RECORD_HEADER_LEN: usize = 32;
 /// Records begin at multiples of this offset.
 pub(super) const ALIGNMENT: usize = 8;
-/// Offset of the first byte behind the checksum.
+/// Offset in a record of the first byte after the checksum field.
 const CHECKED_OFFSET: usize = 12;
 
 /// Header of a segment.
@@ -60,9 +60,10 @@ pub(super) struct SegmentHeader {
     pub(super) number: u64,
     /// Number of the segment's first batch.
     pub(super) first: u64,
-    /// Boot id of the store to which the segment belongs.
+    /// Random id that the node drew when it first started without data (its boot id). It ties this
+    /// journal segment to that node's store.
     pub(super) boot_id: u64,
-    /// The salt with which each record begins.
+    /// The salt of this journal segment: a number with which each of its records begins.
     pub(super) salt: u64,
 }
 
@@ -81,7 +82,8 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Returns the boot id in a header without checking the rest of it.
+    /// Returns the boot id (the random id of the node's store) in a journal segment's header,
+    /// without checking the rest of the header.
     pub(super) fn boot_id_in(bytes: &[u8]) -> Option<u64> {
         Some(bytes.get(BOOT_ID_OFFSET..BOOT_ID_OFFSET + 8)?.get_u64())
     }
@@ -114,7 +116,8 @@ impl SegmentHeader {
     }
 }
 
-/// Appends a record.
+/// Appends to `to` the record of the batch `number`. The record states that all batches before
+/// `safe` are persisted.
 ///
 /// # Errors
 /// [`StorageError::Io`] if the batch is too long.
@@ -147,7 +150,7 @@ pub(super) fn put(
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) number: u64,
-    /// Batches before this number were safe when the record was written.
+    /// All batches before this number were persisted when the record was written.
     pub(super) safe: u64,
     /// The encoded payload with its padding.
     pub(super) batch: &'a [u8],
@@ -174,7 +177,9 @@ impl<'a> Record<'a> {
         is_whole.then(|| Self { number: head.get_u64(), safe: head.get_u64(), batch: &record[RECORD_HEADER_LEN..] })
     }
 
-    /// Number of the first batch that does not come before this record.
+    /// Returns the record's position in the journal's sequence of batches, which is normally its
+    /// own batch number. A safety marker (a record that only states which batches are persisted)
+    /// has the number of the next batch.
     pub(super) fn place(&self) -> u64 {
         if self.number == SAFETY_MARKER { self.safe } else { self.number }
     }

@@ -1,7 +1,8 @@
-//! Reconstruction of a store's contents from its journal, of which safe batches may be lost.
+//! Reconstruction of a store's contents from its journal, in which damage may have destroyed
+//! persisted batches.
 //!
 //! The result has the same term, vote and terms of entries as without the loss. If the remaining
-//! records do not state these, there is no result.
+//! records do not determine these, the replay fails.
 
 use hovercraft_core::storage::StorageError;
 
@@ -14,38 +15,46 @@ pub(super) struct Replay {
     contents: Contents,
     /// Number of the next batch.
     next: u64,
-    /// The first lost batch whose changes are unknown, until a summary follows.
+    /// Number of the first lost batch whose changes are unknown. It is reset to `None` by a
+    /// summary, a record that repeats the whole state.
     unknown_since: Option<u64>,
-    /// The summary in the manifest, and the number of the batch before which it belongs.
+    /// The summary of the store's whole state that was read from the manifest, with the number of
+    /// the first journal batch that it does not cover. `None` once the replay has applied or passed
+    /// it.
     registered: Option<(u64, Payload<'static>)>,
 }
 
 impl Replay {
-    /// Begins before the first segment.
+    /// Creates a replay that starts before the first segment. `registered` comes from the manifest:
+    /// a batch number, and a summary of the state before that batch.
     pub(super) fn new(registered: (u64, Payload<'static>)) -> Self {
         Self { contents: Contents::default(), next: 0, unknown_since: Some(0), registered: Some(registered) }
     }
 
-    /// Continues before the batch `next`, with a `summary` of all earlier ones.
+    /// Skips ahead to the batch `next`. `summary` is the state that results from all earlier
+    /// batches.
     pub(super) fn skip_to(&mut self, next: u64, summary: &Payload<'_>) {
         self.registered.take_if(|(at, _)| *at <= next);
         self.contents.adopt(summary);
         (self.next, self.unknown_since) = (next, None);
     }
 
-    /// Number of the next batch.
+    /// Number of the journal batch that the replay expects next.
     pub(super) fn next(&self) -> u64 {
         self.next
     }
 
-    /// Applies the batch with this number. Those between the last one and this one are lost.
+    /// Applies the batch `number`. Any batches between the last applied one and this one count as
+    /// lost.
     pub(super) fn apply(&mut self, number: u64, payload: &Payload<'_>) -> Result<(), StorageError> {
         self.apply_before(number, payload)?;
         self.next = number + 1;
         Ok(())
     }
 
-    /// Applies a payload that belongs directly before the batch `number`, or is that batch.
+    /// Applies a journal record's `payload` to the contents replayed so far. The record either is
+    /// the batch `number`, or belongs directly before that batch. Afterwards `number` is the next
+    /// expected batch.
     pub(super) fn apply_before(&mut self, number: u64, payload: &Payload<'_>) -> Result<(), StorageError> {
         self.apply_registered(number);
         let lost = (number > self.next).then_some(self.next);
@@ -80,7 +89,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Uses the summary in the manifest, if it belongs before the batch `number`.
+    /// Adopts the summary of the store's contents that is saved in the manifest, unless it covers
+    /// the journal batch `number` or later ones.
     fn apply_registered(&mut self, number: u64) {
         if let Some((at, summary)) = self.registered.take_if(|(at, _)| *at <= number) {
             self.contents.adopt(&summary);
@@ -88,10 +98,11 @@ impl Replay {
         }
     }
 
-    /// Returns the contents, and the number of the next batch. The batches before `safe` were safe.
+    /// Ends the replay, and returns the store's contents and the number of the next batch. The
+    /// batches before `safe` are known to have been persisted.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if nothing states what a lost batch has changed.
+    /// [`StorageError::Damaged`] if no remaining record shows what a lost batch has changed.
     pub(super) fn finish(mut self, safe: u64) -> Result<(Contents, u64), StorageError> {
         self.apply_registered(u64::MAX);
         match self.unknown_since.or((self.next < safe).then_some(self.next)) {

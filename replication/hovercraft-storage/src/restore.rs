@@ -29,7 +29,7 @@ pub enum RestoreError {
     Storage(StorageError),
 }
 
-/// Returns the files of the tables in a directory.
+/// A function that returns the files of the tables in a given directory.
 pub type TablesIn<'a> = dyn Fn(&Path) -> Box<dyn EngineFiles> + 'a;
 
 /// Returns whether a restore of `node` would overwrite data in the directory `path`.

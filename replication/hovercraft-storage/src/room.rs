@@ -1,7 +1,9 @@
-//! Keeps a store able to start and to free room on a disk that others have filled (protocol.md §7.19).
+//! Lets a store start and free disk space even after other programs have filled the disk
+//! (protocol.md §7.19).
 //!
-//! The file `ballast` takes half of the [floor](Room::floor) while two floors are free, as in
-//! CockroachDB. A start removes it when the disk is full, and writes with the room that this gives.
+//! The [floor](Room::floor) is the free space that a node keeps in reserve. While twice that much
+//! is free, the store creates the file `ballast` with half that size, as CockroachDB does. If the
+//! disk is full at a start, the store removes the file and uses the freed space.
 
 use std::path::Path;
 
@@ -13,25 +15,28 @@ use crate::file_system::{Access, Files};
 
 const BALLAST: &str = "ballast";
 
-/// Whether the disk keeps its floor if the store takes so many `bytes` in advance, and as many again.
+/// Whether the disk has enough free space to preallocate `bytes`. It needs twice that many bytes,
+/// plus four times the reserve (`Room::floor`).
 pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
     files.room(path).is_none_or(|room| room.available >= 4 * room.floor() + 2 * bytes)
 }
 
-/// Removes the spare file if room is scarce.
+/// Removes the spare file, an old segment kept for reuse, if disk space is scarce.
 pub(crate) fn release_spare(files: &Files, path: &Path, segment_bytes: u64) -> Result<(), StorageError> {
     if can_spare(files, path, segment_bytes / 2) { Ok(()) } else { remove_file(files, &spare_path(path)) }
 }
 
-/// Removes the spare file if room is scarce, and the ballast if the disk is full. Only a start does this:
-/// a program that is still filling the disk would take the room of the ballast too.
+/// Frees disk space: removes the spare segment file if space is scarce, and the ballast file if the
+/// disk is full. Only a starting store does this, because a program that is still filling the disk
+/// would take the ballast's space too.
 pub(crate) fn release(files: &Files, path: &Path, segment_bytes: u64) -> Result<(), StorageError> {
     release_spare(files, path, segment_bytes)?;
     let is_full = files.room(path).is_some_and(|room| room.available < room.floor());
     if is_full { remove_file(files, &path.join(BALLAST)) } else { Ok(()) }
 }
 
-/// Writes the ballast if it is missing and there is room. A failure only leaves the store without it.
+/// Writes the ballast file, which reserves disk space for emergencies, if it is missing and the
+/// disk has enough space. A failure only leaves the store without it.
 pub(crate) fn replenish(files: &Files, path: &Path) {
     let Some(room) = files.room(path).filter(|room| room.available >= 2 * room.floor()) else { return };
     let (len, ballast) = (room.floor() / 2, path.join(BALLAST));
@@ -43,8 +48,9 @@ pub(crate) fn replenish(files: &Files, path: &Path) {
     }
 }
 
-/// Fails with [`StorageError::Full`] if a file in `directory` that has grown to `len` bytes must leave the
-/// rest of the disk to the journal. A short snapshot may use the floor, because it frees the journal.
+/// Fails with [`StorageError::Full`] if a file in `directory` that has grown to `len` bytes must
+/// leave the rest of the disk to the journal. A short snapshot may use the reserved space
+/// (`Room::floor`), because it lets the journal shrink.
 pub(crate) fn check_growth(files: &Files, directory: &Path, len: u64) -> Result<(), StorageError> {
     let left = |room: Room| room.floor() / 2 + if len > room.floor() / 4 { room.floor() } else { 0 };
     let is_full = files.room(directory).is_some_and(|room| room.available < left(room));

@@ -26,10 +26,11 @@ use super::high_water::{self, HighWater};
 use super::record::{self, SegmentHeader};
 use super::{Safety, StoreConfig};
 
-/// The [`stride`] of a segment of the usual size, and of larger ones.
+/// Upper bound in bytes on the [`stride`], by which a segment file grows at a time. Segments of the
+/// default size or larger have this stride.
 const STRIDE_MAX: u64 = 1 << 20;
-/// Number of zeros after which a new file is synced, so that other syncs do not wait for the whole
-/// file.
+/// Number of zero bytes after which a file that is being preallocated is synced, so that other
+/// syncs do not wait for the whole file.
 const ZEROS_SYNCED: u64 = 4 << 20;
 
 /// The segment that is being written. See the [module](self).
@@ -38,25 +39,27 @@ pub(super) struct Segment {
     file: Box<dyn File>,
     salt: u64,
     safety: Safety,
-    /// See [`stride`].
+    /// Number of bytes by which the file grows at a time, and size of the buffer. See [`stride`].
     stride: u64,
     /// Offset in the file at which the buffer will be written.
     end: u64,
     /// Offset up to which the blocks of the file have been written at least once.
     grown: u64,
-    /// Only a file that is longer than its records has a mark.
+    /// The high-water mark, an offset beyond which no record was ever written. Only a file that is
+    /// longer than its records has one.
     high_water: Option<HighWater>,
     buffer: Vec<u8>,
     /// Part of the file that can be written without blocking.
     window: Option<Box<dyn Window>>,
-    /// Whether the window is full or expired. Unmapping it takes time, so a thread that may block
-    /// does that.
+    /// Whether the memory-mapped `window` is full or expired. Unmapping it takes time, so that is
+    /// left to a thread that may block.
     is_spent: bool,
-    /// Whether the file system supports windows.
+    /// Whether the file system supports memory-mapped windows. It is `false` after a window could
+    /// not be opened.
     may_map: bool,
     /// Length of the last batch that was written through the buffer.
     last_len: u64,
-    /// Whether a batch was added since the segment was last made safe.
+    /// Whether a batch was added since the segment was last persisted.
     has_unsafe: bool,
 }
 
@@ -71,8 +74,9 @@ impl Segment {
         Ok(Self { buffer: header.emit().to_vec(), ..begun })
     }
 
-    /// Continues a segment that was read up to `end`. With `is_torn`, the rest of the file is
-    /// overwritten, so that its records cannot follow the next ones.
+    /// Reopens a segment whose valid records end at the offset `end`. If a torn write follows them
+    /// (`is_torn`), the rest of the file is zeroed, so that its leftover records cannot appear
+    /// after new ones.
     pub(super) fn resume(
         path: &Path,
         salt: u64,
@@ -92,7 +96,7 @@ impl Segment {
     }
 
     /// Returns a segment that continues at the offset `end`. All bytes before that offset must be
-    /// safe.
+    /// persisted.
     fn at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
         let grown = file.size()?;
         let mut high_water = HighWater::new(salt, grown, end, config.segment_bytes() / 8);
@@ -124,7 +128,7 @@ impl Segment {
         self.end + self.buffer.len() as u64
     }
 
-    /// Whether all added batches are as safe as the policy requires.
+    /// Whether all added batches are persisted as the sync policy requires.
     pub(super) fn is_safe(&self) -> bool {
         !self.has_unsafe
     }
@@ -135,7 +139,8 @@ impl Segment {
         self.end
     }
 
-    /// Adds a batch to the buffer. The record states that all batches before `safe` are safe.
+    /// Adds a batch to the buffer. Its record states that all batches before the number `safe` are
+    /// persisted.
     pub(super) fn put(&mut self, number: u64, safe: u64, batch: &Payload<'_>) -> Result<(), StorageError> {
         verify!(safe < number || safe == number && self.is_safe(), "a record calls only safe batches safe");
         self.has_unsafe = true;
@@ -145,11 +150,11 @@ impl Segment {
         if self.buffer.len() as u64 > self.stride { self.write() } else { Ok(()) }
     }
 
-    /// Writes the batch through the mapped window if that cannot block. The batch is then as safe
-    /// as after a sync.
+    /// Writes the batch through the memory-mapped window if that cannot block, and returns whether
+    /// it did. The batch then counts as persisted, as after a sync.
     ///
-    /// The batch is followed by a safety marker, which the next batch overwrites. The marker makes
-    /// later damage to the batch detectable.
+    /// The batch is followed by a safety marker, a record that the next batch overwrites. The
+    /// marker makes later damage to the batch detectable.
     pub(super) fn write_nonblocking(
         &mut self,
         number: u64,
@@ -176,9 +181,9 @@ impl Segment {
         Ok(false)
     }
 
-    /// Opens a window for the next batches if enough is being written, and writes a safety marker
-    /// for all batches before `safe` there. Returns whether the next batch can be written without
-    /// blocking.
+    /// Opens a memory-mapped window for the next batches if the segment grows fast enough. Writes a
+    /// safety marker there, which states that all batches before `safe` are persisted. Returns
+    /// whether the next batch can be written without blocking.
     pub(super) fn prepare_nonblocking(&mut self, safe: u64, safety_marker: &Payload<'_>) -> Result<bool, StorageError> {
         if !self.buffer.is_empty() || self.safety == Safety::Synced {
             return Ok(false);
@@ -205,8 +210,8 @@ impl Segment {
         Ok(self.window.is_some())
     }
 
-    /// Writes a safety marker for all batches before `safe`, which the next batch overwrites. These
-    /// must be all batches.
+    /// Writes a safety marker, a record that states that all batches before `safe` are persisted.
+    /// `safe` must be the number of the next batch, which will overwrite the marker.
     pub(super) fn mark(&mut self, safe: u64, safety_marker: &Payload<'_>) -> Result<(), StorageError> {
         verify!(self.is_safe(), "a marker follows only safe batches");
         let end = self.end;
@@ -217,7 +222,8 @@ impl Segment {
         written
     }
 
-    /// Opens a window, however little is being written.
+    /// For tests: opens a window (a part of the file that can be written without blocking), however
+    /// little is being written.
     #[cfg(test)]
     pub(super) fn open_window(&mut self) -> Result<(), StorageError> {
         self.window = Some(self.file.open_window(self.end).map_err(io_error)?);
@@ -225,7 +231,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Makes all added batches as safe as the policy requires.
+    /// Writes all added batches to the file, and syncs it if the sync policy requires that.
     pub(super) fn make_safe(&mut self) -> Result<(), StorageError> {
         self.write()?;
         if self.safety == Safety::Synced {
@@ -267,13 +273,14 @@ pub(super) fn stride(config: &StoreConfig) -> u64 {
     (config.segment_bytes() / 64).clamp(1, STRIDE_MAX).next_multiple_of(PAGE)
 }
 
-/// Length of a prepared file. The last group of batches may exceed the size of a segment.
+/// Length in bytes of a preallocated segment file. It exceeds the segment size by one stride,
+/// because the last group of batches may overshoot that size.
 pub(super) fn file_len(config: &StoreConfig) -> u64 {
     config.segment_bytes().saturating_add(stride(config))
 }
 
-/// Returns a file for a future segment. It reuses `spare` if that exists, and has at least `len`
-/// written bytes if syncs must be cheap.
+/// Creates the file for a future segment at `path`, by renaming `spare` if that exists. If the
+/// store syncs, the file is filled with zeros up to `len` bytes, so that later syncs are cheap.
 pub(super) fn prepare(
     path: &Path,
     spare: &Path,

@@ -14,18 +14,21 @@ use crate::file_system::{Access, Files};
 
 /// End of the name of a file of tables. A number precedes it.
 pub const SUFFIX: &str = ".tables";
-/// Name of a file that a running node could not read, or has given up. It stays until the node has new
-/// tables, or until those need its room.
+/// Name to which a node renames tables that it could not read, or has discarded. They stay until
+/// the node has new tables, or until those need the disk space.
 pub const DAMAGED: &str = "damaged-tables";
-/// Name of the label of the newest checkpoint. Its checksum follows the label.
+/// Name of the file with the label of the newest checkpoint: the facts that a node needs to vote
+/// even if the tables are lost. A checksum follows the label.
 pub const LABEL: &str = "checkpoint-label";
-/// Maximum length of that file in bytes.
+/// Maximum length in bytes of the label file. It holds the facts about the newest checkpoint that a
+/// node needs to vote even if its tables are lost.
 const LABEL_LEN_MAX: u64 = 8 << 20;
 
-/// Opens the file of an engine, or creates it.
+/// A function that opens the storage engine at a path, or creates it.
 type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>, StorageError> + Send + Sync;
 
-/// Names the files of an engine in a directory, and makes these names safe.
+/// Manages the files of a node's tables in one directory: it chooses their names, and syncs the
+/// directory so that the names survive a crash.
 pub struct TableFiles {
     files: Files,
     directory: PathBuf,
@@ -34,7 +37,8 @@ pub struct TableFiles {
 }
 
 impl TableFiles {
-    /// Takes the files in `directory`, which `open` turns into engines.
+    /// Creates the manager of the table files in `directory`. `open` opens the storage engine at a
+    /// path.
     pub fn new(
         files: &Files,
         directory: &Path,
@@ -48,7 +52,7 @@ impl TableFiles {
         })
     }
 
-    /// Sets whether no name may change, because the files are only inspected.
+    /// Sets whether the files are only inspected, so that none may be renamed.
     #[must_use]
     pub fn with_read_only(mut self: Box<Self>, is_read_only: bool) -> Box<Self> {
         self.is_read_only = is_read_only;
@@ -70,8 +74,9 @@ impl EngineFiles for TableFiles {
         Ok(names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()).collect())
     }
 
-    /// A killed process may have created the file without syncing the directory, so every call
-    /// syncs.
+    /// Opens the storage engine's file with this `number`, which holds the service's tables, and
+    /// syncs the directory. Every call syncs, because a killed process may have created the file
+    /// without doing so.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError> {
         let engine = (self.open)(&self.path(number))?;
         self.sync_names().map(|()| engine)

@@ -116,9 +116,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Makes `up` start a [command](crate::Program::command) with the options
-    /// `--config FILE --listen ADDRESS`. `client` gets the TCP port, and returns the command line
-    /// that `up` suggests.
+    /// Makes `up` also start a front end: the program's [command](crate::Program::command) of this
+    /// name, with the options `--config FILE --listen ADDRESS`. `client` gets the front end's TCP
+    /// port, and returns the client command line that `up` suggests.
     #[must_use]
     #[doc(hidden)]
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
@@ -134,8 +134,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Sets the load of `demo`, with a check of its own. `new` gets the number of operations that
-    /// all clients together keep in flight.
+    /// Sets the load that `demo` generates, with its own correctness check. `new` gets the number
+    /// of operations that all clients together keep in flight.
     #[must_use]
     #[doc(hidden)]
     pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
@@ -143,7 +143,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Gives a service that exchanges bytes a form in JSON, for `http` and `call`.
+    /// Sets the JSON representation `F` of a service that exchanges raw bytes. The commands `http`
+    /// and `call` use it.
     #[must_use]
     #[doc(hidden)]
     pub fn json<F: JsonForm>(mut self) -> Self {
@@ -151,7 +152,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Sets the counter that `bench failover` increments. The argument is the name of the counter.
+    /// Sets the requests of the counter that `bench failover` increments. The function `counter`
+    /// gets the name of that counter.
     #[must_use]
     #[doc(hidden)]
     pub fn counter(mut self, counter: fn(&str) -> CounterRequests) -> Self {
@@ -182,7 +184,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Runs a program that has this service and its name.
+    /// Runs a command-line program with only this service, under the service's name. Returns the
+    /// exit code.
     pub fn run(mut self) -> ExitCode {
         // Some types have no random values. Then the commands that need requests say so.
         if self.app.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
@@ -214,7 +217,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     }
 }
 
-/// An [`App`] without its type, in one part for each crate of commands.
+/// An [`App`] without its type parameters, split into one field for each crate that implements
+/// commands.
 pub(crate) struct ErasedApp {
     pub(crate) app: AnyApp,
     #[cfg(feature = "bench")]

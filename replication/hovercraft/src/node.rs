@@ -50,17 +50,17 @@ pub fn start<Kind, S: IntoStateMachine<Kind>>(
     hovercraft_runtime::node::start(config, node, name, service)
 }
 
-/// Begins a new, empty cluster with the nodes of `config`, as `hovercraft cluster init` does. Returns
-/// when the cluster has a leader.
+/// Initializes a new, empty cluster with the nodes of `config`, as `hovercraft cluster init` does.
+/// Returns when the cluster has a leader.
 ///
-/// The nodes may run in this process or in others. All must answer within `timeout` that they have no
-/// data; only those with `join` may be silent.
+/// The nodes may run in this process or in others. All must answer within `timeout` that they have
+/// no data; only those with `join` may be silent.
 ///
-/// Call it once, on behalf of an operator or in a test. A program that calls it at every start begins
-/// an empty cluster whenever all volumes fail to mount.
+/// Call it once, on behalf of an operator or in a test. A program that calls it at every start
+/// creates an empty cluster whenever all volumes fail to mount.
 ///
 /// # Errors
-/// Why no cluster has begun, or why that is unknown.
+/// If no cluster was initialized, or if the outcome is unknown.
 pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
     hovercraft_runtime::node::init(config, timeout)
 }

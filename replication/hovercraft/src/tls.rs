@@ -16,8 +16,9 @@ pub struct Tls {
     chain: FileWatch,
     key: FileWatch,
     protocols: &'static [&'static str],
-    /// Whether the last attempt to read the files has failed. The cause may lie outside them, as
-    /// with the permissions of their directory, so the server tries again.
+    /// Whether the last attempt to read the certificate and its key has failed. The server then
+    /// tries again even if the files are unchanged, because the cause may be elsewhere, such as
+    /// their directory's permissions.
     is_outdated: bool,
     present: Arc<Certified>,
 }
@@ -30,18 +31,20 @@ pub struct Certified {
 }
 
 impl Tls {
-    /// Reads the two PEM files. `protocols` are the names that the server offers by ALPN.
+    /// Reads the PEM files of the certificate chain and of its private key. `protocols` are the
+    /// names that the server offers by ALPN.
     ///
     /// # Errors
-    /// A file cannot be read, has unsafe permissions, or does not fit the other.
+    /// A file cannot be read or has unsafe permissions, or the key does not match the certificate.
     pub fn load(chain: &Path, key: &Path, protocols: &'static [&'static str]) -> Result<Self, String> {
         let (chain, key) = (FileWatch::new(chain), FileWatch::new(key));
         let present = Arc::new(Certified::read(chain.path(), key.path(), protocols)?);
         Ok(Self { chain, key, protocols, present, is_outdated: false })
     }
 
-    /// The certificate for a new connection. The two files are never replaced at the same moment,
-    /// so the old certificate stays in use until they fit together again.
+    /// Returns the certificate for a new connection, and reloads it first if its files have
+    /// changed. The two files are never replaced at the same moment, so the old certificate stays
+    /// in use until they match again.
     pub fn present(&mut self) -> Arc<Certified> {
         // Not `||`: each watch must take note of its own change.
         let has_changed = self.chain.has_changed() | self.key.has_changed();

@@ -26,11 +26,12 @@ pub struct Operation<I, O> {
     pub client: u64,
     /// Time of the invocation.
     pub call: Instant,
-    /// Time by which the operation is known to have been executed.
+    /// Time by which the operation is known to have been executed. `None` if its outcome is
+    /// unknown.
     pub ret: Option<Instant>,
     /// The request.
     pub input: I,
-    /// The reply.
+    /// The reply. `None` if the reply was lost or the outcome is unknown.
     pub output: Option<O>,
 }
 
@@ -49,7 +50,8 @@ pub struct Operation<I, O> {
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct History<I, O> {
-    /// `None` for an operation that turned out not to have been executed.
+    /// One slot for each invocation, indexed by ticket. `None` for an operation that turned out not
+    /// to have been executed.
     slots: Vec<Option<Operation<I, O>>>,
 }
 

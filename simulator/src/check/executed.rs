@@ -1,13 +1,12 @@
-//! The calls that the replicas of one log have executed, with the results. All replicas must have
-//! the same.
+//! The service calls that the replicas of one log have executed, with their results. All replicas
+//! must get the same results.
 //!
 //! The first replica that executes a call sets the result, and the others are compared with it. A
-//! replica that has executed another log than the first ones is left out: then the protocol has a
+//! replica whose log differs from that of the earlier replicas is left out: then the protocol has a
 //! bug, and the [checkers](crate::checkers) report it.
 //!
-//! During an upgrade the replicas run two programs. Their results must be the same all the same. So
-//! must the snapshots of a `Service`, because both programs write the layout of the version in
-//! force.
+//! During an upgrade the replicas run two programs. Their results must still be equal. So must the
+//! snapshots of a `Service`, because both programs write the layout of the version in force.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -77,7 +76,7 @@ pub enum Answer {
     Refused(Bytes),
     /// The reply was too long for its client.
     TooLong,
-    /// The call was no request.
+    /// The call was a timer or a session callback, so it has no reply.
     None,
 }
 
@@ -94,12 +93,12 @@ impl Answer {
     }
 }
 
-/// State of a replica: that of the service, and its timers.
+/// State of a replica: a snapshot of the service, and the pending timers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct State {
     pub(crate) service: Bytes,
     pub(crate) timers: Timers,
-    /// The version in force, whose layout `service` has.
+    /// The service version in force. It determines the layout of the snapshot in `service`.
     pub(crate) version: u32,
 }
 
@@ -107,11 +106,11 @@ pub(crate) struct State {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Replica {
     pub(crate) node: u16,
-    /// Whether its state comes from a snapshot.
+    /// Whether the replica's state was restored from a snapshot.
     pub(crate) is_restored: bool,
-    /// Its program, if the run has two.
+    /// Whether the replica runs the old or the new program. `None` if the run has no upgrade.
     pub(super) program: Option<Age>,
-    /// Whether the other program writes equal snapshots of equal states.
+    /// Whether the old and the new program write identical snapshots for equal states.
     pub(super) shares_layout: bool,
 }
 
@@ -148,7 +147,7 @@ impl fmt::Display for Replica {
     }
 }
 
-/// A mistake of the service.
+/// A bug that the simulation has found in the service under test.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Finding {
     /// A call in the same log has different results on two replicas.
@@ -157,21 +156,23 @@ pub(crate) enum Finding {
     States { at: Place, by: [Replica; 2], found: [State; 2] },
     /// An invariant does not hold after a call.
     Invariant { call: Call, done: Done, name: String, state: Option<Bytes> },
-    /// A check within a call has failed.
+    /// An audit during a call has failed: table keys sort wrongly, or a failed transaction was not
+    /// fully undone.
     Audited { call: Call, done: Done, mistake: Mistake },
     /// The service panicked.
     Panicked { call: Call, message: String },
     /// A replica cannot write a snapshot.
     Unwritable { at: Place, by: Replica, error: String },
-    /// A replica cannot restore a snapshot. `from` has written it, if that is known.
+    /// The replica `by` cannot restore a snapshot. `from` is the replica that wrote it, if known.
     Unrestorable { from: Option<Replica>, by: Replica, error: String },
-    /// A replica cannot take its state into the new version.
+    /// A replica cannot migrate its state to the new service version.
     MigrationFailed { by: Replica, error: String },
     /// Two replicas have different states right after the version has changed.
     Migrated { by: [Replica; 2], found: [Bytes; 2] },
-    /// Two replicas execute a call by different versions.
+    /// Two replicas execute the same call under different service versions.
     Versions { call: Call, by: [Replica; 2], found: [u32; 2] },
-    /// A `Service` has refused a request that the version in force knows, or a write in `query`.
+    /// A `Service` has refused a request that the version in force can decode, or has received a
+    /// write in `query`.
     Refused { call: Call, done: Done, by: Replica },
 }
 
@@ -198,43 +199,47 @@ impl Finding {
     }
 }
 
-/// Place of a call: index of its entry, and number among the calls with that index. Timers and
-/// ended sessions come before the entry itself.
+/// Position of a service call: the index of its entry, and its ordinal among the calls for that
+/// entry. Calls for timers and ended sessions come before the call for the entry itself.
 pub(crate) type Place = (LogIndex, u32);
 
 /// The calls that the replicas of one log have executed.
 #[derive(Debug, Default)]
 pub struct Executed {
-    /// All calls except reads.
+    /// All calls except reads, each with its result and the first replica that executed it.
     pub(crate) calls: BTreeMap<Place, (Call, Done, Replica)>,
-    /// Reads, by the last index that each could see.
+    /// Reads, keyed by the last index that each could see. Each has its result and the first
+    /// replica that executed it.
     pub(crate) reads: BTreeMap<LogIndex, Vec<(Call, Done, Replica)>>,
     /// States after some of the calls.
     pub(crate) states: BTreeMap<Place, State>,
-    /// The entries whose write has panicked on purpose, with their log times. An operator skips
-    /// them, together with their timers and session callbacks.
+    /// Index and log time of each entry whose write has panicked on purpose. An operator skips
+    /// these entries, together with their timers and session callbacks.
     pub(crate) skipped: BTreeMap<LogIndex, Instant>,
-    /// The state of the service right after the version has changed, and the first replica with it.
+    /// The state of the service right after its version has changed, and the first replica that
+    /// reached this state.
     migrated: Option<(Bytes, Replica)>,
     /// Requests that any replica has refused.
     refused: BTreeSet<Bytes>,
-    /// All indices at which any replica has executed a request.
+    /// For each request: all indices at which any replica has executed it.
     indices: BTreeMap<Bytes, BTreeSet<LogIndex>>,
-    /// Unused bytes of [`COMPARED_BYTES_PER_CALL`].
+    /// Remaining budget for snapshots that are taken for comparison, in bytes. Each call adds
+    /// [`COMPARED_BYTES_PER_CALL`].
     credit: usize,
-    /// Length of the last state.
+    /// Length of the last snapshot that was stored in `states`, in bytes.
     state_len: usize,
-    /// The first mistake.
+    /// The first bug of the service that was found in this log.
     pub(crate) finding: Option<Finding>,
 }
 
-/// Progress of one replica.
+/// How far one replica has executed the shared log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Progress {
     pub(super) replica: Replica,
-    /// The last call, if the replica has not restored a snapshot since.
+    /// Position of the replica's last call. `None` before its first call, and after it has restored
+    /// a snapshot.
     last: Option<Place>,
-    /// Whether the replica has executed another log than the others.
+    /// Whether the calls of this replica show that its log differs from that of the other replicas.
     has_other_log: bool,
 }
 
@@ -309,8 +314,8 @@ impl Executed {
         false
     }
 
-    /// Records that the write with this context has panicked on purpose. The calls that have come
-    /// before it with the same entry take no effect.
+    /// Records that the write with this context has panicked on purpose. Discards the earlier calls
+    /// for the same entry, because they take no effect.
     pub(super) fn halted(&mut self, context: &QueryContext) {
         let index = context.index();
         self.skipped.insert(index, context.now());
@@ -318,7 +323,8 @@ impl Executed {
         self.states.retain(|(at, _), _| *at != index);
     }
 
-    /// Records the state of a replica right after the version has changed, or why it has none.
+    /// Records the state of a replica right after the service version has changed, or the error of
+    /// its failed migration.
     pub(super) fn upgraded(&mut self, progress: &Progress, state: Result<Bytes, String>) {
         if progress.has_other_log || self.finding.is_some() {
             return;
@@ -332,7 +338,8 @@ impl Executed {
         }
     }
 
-    /// Compares the state of a replica right after the version has changed with that of the first.
+    /// Compares the state of replica `by`, right after the service version has changed, with that
+    /// of the first replica that migrated. Returns a finding if they differ.
     pub(super) fn compare_migrated(&self, by: Replica, state: &Bytes) -> Option<Finding> {
         let (known, first) = self.migrated.as_ref().filter(|(known, _)| known != state)?;
         Some(Finding::Migrated { by: [*first, by], found: [known.clone(), state.clone()] })
@@ -400,15 +407,15 @@ impl Executed {
     }
 }
 
-/// The logs of one run. All nodes of a group share one. Without replication, each process has its
-/// own.
+/// The logs of one run. All nodes of a group share one log. Without replication, each process has
+/// its own.
 #[derive(Clone, Debug)]
 pub(crate) struct Logs {
     all: Arc<Mutex<Vec<Log>>>,
     is_shared: bool,
 }
 
-/// A log that replicas share.
+/// The record of executed calls that the replicas of one log share.
 pub(crate) type Log = Arc<Mutex<Executed>>;
 
 impl Logs {

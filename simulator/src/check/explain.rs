@@ -13,11 +13,11 @@ use super::replay::ServiceCopy;
 use super::shortest::shortest;
 use crate::checkers::Violation;
 
-/// Number of copies that execute the same calls, to see whether they differ. Each copy orders two
-/// items of a hash map like the first copy with a probability of one half.
+/// Number of service copies that execute the same calls, to detect non-determinism. Each copy
+/// iterates over two items of a hash map in the first copy's order with a probability of one half.
 const COPIES: usize = 32;
 
-/// Number of last calls in [`last_calls`].
+/// Maximum number of calls that [`last_calls`] returns.
 const CALLS_MAX: usize = 50;
 
 /// Explains a finding, with the fewest calls that show it.
@@ -165,8 +165,9 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     }
 }
 
-/// Adds the probable cause to the description of a difference. `copies_differ` says whether copies
-/// of one program differ too. `of_upgrade` returns the cause if the two programs are to blame.
+/// Appends the probable cause to `what`, the description of a difference between two replicas.
+/// `copies_differ` says whether copies of the same program differ too. `of_upgrade` returns the
+/// cause if it lies in a difference between the old and the new program.
 fn with_cause(
     what: String,
     by: [Replica; 2],
@@ -231,15 +232,15 @@ fn cause_in_upgrade(plan: &Plan, log: &Executed, call: &Call, by: [Replica; 2], 
     }
 }
 
-/// Returns whether a program executes a call before the change differently if it has just restored
-/// its own snapshot.
+/// Returns whether the program `age` executes `call` differently right after it has restored its
+/// own snapshot. The call is from before the change of the service version.
 fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) -> bool {
     let mut copy = copy_before(plan, log, call, age);
     let restored = copy.state().and_then(|state| ServiceCopy::restored(plan, age, &state));
     restored.is_ok_and(|mut restored| (restored.call(call), restored.state()) != (copy.call(call), copy.state()))
 }
 
-/// Returns a copy that has executed the log up to a call.
+/// Returns a new copy of the service that has executed all calls of `log` before `call`.
 fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> ServiceCopy<'a> {
     let mut copy = ServiceCopy::new(plan, age);
     let earlier = log.calls.range(..=(call.context.index(), u32::MAX)).map(|(_, (earlier, ..))| earlier);
@@ -250,9 +251,9 @@ fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> Ser
     copy
 }
 
-/// Lets copies of the programs of two replicas execute the last calls up to a place. They begin
-/// with the last state that all replicas had. Returns the first call with which copies of one
-/// program differ.
+/// Replays the last calls up to `end` on several copies of each program that the replicas `by` run.
+/// The copies start from the last recorded state before that entry. Returns the position of the
+/// first call at which copies of the same program differ.
 fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -> Option<Place> {
     let start = log.states.range(..end).rfind(|(at, _)| at.0 < end.0);
     let first = start.map_or((0, 0), |((index, _), _)| (index + 1, 0));

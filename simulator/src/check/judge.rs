@@ -31,7 +31,8 @@ use crate::streams::stream;
 use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;
 
-/// Returns the mistake of the service that a log shows, if any.
+/// Returns the first bug of the service that has been recorded in one of the logs, with its
+/// explanation.
 pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> {
     logs.all().iter().find_map(|log| {
         let log = lock(log);
@@ -49,8 +50,8 @@ pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
     log.map(|log| last_calls(plan, &lock(log))).unwrap_or_default()
 }
 
-/// Checks the operations of a finished run. Returns `Clean` if nothing is wrong. It also does after
-/// a mistake of the service: that is a finding of the log.
+/// Checks the operations of a finished run. Returns `Clean` if nothing is wrong. It also returns
+/// `Clean` for a bug of the service, which is recorded as the `finding` of the log instead.
 pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations: &[Operation]) -> Verdict {
     let all = logs.all();
     let mut logs: Vec<_> = all.iter().map(|log| lock(log)).collect();
@@ -102,7 +103,8 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     undecided
 }
 
-/// Describes a reply that no execution of the request has given.
+/// Returns an error message if the client received a reply that no execution of its request
+/// produced.
 fn wrong_reply(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Operation) -> Option<String> {
     let received = match &operation.end.as_ref()?.1 {
         Outcome::Ok(reply) => Answer::Reply(reply.clone()),
@@ -138,8 +140,8 @@ fn text(plan: &Plan, operation: &Operation) -> String {
     plan.build(operation.age).request_text(&operation.request)
 }
 
-/// Describes an operation that was refused without a reason, or that was executed by a version with
-/// another interface.
+/// Returns an error message if an operation was refused without a valid reason, or was executed by
+/// a service version whose interface differs from the client's.
 fn wrong_refusal(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operations: &[Operation]) -> Option<String> {
     let (changes_interface, new) = (plan.changes_interface(), plan.new.version());
     let may_be_foreign = |operation: &Operation| {
@@ -166,8 +168,8 @@ fn wrong_refusal(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operations: &[O
     })
 }
 
-/// Describes a write that took effect more often than clients with sessions have submitted it.
-/// Submissions of which the client was told that they have not been executed do not count.
+/// Returns an error message if a write took effect more often than clients with sessions submitted
+/// it. A submission does not count if its client was told that it was not executed.
 fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> Option<String> {
     // If the interface changes, equal bytes are another request in each version.
     let changes_interface = plan.changes_interface();
@@ -202,7 +204,8 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
     })
 }
 
-/// Describes two operations whose order in the log contradicts their order in real time.
+/// Returns an error message if the order of two operations in the log contradicts their order in
+/// real time.
 fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
     // A read sees the write at its own index.
     let place = |operation: &Operation| Some((operation.index?, operation.is_read));
@@ -228,8 +231,9 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
     })
 }
 
-/// Returns for each operation the index at which it was executed, if any. Equal writes without a
-/// reply get the indices that are left, in the order of their submission.
+/// Returns for each operation the index at which it was executed, if any. Identical writes without
+/// a reply get, in the order of their submission, the indices of their request that no reply has
+/// named.
 pub(crate) fn indices(log: &Executed, operations: &[Operation]) -> Vec<Option<LogIndex>> {
     let mut left: BTreeMap<&Bytes, VecDeque<LogIndex>> = BTreeMap::new();
     for operation in operations {

@@ -132,7 +132,7 @@ where
     Check { plan, seed: 1, kind: PhantomData }
 }
 
-/// Draws a request without help of the test.
+/// Generates a random encoded request, for tests that have no request generator of their own.
 fn draw<S: Subject<Kind>, Kind>(rng: &mut SmallRng) -> Bytes {
     let drawn = S::draw(rng);
     S::encode(drawn.unwrap_or_else(|error| {
@@ -189,8 +189,9 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         check
     }
 
-    /// Sets the generators of encoded requests, which may depend on the options of the run. They
-    /// also draw requests that are too long.
+    /// Sets the function that creates each client's generator of encoded requests, from the options
+    /// of the run and the client's number. These generators must produce the oversized requests
+    /// themselves.
     #[doc(hidden)]
     pub fn generators(mut self, new: impl Fn(&Options, usize) -> Generator + Send + Sync + 'static) -> Self {
         self.plan.new.clients = Some(Arc::new(new));
@@ -198,8 +199,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Sets the requests that are sent after all faults have ended. Otherwise they are drawn like
-    /// all others.
+    /// Sets the function that builds the probe requests, which are sent after all faults have
+    /// ended. By default, probes are generated like all other requests.
     #[doc(hidden)]
     pub fn probes(mut self, probe: fn(RequestKind) -> Bytes) -> Self {
         self.plan.probe = Some(probe);
@@ -291,29 +292,31 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Lets clients without sessions write although there is a model. The model must not know these
-    /// writes, because they may take effect more than once.
+    /// Lets clients without sessions send writes even if the test has a model. The model must
+    /// ignore these writes, because they may take effect more than once.
     #[doc(hidden)]
     pub fn sessionless_writes(mut self) -> Self {
         self.plan.has_sessionless_writes = true;
         self
     }
 
-    /// Adds a check of the executed calls, which describes the first mistake.
+    /// Sets a custom check of the executed calls. `audit` returns a description of the first
+    /// mistake, or `None`.
     #[doc(hidden)]
     pub fn audit(mut self, audit: fn(&Executed) -> Option<String>) -> Self {
         self.plan.audit = audit;
         self
     }
 
-    /// Lets the runs that draw these `schemas` test another service.
+    /// Makes each run whose options have these `schemas` test the service of `other` instead.
     #[doc(hidden)]
     pub fn or_typed(mut self, schemas: Schemas, other: Simulation) -> Self {
         self.plan.typed.push((schemas, other.plan()));
         self
     }
 
-    /// States that equal seeds always give equal runs, so that a failure need not be searched for.
+    /// Declares that equal seeds always give equal runs, so that one run suffices to reproduce a
+    /// failure.
     #[doc(hidden)]
     pub fn deterministic(mut self) -> Self {
         self.plan.is_deterministic = true;
@@ -338,7 +341,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
 #[cfg(feature = "shell")]
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
-    /// Executes this many runs on all processors.
+    /// Executes `count` simulated runs on all processors.
     ///
     /// # Panics
     /// If a run fails. The message contains the reason, the executed log, the command that repeats
@@ -349,8 +352,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         crate::shell::assert_clean(&Simulation::from(&self), self.seed, count);
     }
 
-    /// Executes this many runs on all processors, and returns the first failed one. Its reduction
-    /// takes up to a minute.
+    /// Executes `count` simulated runs on all processors, and returns the first failure. Shrinking
+    /// the failed run takes up to a minute.
     pub fn find(&self, count: u64) -> Option<crate::shell::Failure> {
         crate::shell::find(&Simulation::from(self), self.seed, count)
     }
@@ -374,7 +377,8 @@ impl<S: Subject<Kind>, Kind> From<&Check<S, Kind>> for Simulation {
     }
 }
 
-/// Compares the history of each part with the model.
+/// Splits the history into the parts of the service that `read` returns, and checks each part for
+/// linearizability against the model `M`.
 fn compare<M: Model, Part: Ord + fmt::Debug>(
     operations: &[Operation],
     indices: &[Option<u64>],

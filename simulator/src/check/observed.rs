@@ -1,7 +1,7 @@
 //! A state machine that records what it executes, and checks the invariants of the service.
 //!
-//! It also stands for a fault that damages the state of one replica. The damage changes the state
-//! hash and travels with snapshots, but changes no reply. So the checks of replies need no
+//! It also simulates a fault that damages the state of one replica. The damage changes the state
+//! hash and is copied with snapshots, but changes no reply. So the checks of replies need no
 //! exemption.
 
 use std::any::Any;
@@ -22,10 +22,11 @@ use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, 
 use super::plan::{Age, Plan};
 use crate::panics;
 
-/// Message of a panic that a request has asked for. It is no mistake of the service.
+/// Message of a deliberate panic that a request triggers. Such a panic does not count as a bug of
+/// the service.
 pub const PLANNED_PANIC: &str = "the request asks for a panic";
 
-/// A call that one replica has made.
+/// A call of the service that one replica has executed, with its result.
 pub(crate) struct Made {
     pub(crate) call: Call,
     pub(crate) done: Done,
@@ -37,7 +38,8 @@ pub(crate) struct Made {
 pub(crate) struct Observed {
     machine: Box<dyn Machine>,
     plan: Arc<Plan>,
-    /// `None` for a [twin](crate::twin::Twin), which executes calls out of order.
+    /// The shared record of executed calls. `None` for a [twin](crate::twin::Twin), a second
+    /// applier that executes calls out of order.
     log: Option<Log>,
     progress: Progress,
     /// The calls that the checkers have not taken yet.
@@ -47,7 +49,8 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// Creates the initial state on a node. The node id 0 stands for a twin.
+    /// Creates a replica with the initial state. `node` is its node id, or 0 for a twin (a second
+    /// applier, whose calls are not recorded).
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
         let progress = Progress::new(Replica::new(&plan, node, age));
         let (machine, log) = (plan.build(age).machine(), (node > 0).then(|| logs.join()));
@@ -62,7 +65,7 @@ impl Observed {
         }
     }
 
-    /// Returns the service of an applier, if it is observed.
+    /// Returns the service of an applier, or `None` if that service is not an `Observed`.
     pub(crate) fn of(applier: &Applier) -> Option<&Self> {
         (applier.service() as &dyn Any).downcast_ref()
     }
@@ -72,13 +75,13 @@ impl Observed {
         Self::of(applier).is_some_and(|service| service.is_damaged)
     }
 
-    /// Takes the calls that a node has made since the last time.
+    /// Removes and returns the calls that this replica has executed since the last `take_calls`.
     pub(crate) fn take_calls(&self) -> Vec<Made> {
         self.made.take()
     }
 
-    /// Sets whether the next write damages the state. It does not if the service has no state hash,
-    /// because no replica could notice the damage.
+    /// Sets whether the next write damages the state. Has no effect if the service has no state
+    /// hash, because no replica could notice the damage.
     pub(crate) fn set_next_write_damages(&self, damages: bool) {
         self.next_write_damages.set(damages && self.machine.state_hash().is_some());
     }
@@ -100,8 +103,9 @@ impl Observed {
         self.made.get_mut().push(Made { call, done, next_timer: context.effects().timers.iter().next() });
     }
 
-    /// Checks that a `Service` refuses only requests that the version in force does not know. A
-    /// write among them must be ordered as one, so that the refusal is kept as its reply.
+    /// Checks that a `Service` refuses only requests that the version in force cannot decode. If
+    /// such a request is a write, it must also be ordered as a write, so that the refusal is cached
+    /// as its reply.
     fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
         let in_force = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.answer, &call.action) {
@@ -140,7 +144,8 @@ impl Machine for Observed {
         self.machine.version()
     }
 
-    /// The record has one call at a time, so no request begins before its turn.
+    /// Returns 0, so that no request begins ahead of its position in the log. Calls are recorded
+    /// one at a time.
     fn in_flight_max(&self) -> usize {
         0
     }
@@ -233,7 +238,8 @@ impl Machine for Observed {
     }
 }
 
-/// The bytes of a snapshot. If they cannot be read, the disk has failed, and not the service.
+/// A reader of a snapshot that remembers whether a read has failed. Such a failure is the fault of
+/// the disk, and not of the service.
 struct Source<'a> {
     from: &'a mut dyn Read,
     has_failed: bool,
@@ -275,13 +281,13 @@ pub(super) fn restore(machine: &mut dyn Machine, from: &mut dyn Read) -> Result<
     panics::catch(|| machine.restore_from(from))?
 }
 
-/// Takes the state into the version `to`. The error is that of the service, or its panic.
+/// Migrates the state to the version `to`. The error is that of the service, or its panic.
 pub(super) fn migrate(machine: &mut dyn Machine, to: &Descriptor) -> Result<(), String> {
     panics::catch(|| machine.upgrade(to))?
 }
 
-/// Executes a call, and records a panic of the service. A node catches it, and no other part of the
-/// simulator knows the call.
+/// Executes a call, and records a panic of the service in `log` before passing it on. The node
+/// later catches the panic, and no other part of the simulator knows which call caused it.
 fn reporting_panics<R>(log: &Log, call: &Call, execute: impl FnOnce() -> R) -> R {
     catch_unwind(AssertUnwindSafe(execute)).unwrap_or_else(|panic| {
         match panics::last() {

@@ -12,17 +12,20 @@ use super::plan::Age;
 pub(crate) struct Operation {
     pub(crate) client: usize,
     pub(crate) has_session: bool,
-    /// The program whose request it is.
+    /// Whether the request comes from a client of the old or of the new program.
     pub(crate) age: Age,
-    /// The highest version that a replica had put into force when the client submitted it.
+    /// The highest service version that any replica had put into force when the client submitted
+    /// the operation.
     pub(crate) version: u32,
     /// Whether the service considers the request a read.
     pub(crate) is_read: bool,
     pub(crate) request: Bytes,
     pub(crate) call: Instant,
-    /// Time and outcome, if there is one. A cancelled operation has an unknown outcome.
+    /// When and how the operation ended; `None` if it has not ended. A cancelled operation has an
+    /// unknown outcome.
     pub(crate) end: Option<(Instant, Outcome)>,
-    /// Index at which the service has executed it, as follows from the entry that the reply named.
+    /// Index at which the service executed the operation, derived from the entry that the reply
+    /// named. `None` if unknown.
     pub(crate) index: Option<LogIndex>,
 }
 

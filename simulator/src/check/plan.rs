@@ -24,19 +24,21 @@ pub(crate) struct Plan {
     pub(crate) new: Build,
     /// The program with which the cluster begins, if it is upgraded.
     pub(crate) old: Option<Build>,
-    /// Returns a request for the steady-state check. Without it, the steady-state check draws
-    /// requests like a client.
+    /// Builds a request for the steady-state check, which follows the faults of a run. If `None`,
+    /// that check generates requests like a client.
     pub(crate) probe: Option<fn(Kind) -> Bytes>,
     pub(crate) models: Vec<Model>,
     /// Whether equal seeds are known to give equal runs.
     pub(crate) is_deterministic: bool,
-    /// Whether the swarm makes some requests longer than nodes accept.
+    /// Whether the simulator makes some requests longer than nodes accept.
     pub(crate) has_oversized: bool,
     /// Whether clients without sessions may send writes. These may take effect more than once.
     pub(crate) has_sessionless_writes: bool,
-    /// Describes a mistake in the executed calls that only the test of this service knows.
+    /// A custom check of the executed calls, specific to this service. It returns a description of
+    /// the mistake, if any.
     pub(crate) audit: fn(&Executed) -> Option<String>,
-    /// Plans that replace this one in the runs that draw their schemas.
+    /// Plans for other services. Each replaces this plan in the runs whose options have its
+    /// `Schemas`.
     pub(crate) typed: Vec<(Schemas, Arc<Self>)>,
 }
 
@@ -53,7 +55,8 @@ impl Plan {
         self.typed.iter().find(|(schemas, _)| Some(*schemas) == options.schemas).map_or(self, |(_, plan)| plan)
     }
 
-    /// Returns the same plan with models that have no budget for a search.
+    /// Returns a copy of this plan whose linearizability checks have a search budget of 0. They
+    /// then accept only the order of the log.
     pub(super) fn without_search(&self) -> Self {
         let limited = |model: Model| -> Model { Arc::new(move |operations, indices, _| model(operations, indices, 0)) };
         Self { models: self.models.iter().cloned().map(limited).collect(), ..self.clone() }
@@ -78,12 +81,14 @@ impl Plan {
         self.build(Age::Old).version()
     }
 
-    /// Returns whether the old program may run while this version is in force.
+    /// Returns whether `version` is that of the old program, which may therefore still run while
+    /// `version` is in force.
     pub(crate) fn is_before_change(&self, version: u32) -> bool {
         self.old.as_ref().is_some_and(|old| old.version() == version)
     }
 
-    /// Returns whether the clients of one program cannot use the service of the other.
+    /// Returns whether the upgrade changes the interface of the service, so that clients of the old
+    /// program cannot use the new one.
     pub(crate) fn changes_interface(&self) -> bool {
         let fit = |old: &Build| old.versions().own().client_hello().fit(self.new.versions().own());
         self.old.as_ref().is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
@@ -96,7 +101,7 @@ impl Plan {
         if self.changes_interface() { own } else { Texts { state: own.state, ..self.new.texts } }
     }
 
-    /// Creates the generator of the client with this number.
+    /// Creates the request generator for client `number`, which belongs to the program `age`.
     pub(crate) fn generator(&self, age: Age, options: &Options, number: usize) -> Generator {
         let build = self.build(age);
         // Random bytes hardly ever are requests of a state machine.
@@ -114,11 +119,13 @@ impl Plan {
 pub(crate) struct Build {
     /// Creates the initial state.
     pub(super) new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
-    /// Facts that need a copy of the service. Tracing its types takes time, so all runs share them.
+    /// The program's versions and request classifier, computed on first use. Tracing the types of
+    /// the service takes time, so all runs share the result.
     pub(super) traced: Arc<OnceLock<Traced>>,
-    /// Returns whether bytes are a request. `None` for a state machine, which decodes them itself.
+    /// Returns whether the bytes decode as a request of a typed `Service`. `None` for a
+    /// `StateMachine`, which decodes requests itself.
     pub(super) decodes: Option<fn(&Bytes) -> bool>,
-    /// Draws a request for tests that draw none.
+    /// Generates a random request, for tests that have no request generator of their own.
     pub(super) draw: fn(&mut SmallRng) -> Bytes,
     /// Creates the request generator of a client, if the test has one.
     pub(super) clients: Option<NewGenerator>,
@@ -176,7 +183,8 @@ impl Build {
         shorten(&(self.texts.request)(request))
     }
 
-    /// Draws a request of this kind. `None` if the generator hardly ever returns one.
+    /// Draws requests from `generator` until one has this `kind`. `None` if `DRAWS_MAX` attempts
+    /// yield none.
     pub(crate) fn draw_kind(
         &self,
         kind: Kind,
@@ -187,7 +195,7 @@ impl Build {
         (0..DRAWS_MAX).map(|_| generator(rng, client)).find(|request| self.kind_of(request) == kind)
     }
 
-    /// Returns whether the program's own version reads or writes when it executes the request.
+    /// Returns whether `request` is a read or a write under this program's own version.
     pub(crate) fn kind_of(&self, request: &[u8]) -> Kind {
         match self.classifier()(self.version(), request) {
             Class::Read => Kind::Read,
@@ -196,17 +204,18 @@ impl Build {
     }
 }
 
-/// Creates the generator of the client with this number.
+/// A function that creates a client's request generator, from the options of the run and the
+/// client's number.
 type NewGenerator = Arc<dyn Fn(&Options, usize) -> Generator + Send + Sync>;
 
 /// Draws the requests of one client.
 pub(crate) type Generator = Box<dyn FnMut(&mut SmallRng, &mut SimulatedClient) -> Bytes>;
 
-/// Compares the history of all clients with a model. Gets the operations, and the index at which
-/// each was executed, if it was. The last argument limits the search for another order.
+/// A function that checks the history of all clients against a model. It takes the operations, the
+/// index at which each was executed (if it was), and the budget of the linearizability search.
 pub(crate) type Model = Arc<dyn Fn(&[Operation], &[Option<u64>], u64) -> Verdict + Send + Sync>;
 
-/// A condition that always holds.
+/// A named condition that must hold for the state of the service after every write.
 #[derive(Clone)]
 pub(crate) struct Invariant {
     pub(crate) name: String,
@@ -215,18 +224,20 @@ pub(crate) struct Invariant {
 
 type Condition = dyn Fn(&dyn Machine) -> bool + Send + Sync;
 
-/// Functions that make bytes readable.
+/// Functions that turn the encoded requests, replies, messages and state of a service into readable
+/// form.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Texts {
     pub(crate) request: fn(&[u8]) -> String,
     pub(crate) reply: fn(&[u8]) -> String,
     /// Describes a message to a client.
     pub(crate) event: fn(&[u8]) -> String,
-    /// `None` if the structure of the state is unknown.
+    /// Decodes a snapshot into a value tree. Returns `None` if the structure of the state is
+    /// unknown.
     pub(crate) state: fn(&[u8]) -> Option<Value>,
-    /// Same for replies.
+    /// Decodes a reply into a value tree. Returns `None` if its structure is unknown.
     pub(crate) reply_value: fn(&[u8]) -> Option<Value>,
-    /// Same for messages to clients.
+    /// Decodes a message to a client into a value tree. Returns `None` if its structure is unknown.
     pub(crate) event_value: fn(&[u8]) -> Option<Value>,
 }
 
@@ -255,13 +266,14 @@ impl SimulatedClient {
         self.has_session
     }
 
-    /// Random numbers for properties of a request that do not change which requests are drawn.
+    /// Returns a second random generator, for details of a request. Using it does not change which
+    /// requests are drawn.
     #[doc(hidden)]
     pub fn details(&mut self) -> &mut SmallRng {
         &mut self.details
     }
 
-    /// Number of requests that the client has sent before this one.
+    /// Number of requests that the client has sent so far.
     pub fn sent(&self) -> u64 {
         self.sent
     }

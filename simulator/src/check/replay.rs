@@ -17,10 +17,11 @@ use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::{Age, Plan};
 use crate::panics;
 
-/// Share of the known states from which the copy is restored.
+/// Probability that the replay replaces its copy of the service by one restored from a snapshot, at
+/// each recorded state.
 const RESTORES: f64 = 0.1;
 
-/// A copy of a service.
+/// An instance of the service that runs outside the cluster, to replay a log.
 pub(super) struct ServiceCopy<'a> {
     plan: &'a Plan,
     me: Replica,
@@ -57,12 +58,12 @@ impl<'a> ServiceCopy<'a> {
         state_of(&*self.machine, &self.effects, self.version)
     }
 
-    /// The timer that fires next, if it is due `now`.
+    /// Returns the id of the next timer, if that timer is due at `now`.
     pub(super) fn due_timer(&self, now: Instant) -> Option<u64> {
         self.effects.timers.iter().next().filter(|(at, _)| *at <= now).map(|(_, id)| id)
     }
 
-    /// Whether the invariant does not hold whose name begins this text.
+    /// Returns whether this copy violates an invariant whose name is a prefix of `text`.
     pub(super) fn breaks(&self, text: &str) -> bool {
         let mut named = self.plan.build(self.me.age()).invariants.iter().filter(|of| text.starts_with(&of.name));
         named.any(|invariant| panics::catch(|| (invariant.holds)(&*self.machine)) != Ok(true))
@@ -80,8 +81,8 @@ impl<'a> ServiceCopy<'a> {
         Done { answer, messages: std::mem::take(&mut self.effects.messages) }
     }
 
-    /// Replaces the copy by one of the program `age`, which is restored from a snapshot of this
-    /// one.
+    /// Replaces this copy by a copy of the program `age`, restored from a snapshot of the current
+    /// state.
     fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable { at, by: self.me, error })?;
         let (from, by) = (Some(self.me), Replica::new(self.plan, 0, age));
@@ -99,7 +100,7 @@ impl<'a> ServiceCopy<'a> {
         Ok(())
     }
 
-    /// Drops the timers of the skipped entries up to `index`.
+    /// Advances to `index`, and drops the timers that were due in skipped entries on the way.
     fn skip_to(&mut self, index: LogIndex, log: &Executed) {
         let last = std::mem::replace(&mut self.index, index);
         for (_, &time) in log.skipped.iter().filter(|(skipped, _)| (last + 1..=index).contains(skipped)) {
@@ -109,8 +110,8 @@ impl<'a> ServiceCopy<'a> {
         }
     }
 
-    /// Passes the skipped entries before a call, and puts its version into force if that is a later
-    /// one.
+    /// Prepares this copy for `call`: passes over the skipped entries before it, and migrates the
+    /// state if the call has a later service version.
     pub(super) fn advance(&mut self, call: &Call, log: &Executed) -> Result<(), Box<Finding>> {
         self.skip_to(call.context.index(), log);
         if call.context.version() <= self.version {
@@ -141,9 +142,9 @@ impl<'a> ServiceCopy<'a> {
     }
 }
 
-/// Executes a log on a new copy of each program, and compares all results and states. Another copy
-/// is replaced now and then by one that is restored from its snapshot. Until the version changes,
-/// that one may be of the other program.
+/// Executes a log on a new copy of each program, and compares all results and states with the
+/// recorded ones. A further replay now and then replaces its copy by one restored from a snapshot.
+/// Until the version changes, the restored copy may run either program.
 pub(super) fn replay(plan: &Plan, log: &Executed, restores: &mut SmallRng) -> Option<Finding> {
     let whole = plan.ages().iter().try_for_each(|age| replay_from(plan, *age, log, None));
     whole.and_then(|()| replay_from(plan, Age::New, log, Some(restores))).err().map(|finding| *finding)

@@ -1,8 +1,9 @@
-//! The fewest calls that show a mistake of a service on new copies, without a cluster.
+//! Shrinks a log to the fewest calls that reproduce a bug of the service on new copies, without a
+//! cluster.
 //!
-//! A smaller cluster run draws other requests, so it rarely gets down to the few that matter. The calls of
-//! one log can be removed one by one instead. Timers fire and sessions open by themselves, so that every
-//! list is one that a cluster could execute.
+//! A smaller cluster run draws other requests, so it rarely gets down to the few that matter. The
+//! calls of one log can be removed one by one instead. Timers fire and sessions open automatically,
+//! so that a cluster could execute every resulting list of calls.
 
 use std::collections::BTreeSet;
 
@@ -16,12 +17,14 @@ use crate::panics;
 
 /// Number of copies of each program that must agree.
 const COPIES: usize = 6;
-/// Number of calls of copies after which the search ends. Creating a copy counts as ten.
+/// Budget of the search, in calls summed over all copies of the service. Creating a copy counts as
+/// ten calls.
 const CALLS_MAX: usize = 60_000;
 /// Maximum number of calls in a list that is worth showing.
 const SHOWN_MAX: usize = 30;
 
-/// Describes the fewest calls with which new copies show the `finding` of a log; `None` if they do not.
+/// Describes the shortest list of calls found that reproduces `finding` on new copies of the
+/// service. `None` if the copies do not reproduce it, or if the list is too long to show.
 pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option<String> {
     let end = finding.index().filter(|_| plan.new.is_typed() && log.skipped.is_empty())?;
     let mut calls = Vec::from_iter(log.calls.range(..=(end, u32::MAX)).map(|(_, (call, ..))| call));
@@ -57,7 +60,8 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    /// Executes calls on new copies. Returns them with their results if they end with the mistake.
+    /// Executes `calls` on new copies of the service. If that reproduces the bug, returns one line
+    /// of text for each executed call and its result.
     fn run(&mut self, calls: &[&Call]) -> Option<Vec<String>> {
         let count = if matches!(self.finding, Finding::Results { .. } | Finding::States { .. }) { COPIES } else { 1 };
         let ages = self.plan.ages().iter().flat_map(|age| std::iter::repeat_n(*age, count));
@@ -102,7 +106,8 @@ impl Trial<'_> {
         (is_shown && !lines.is_empty()).then_some(lines)
     }
 
-    /// Lets all copies execute a call. Returns whether that shows the mistake; `None` after another one.
+    /// Executes `call` on all copies, and describes it in `lines`. Returns whether it reproduces
+    /// the bug, or `None` if it causes an unrelated panic.
     fn execute(&self, copies: &mut [ServiceCopy<'_>], call: &Call, lines: &mut Vec<String>) -> Option<bool> {
         let texts = self.plan.texts(call.context.version());
         let results = copies.iter_mut().map(|copy| panics::catch(|| audited(|| copy.call(call))));
@@ -126,7 +131,8 @@ impl Trial<'_> {
     }
 }
 
-/// The file and the line in the message of a panic. Its text may have values that differ.
+/// Extracts the source location from a panic message. The rest of the message may contain values
+/// that differ between executions.
 fn place_of(message: &str) -> Option<&str> {
     message.rsplit(" (").next()
 }

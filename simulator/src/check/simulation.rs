@@ -30,14 +30,16 @@ impl Simulation {
         Self { phases: Some(phases), ..self }
     }
 
-    /// Sets the runs that have found deliberate mistakes. Each line has a mutation's name and a seed.
+    /// Sets the seeds of the runs that have found mutations (deliberate bugs). Each line has a
+    /// mutation's name and a seed.
     #[must_use]
     pub fn with_recorded_seeds(self, recorded_seeds: &'static str) -> Self {
         Self { recorded_seeds, ..self }
     }
 
-    /// Returns the seed of the run that found a mutation when the seeds were last recorded. After a
-    /// change of the protocol or the swarm, that run may no longer find it.
+    /// Returns the seed of the run that found a mutation (a deliberate bug) when the seeds were
+    /// last recorded. After a change to the protocol or to the random choice of runs, that run may
+    /// no longer find it.
     pub fn recorded_seed(&self, mutation: &str) -> Option<u64> {
         let mut lines = self.recorded_seeds.lines().filter_map(|line| line.split_once(' '));
         lines.find(|(name, _)| *name == mutation)?.1.parse().ok()
@@ -86,7 +88,7 @@ impl Simulation {
         names
     }
 
-    /// Returns the case without one more feature, or `None` if its run does not have that feature.
+    /// Returns `case` with `feature` disabled too, or `None` if its run does not use that feature.
     pub fn without(&self, case: &Case, feature: &'static str) -> Option<Case> {
         let smaller = Case { seed: case.seed, overrides: case.overrides.without(feature) };
         let has_other_phases = || self.phases.is_some_and(|phases| !phases.are_equal(case, &smaller));
@@ -106,8 +108,8 @@ impl Simulation {
         Self { plan: Arc::new(self.plan.without_search()), ..self }
     }
 
-    /// Returns the seed of the run with this number in a test. If the test has an upgrade, so has
-    /// that run.
+    /// Returns the seed of run `number` in a test whose own seed is `swarm`. If the test has an old
+    /// program, the seed is chosen so that the run performs an upgrade.
     #[cfg(feature = "shell")]
     pub(crate) fn seed_of(&self, swarm: u64, number: u64) -> u64 {
         let mut seed = crate::swarm::seed_of(swarm, number);

@@ -27,12 +27,13 @@ use r2p2::{Address, Instant};
 
 use super::{Result, Violation};
 
-/// Maximum delay after which a gateway forgets an operation: it does so only when it wakes up next.
+/// Maximum time by which a gateway may be late in forgetting an operation. It forgets only at its
+/// next wake-up.
 const MARGIN: Duration = Duration::from_millis(5);
 /// Number of admitted operations after which outdated records are removed.
 const TIDY_EVERY: usize = 4096;
 
-/// Records about one gateway process.
+/// The checker's records of what one gateway process has admitted and refused.
 #[derive(Debug, Default)]
 pub struct Admission {
     deadline: Duration,
@@ -45,11 +46,11 @@ pub struct Admission {
     clusters: BTreeSet<u64>,
     /// Addresses from which the gateway always accepts FEEDBACK.
     configured: BTreeSet<Address>,
-    /// Highest number in the FEEDBACK of each sender and epoch.
+    /// Highest count of answered requests seen in FEEDBACK messages, by sender and epoch.
     counts: BTreeMap<(Address, u64), u64>,
 }
 
-/// Name of an operation: client and seq, or the RPC id.
+/// Identifies an operation: by its session and seq, or otherwise by its RPC id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Operation {
     /// Operation of a session: client id, seq, and the number of the client's key.
@@ -77,7 +78,7 @@ impl Admission {
     /// `from`. `said` are the packets that it sent in return.
     ///
     /// # Errors
-    /// The gateway has broken one of the rules above.
+    /// The gateway has broken one of the rules in the module documentation.
     pub fn check(
         &mut self,
         now: Instant,
@@ -129,11 +130,12 @@ impl Admission {
         }
     }
 
-    /// Checks the credits of a gateway after [`check`](Self::check) of a packet from `from`. The
-    /// gateway had `before` requests in flight.
+    /// Checks a gateway's credits (one for each request in flight) after [`check`](Self::check) of
+    /// a packet from `from`. `before` is the number of requests in flight before that packet.
     ///
     /// # Errors
-    /// A credit has returned without a reason, or has not returned although new FEEDBACK names it.
+    /// The gateway has released a credit without a reason, or has kept one although new FEEDBACK
+    /// names its request.
     pub fn check_credits(
         &mut self,
         now: Instant,
@@ -166,8 +168,9 @@ impl Admission {
         }
     }
 
-    /// Returns the number of requests in flight from which a gateway may refuse this packet. A client
-    /// key may hold only seven times as many credits as stay free (protocol.md §3.5).
+    /// Returns the number of requests in flight at which a gateway may start to refuse this packet.
+    /// For a packet with a client key it is 7/8 of `limit`: one key may hold only seven times as
+    /// many credits as stay free (protocol.md §3.5).
     pub fn limit_for(packet: &[u8], limit: usize) -> usize {
         let header = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet));
         if header.is_ok_and(|header| header.extensions.key.is_some()) { limit * 7 / 8 } else { limit }

@@ -24,31 +24,34 @@ use super::recent::Recent;
 use super::{HISTORY_MAX, Result, Violation, bound};
 use crate::flight::message;
 
-/// Messages that aggregators have received.
+/// Checks what aggregators send against the messages that they have received.
 #[derive(Debug, Default)]
 pub struct Aggregated {
-    /// Arming requests, by term, leader and request number.
+    /// Requests of leaders to arm (activate) an aggregator, by term, leader and request number.
     asked: BTreeMap<(Term, MemberId, u64), Arm>,
-    /// Term and members of each arming, by aggregator and arm id.
+    /// Term and request of each arming (activation by a leader), by aggregator number and arm id.
     armed: BTreeMap<(u16, u64), (Term, Arm)>,
-    /// Highest index that each member has acknowledged and applied, by aggregator, arm id and member.
+    /// The highest index that each member has acknowledged, and the highest that it has applied.
+    /// Keyed by aggregator number, arm id and member.
     said: BTreeMap<(u16, u64, MemberId), (LogIndex, LogIndex)>,
-    /// Term and request number for which any process has given out each arm id.
+    /// For each arm id that any aggregator process has issued: the term and number of the arming
+    /// request.
     given: Recent<u64, (Term, u64), HISTORY_MAX>,
 }
 
 impl Aggregated {
-    /// Records that a process starts on this host; it has received nothing yet.
+    /// Records that aggregator `number` starts as a new process, and forgets what its previous
+    /// process received.
     pub fn started(&mut self, number: u16) {
         self.armed.retain(|(of, _), _| *of != number);
         self.said.retain(|(of, ..), _| *of != number);
     }
 
-    /// Checks a leader's arming request. `membership` is the latest in the leader's log;
-    /// `committed` says whether the leader knows that it is committed.
+    /// Checks a leader's request to arm (activate) the aggregator. `membership` is the latest in
+    /// the leader's log; `committed` says whether the leader knows that it is committed.
     ///
     /// # Errors
-    /// The membership is joint, is not committed, or has another epoch than the request.
+    /// The membership is joint, is not committed, or has a different epoch than the request.
     pub fn requests_arming(&self, node: NodeId, arm: &Arm, membership: &Membership, committed: bool) -> Result {
         let fits = arm.epoch == membership.epoch && !membership.is_joint() && committed;
         if fits { Ok(()) } else { Err(Violation::ArmedDuringMembershipChange { node, epoch: arm.epoch }) }

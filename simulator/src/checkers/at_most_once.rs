@@ -10,7 +10,8 @@ use hovercraft_core::log::entry::Entry;
 use super::recent::Recent;
 use super::{HISTORY_MAX, Place, Result, Violation, bound};
 
-/// Effects of operations, and the place at which each write took effect.
+/// Checks that each write takes effect at most once, and that an operation has the same effect on
+/// every replica.
 #[derive(Debug, Default)]
 pub struct AtMostOnce {
     effects: BTreeMap<Place, Effect>,

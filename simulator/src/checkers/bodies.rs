@@ -9,7 +9,8 @@ use r2p2::DigestKey;
 
 use super::{Result, Violation};
 
-/// Checks the body with which an entry is in a node's log.
+/// Checks that `body`, which a node has stored for `entry`, has the length and digest that the
+/// entry states.
 ///
 /// # Errors
 /// The body is not the one that the entry names.
@@ -34,7 +35,8 @@ pub fn holds(key: &DigestKey, node: NodeId, index: LogIndex, entry: &Entry, body
 /// to `matched`.
 ///
 /// # Errors
-/// The node does not have all of that, or would lose some of it in a crash.
+/// `matched` exceeds `persisted`: the node lacks some acknowledged entries, or would lose them in a
+/// crash.
 pub fn acknowledged(node: NodeId, matched: LogIndex, persisted: LogIndex) -> Result {
     if matched <= persisted { Ok(()) } else { Err(Violation::AcknowledgedBeyondPersisted { node, matched, persisted }) }
 }

@@ -18,7 +18,7 @@ use super::{Result, Violation, bound};
 /// Checks an operation that a node executes against the `record` in its log.
 ///
 /// # Errors
-/// The record has another operation at that position, or another number of them.
+/// The record has a different operation at that position, or a different number of operations.
 pub fn is_of_record(node: NodeId, operation: &Committed, record: &LogRecord) -> Result {
     let Committed { index, entry, body, part, .. } = operation;
     let whole = &record.entry.request;
@@ -42,7 +42,9 @@ pub fn is_of_record(node: NodeId, operation: &Committed, record: &LogRecord) -> 
     Err(Violation::OperationAltered { node, index: *index, position: part.position, entry: Box::new(*entry) })
 }
 
-/// The numbers of the executed operations, in a cluster that has begun with an empty log.
+/// Computes the number of each executed operation, which the service sees as its index. An entry
+/// takes one number, but a bundle takes one for each of its operations. Assumes that the cluster
+/// began with an empty log.
 #[derive(Debug, Default)]
 pub struct Numbers {
     bundles: BTreeMap<LogIndex, Bundle>,
@@ -74,8 +76,8 @@ impl Numbers {
         last.map_or(index, |(at, bundle)| bundle.first + bundle.operations.len() as u64 - 1 + (index - at))
     }
 
-    /// Returns the number of the operation with this session id and seq, if the entry at `index` is a
-    /// bundle that has it.
+    /// Returns the number of the operation `name` (session id and seq) in the bundle at `index`.
+    /// `None` if that entry is not a bundle, or lacks the operation.
     pub fn within(&self, index: LogIndex, name: (u64, u64)) -> Option<u64> {
         let bundle = self.bundles.get(&index)?;
         Some(bundle.first + bundle.operations.iter().position(|other| *other == name)? as u64)

@@ -20,11 +20,11 @@ use super::{Place, Result, Violation};
 use crate::check::executed::Action;
 use crate::check::observed::Made;
 
-/// Length of a lease for which the checker asks when those of earlier timelines are over. It lies
-/// between the values that operators give to `timing.lease_wait_s`.
+/// Lease duration with which the checker calls `earlier_leases_end`. It lies between the values
+/// that operators give to `timing.lease_wait_s`.
 const LEASE: Duration = Duration::from_secs(30);
 
-/// The result of a comparison. The error is the rule that does not hold.
+/// The result of a check. The error is the text of the violated rule.
 type Holds = std::result::Result<(), String>;
 
 /// The first execution of an entry, or of one operation of a bundle.
@@ -34,31 +34,37 @@ pub(crate) struct Execution<'a> {
     /// Whether an operator has skipped the timers and callbacks of the entry.
     pub(crate) skips_callbacks: bool,
     pub(crate) calls: &'a [Made],
-    /// The applier afterwards.
+    /// The applier, in its state after this execution.
     pub(crate) applier: &'a Applier,
     pub(crate) apply_report: ApplyReport,
 }
 
-/// The account after the last entry that any node has executed.
+/// Checks the service calls that each entry causes. It models the clock, tokens, timers and
+/// messages as of the last entry that any node has executed.
 #[derive(Debug, Default)]
 pub struct Calls {
-    /// The last place that was checked; `None` until the account has begun.
+    /// Log index and position in the bundle of the last checked operation; `None` before the first
+    /// one.
     executed: Option<Place>,
     clock: AgreedClock,
-    /// Index and log time of the entry that has begun the timeline.
+    /// Index and log time of the first entry of the current timeline (the part of the log that this
+    /// cluster has written).
     began: Option<(LogIndex, Instant)>,
-    /// Difference between the token and the number of each operation of this timeline.
+    /// The value of `token() - index()` in the context of a call, which must be constant within a
+    /// timeline. `None` until the timeline's first call.
     token_offset: Option<u64>,
     /// Time and id of the timer that fires next.
     timer: Option<(Instant, u64)>,
     /// Numbers of the last acknowledged and of the last sent message of each open session.
     messages: BTreeMap<u64, (u64, u64)>,
-    /// Cost of all messages so far, in bytes.
+    /// Total size of all messages that the service has sent so far, in bytes, including
+    /// `MESSAGE_COST` for each.
     message_bytes: usize,
 }
 
 impl Calls {
-    /// Checks an execution, which `sessions` has just followed.
+    /// Checks the service calls of `execution`. The session model `sessions` must already have
+    /// processed it.
     pub(crate) fn applied(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Result {
         let Committed { index, part, .. } = *execution.operation;
         let (place, applier) = ((index, part.position), execution.applier);
@@ -110,7 +116,8 @@ impl Calls {
         Ok(())
     }
 
-    /// Follows the correction of the clock and the acknowledgements in a tick entry.
+    /// Updates the checker's model with the clock correction and the message acknowledgements in a
+    /// tick entry.
     fn keep_up(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
         if let Some(zero) = tick_entry.clock {
             let stands_still = self.clock.zero != UnixTime::EPOCH && !tick_entry.goes_back;
@@ -162,7 +169,8 @@ impl Calls {
         Ok(())
     }
 
-    /// Compares the messages that the applier keeps, and the work that it reports to the leader.
+    /// Compares the checker's model with the number of unacknowledged messages that the applier
+    /// keeps, and with the applier's report to the leader.
     fn check_pending(
         &mut self,
         Execution { applier, apply_report, .. }: &Execution<'_>,
@@ -190,7 +198,8 @@ impl Calls {
     }
 }
 
-/// Returns whether `calls` are the `expected` ones in any order. These differ from each other.
+/// Returns whether `calls` are exactly the `expected` ones, in any order. `expected` must have no
+/// duplicates.
 fn are_calls(calls: &[Made], expected: &[Action]) -> bool {
     calls.len() == expected.len() && expected.iter().all(|action| calls.iter().any(|made| made.call.action == *action))
 }

@@ -28,11 +28,12 @@ pub fn check_in_force(
     }
 }
 
-/// Checks a membership that a leader of `term` has appended at `index`, after the one at
-/// `before_at`. Its commit index is `commit`, whose entry is of `commit_term`.
+/// Checks a membership that a leader of `term` has appended at `index`. The previous membership is
+/// at `before_at`. The leader's commit index is `commit`, and the entry there has the term
+/// `commit_term`.
 ///
 /// # Errors
-/// The leader proposed it too early, or the change is not a valid step.
+/// The leader proposed the membership too early, or the change is not a valid step.
 pub fn check_proposal(
     leader: NodeId,
     term: Term,
@@ -64,8 +65,9 @@ pub fn check_proposal(
     }
 }
 
-/// Returns whether `those` members are a majority before and after the present change. It does not
-/// use [`Membership::is_quorum`], because a mistake there would also blind the checkers.
+/// Returns whether the members that satisfy `those` are a majority of both the old and the new
+/// voters. It does not use [`Membership::is_quorum`], because a bug there would also blind the
+/// checkers.
 pub(super) fn is_quorum(membership: &Membership, those: impl Fn(MemberId) -> bool) -> bool {
     [MemberRole::Joining, MemberRole::Leaving].into_iter().all(|changing| {
         let half = membership.members.iter().filter(|(_, of)| [MemberRole::Voter, changing].contains(&of.role));
@@ -73,13 +75,15 @@ pub(super) fn is_quorum(membership: &Membership, those: impl Fn(MemberId) -> boo
     })
 }
 
-/// Returns the last incarnation of `node` that a membership knows, and whether that is a member.
+/// Returns the last incarnation of `node` that `membership` records, and whether it is still a
+/// member (true) or was removed (false).
 fn last_incarnation(membership: &Membership, node: NodeId) -> Option<(Incarnation, bool)> {
     let member = membership.members.keys().find(|id| id.node() == node).map(|id| (id.incarnation(), true));
     member.or_else(|| membership.removed.get(&node).map(|last| (*last, false)))
 }
 
-/// Returns whether a step forgets no identity, revives none, and gives none to a second process.
+/// Returns whether a membership change keeps track of all incarnations. It must forget no node,
+/// readmit no removed incarnation, and change no member's claimed boot id.
 fn keeps_identities(before: &Membership, after: &Membership) -> bool {
     let mut nodes = before.members.keys().map(|id| id.node()).chain(before.removed.keys().copied());
     let stay_known = nodes.all(|node| match (last_incarnation(before, node), last_incarnation(after, node)) {

@@ -7,16 +7,17 @@ use hovercraft_core::{ClusterId, NodeId};
 
 use super::{Result, Violation};
 
-/// The clusters of a world, and the commands that no cluster has used up yet.
+/// Checks that a new cluster id appears in a simulation only after an operator's command, at most
+/// one for each command.
 #[derive(Debug, Default)]
 pub struct Clusters {
-    /// The ids with which first members have started, before they had a leader.
+    /// Cluster ids with which founding members have started, before they had a leader.
     founded: Allowance,
-    /// The ids in committed settings.
+    /// Cluster ids that have appeared in committed settings.
     committed: Allowance,
 }
 
-/// A set of ids that may grow by one after each command.
+/// A set of cluster ids that may grow by one after each operator command that begins a cluster.
 #[derive(Debug, Default)]
 struct Allowance {
     seen: BTreeSet<ClusterId>,
@@ -24,7 +25,8 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Adds an id that `node` has. Returns whether it is new.
+    /// Adds the cluster id of `node`, and returns whether it is new. Fails if it is new and no
+    /// operator command accounts for it.
     fn add(&mut self, node: NodeId, cluster: ClusterId) -> std::result::Result<bool, Violation> {
         let is_new = self.seen.insert(cluster);
         if is_new && !std::mem::take(&mut self.may_grow) {
@@ -40,11 +42,11 @@ impl Clusters {
         (self.founded.may_grow, self.committed.may_grow) = (true, true);
     }
 
-    /// Checks a process that starts as a first member of `cluster`. Returns whether it is the first
-    /// one.
+    /// Checks a process that starts as a founding member of `cluster`. Returns whether it is the
+    /// first process with this cluster id.
     ///
     /// # Errors
-    /// The cluster is new, and no command accounts for it.
+    /// The cluster is new, and no operator command accounts for it.
     pub fn founds(&mut self, node: NodeId, cluster: ClusterId) -> std::result::Result<bool, Violation> {
         let is_known =
             self.founded.seen.iter().any(|origin| cluster != ClusterId::UNKNOWN && origin.agrees_with(cluster));

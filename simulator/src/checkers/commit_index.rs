@@ -14,8 +14,8 @@ pub struct CommitIndex {
 }
 
 impl CommitIndex {
-    /// Records that a process starts as this node. Its commit index begins at its snapshot or at
-    /// its last stored hash.
+    /// Forgets the commit index of `node`, because a new process starts. That process begins with
+    /// the index of its snapshot or of its last stored hash.
     pub fn started(&mut self, node: NodeId) {
         self.known.remove(&node);
     }

@@ -1,32 +1,33 @@
-//! A node's files contain what it was told is safe (protocol.md §7.5).
+//! Checks that a node's files contain everything that its store has reported as durable
+//! (protocol.md §7.5).
 //!
-//! [`Acknowledged`] follows the batches of one store, and knows nothing of files. A load must return
-//! all batches that were reported as safe, and may add a prefix of the others. The check runs at each
-//! start, and now and then on a copy of the disk of a running node.
+//! [`Acknowledged`] follows the write batches of one store, and knows nothing of files. A load must
+//! return all batches that were reported as durable, and may add a prefix of the others. The check
+//! runs at each start, and now and then on a copy of the disk of a running node.
 //!
-//! After a flipped bit, a load may lack records, hashes and news about other members. The node must
-//! store those records again before it relies on them.
+//! After a flipped bit, a load may lack log records, hashes and information about other members.
+//! The node must store those records again before it relies on them.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::storage::{Journal, MemoryJournal, PeerStorage, Persist, Stored};
 
-/// Maximum length of one read.
+/// Maximum number of bytes that the checker reads from a journal at a time.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The contents that a store must have. See the [module](self).
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged {
     stored: Stored,
-    /// The records whose terms are in `stored`.
+    /// The expected log records. `stored` has only their terms.
     journal: MemoryJournal,
-    /// The batches that the store has got, but has not reported as safe.
+    /// Write batches that the store has received, but has not yet reported as durable.
     pending: VecDeque<Persist>,
-    /// Indexes of the records that damage has taken.
+    /// Indexes of the log records that were lost to disk damage.
     lost: BTreeSet<LogIndex>,
-    /// The contents at the last [write-back](Self::written_back). All later batches are pending
-    /// there.
+    /// A copy of this state from the last [write-back](Self::written_back) of the files to the
+    /// disk. All later batches are `pending` in that copy.
     on_disk: Option<Box<Self>>,
     /// Whether a power loss has followed a compaction that was not synced. The removal of a segment
     /// may then have reached the disk without anything that replaces it, so the log may end earlier.
@@ -34,12 +35,13 @@ pub struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// The contents of the safe batches.
+    /// Returns what the store must contain after all batches that it has reported as durable.
     pub fn stored(&self) -> &Stored {
         &self.stored
     }
 
-    /// The indexes of the records that damage has taken, and that were not stored again.
+    /// Returns the indexes of the log records that were lost to disk damage and have not been
+    /// stored again.
     pub fn lost(&self) -> &BTreeSet<LogIndex> {
         &self.lost
     }
@@ -53,19 +55,20 @@ impl Acknowledged {
         self.lost.iter().map(repair).collect()
     }
 
-    /// Records that the store gets these batches.
+    /// Records that the store has received these write batches. They are not durable yet.
     pub fn written(&mut self, batches: Vec<Persist>) {
         self.pending.extend(batches);
     }
 
-    /// Records that the store reports all its batches as safe.
+    /// Records that the store has reported all its write batches as durable.
     pub fn synced(&mut self) {
         while let Some(batch) = self.pending.pop_front() {
             self.apply(batch);
         }
     }
 
-    /// Records that the system has written all files to the disk, although the store syncs none.
+    /// Records that the operating system has written all files back to the disk, although the store
+    /// never syncs them.
     pub fn written_back(&mut self) {
         self.on_disk = None;
         self.on_disk = Some(Box::new(Self { pending: VecDeque::new(), ..self.clone() }));
@@ -80,8 +83,8 @@ impl Acknowledged {
         Some(on_disk)
     }
 
-    /// Checks what a process has loaded. From now on the store must keep all of that. With
-    /// `is_damaged`, a bit has flipped in the files.
+    /// Checks what a new process has loaded from its store. From now on the store must keep all of
+    /// that. `is_damaged` says that a bit has flipped in the files.
     ///
     /// # Errors
     /// A description of what is lost or changed.
@@ -109,7 +112,7 @@ impl Acknowledged {
         self.check(found, journal)
     }
 
-    /// Checks that a load has returned exactly the safe batches.
+    /// Checks that a load has returned exactly the batches that were reported as durable.
     ///
     /// # Errors
     /// A description of what is lost or changed.

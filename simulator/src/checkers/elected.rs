@@ -36,7 +36,8 @@ impl Elected {
         }
     }
 
-    /// Checks a node that has become leader. One of these memberships is in force for it.
+    /// Checks that a node which has become leader of `term` has the votes of a majority in at least
+    /// one of `memberships`.
     ///
     /// # Errors
     /// The node has not received enough votes.

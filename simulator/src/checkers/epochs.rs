@@ -37,10 +37,11 @@ impl Epochs {
         Err(Violation::EpochReused { node, found, known })
     }
 
-    /// Records the membership with which the log of a node begins that the group has added.
+    /// Checks the membership with which the log of a newly added node begins.
     ///
     /// # Errors
-    /// Its members or their roles are not those of the committed membership with this epoch.
+    /// Its members or their roles differ from those of the committed membership with the same
+    /// epoch.
     pub fn joined(&mut self, node: NodeId, membership: &Membership) -> Result {
         let roles = |of: &Membership| of.members.iter().map(|(id, member)| (*id, member.role)).collect::<Vec<_>>();
         match self.committed.get(&membership.epoch) {
@@ -52,7 +53,7 @@ impl Epochs {
         }
     }
 
-    /// Checks a membership that a node sends to another one.
+    /// Checks that a membership which `node` sends to another node is committed.
     ///
     /// # Errors
     /// The membership is not committed.

@@ -1,9 +1,9 @@
-//! No two processes answer each other for ever.
+//! Checks that no two processes reply to each other for ever.
 //!
-//! A datagram that a process sends in reaction to another one continues the *exchange* of that one.
-//! A timer, an application or a disk begins a new exchange, and so does a process that makes
-//! progress. So an exchange that goes on and on costs traffic at the speed of the network, and
-//! achieves nothing.
+//! A datagram that a process sends in reaction to another datagram continues the same *exchange*. A
+//! timer, an application or a disk begins a new exchange, and so does a process that makes
+//! progress. So an endless exchange costs traffic at the speed of the network, and achieves
+//! nothing.
 //!
 //! A request that has waited in a router continues its own exchange, and not that of the FEEDBACK
 //! which has made room for it. Otherwise the independent requests that a busy worker refuses one
@@ -16,15 +16,17 @@ use hovercraft_core::Node;
 use super::{Result, Violation};
 use crate::flight::Party;
 
-/// Datagrams of an exchange besides those of one long request and its reply: proofs, a search for
-/// the leader or for a body among nine nodes, and the way through the log.
+/// Number of datagrams that an exchange may have in addition to one long request and its reply. It
+/// covers proofs of identity, a search for the leader or for a body among nine nodes, and
+/// replication.
 const DETOURS: usize = 64;
 
-/// The length of the exchange that the present step of a world continues.
+/// Tracks the length of the current exchange: a chain of datagrams, each sent in reaction to the
+/// previous one.
 #[derive(Debug)]
 pub struct Exchanges {
     len_max: u32,
-    /// Number of datagrams that have led to the present step, one after the other.
+    /// Length of the chain of datagrams that has led to the current step of the simulation.
     len: u32,
     /// The [`progress`] of each node at its last step, by id.
     progress: Vec<u64>,
@@ -33,8 +35,8 @@ pub struct Exchanges {
 }
 
 impl Exchanges {
-    /// Creates a checker for a world in which a request and its reply have up to so many packets. In
-    /// the worst case the receiver asks for each of them.
+    /// Creates a checker for a world in which a request and its reply have up to `packets_max`
+    /// packets. In the worst case the receiver asks for each packet separately.
     pub fn new(packets_max: usize) -> Self {
         let len_max = u32::try_from(2 * packets_max + DETOURS).unwrap_or(u32::MAX);
         Self { len_max, len: 0, progress: Vec::new(), waiting: VecDeque::new() }
@@ -73,7 +75,8 @@ impl Exchanges {
         self.len + 1
     }
 
-    /// Checks a datagram of the kind `what` that is sent now.
+    /// Checks that a datagram of the kind `what`, which is sent now, does not continue an endless
+    /// chain of replies.
     ///
     /// # Errors
     /// Its exchange is longer than any useful one.
@@ -83,7 +86,8 @@ impl Exchanges {
 }
 
 /// Returns a number that changes when a node fetches, stores, commits or executes anything new, or
-/// gives a body up. A leader may do that for one forwarded id after the other.
+/// gives up fetching a body. Giving up counts because a leader may do so for one forwarded request
+/// id after another.
 fn progress(node: &Node) -> u64 {
     let (consensus, counters) = (node.consensus(), node.counters());
     consensus.log().last()

@@ -1,7 +1,9 @@
-//! A process does not take an identity whose promises it may have forgotten (protocol.md §7.5).
+//! Checks that a process does not take a member identity whose votes or acknowledgements it may
+//! have forgotten (protocol.md §7.5).
 //!
 //! - A process without a store does not take an identity that has been in use.
-//! - A process on a store that is known to be stale knows that, so it does not vote.
+//! - Once a store is known to be stale (rolled back), every process that starts on it knows that
+//!   too, and so does not vote.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +12,12 @@ use hovercraft_core::start::Startup;
 
 use super::{Result, Violation};
 
-/// All identities that have been in use.
+/// All member identities (node id and incarnation) that processes have used.
 #[derive(Debug, Default)]
 pub struct Identities {
     lived: BTreeSet<MemberId>,
-    /// The members whose present store is stale, as a process of theirs has learnt.
+    /// Members whose current data directory one of their processes has found to be stale (rolled
+    /// back to an earlier state).
     stale_stores: BTreeSet<MemberId>,
 }
 

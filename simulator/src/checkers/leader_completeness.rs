@@ -18,7 +18,8 @@ pub struct LeaderCompleteness {
 }
 
 impl LeaderCompleteness {
-    /// Records that a node in term `now` executes the entry of this index and term.
+    /// Records that a node, whose current term is `now`, executes the entry with this `index` and
+    /// `term`.
     ///
     /// # Errors
     /// Another node executed an entry of a different term at this index.

@@ -8,7 +8,8 @@ use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::{Result, Violation, bound};
 
-/// The log of each term's leader, as the first known index of each term in it.
+/// The log of each term's leader, in compact form: for each term in that log, the first known index
+/// and the term.
 #[derive(Debug, Default)]
 pub struct Matched(BTreeMap<Term, Vec<(LogIndex, Term)>>);
 
@@ -22,11 +23,11 @@ impl Matched {
         bound(&mut self.0);
     }
 
-    /// Checks that a node may acknowledge `index` in `term`. Its own entry there is of the term
-    /// `found`.
+    /// Checks that a node may acknowledge `index` to the leader of `term`. `found` is the term of
+    /// the node's own entry at `index`.
     ///
     /// # Errors
-    /// The leader has another entry there.
+    /// The leader has a different entry at `index`.
     pub fn acknowledges(&self, node: NodeId, term: Term, index: LogIndex, found: Option<Term>) -> Result {
         match (self.term_at(term, index), found) {
             (Some(known), Some(found)) if known != found => {

@@ -4,21 +4,23 @@ use hovercraft_core::{Limits, Node, NodeId};
 
 use super::{Result, Violation};
 
-/// Checks that a node holds at most `limit` of `what`.
+/// Checks that `found`, the amount of `what` that a node holds, is at most `limit`.
 ///
 /// # Errors
-/// It holds more: `found`.
+/// `found` exceeds `limit`.
 pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> Result {
     if found <= limit { Ok(()) } else { Err(Violation::Unbounded { node, what, found, limit }) }
 }
 
-/// Checks the most entries that a node has had in memory while it read its journal.
+/// Checks the peak number of entries that a restarted node held in memory while it read its
+/// journal.
 ///
-/// The node may keep as many as while it runs, or all that it does not know to be committed, or
-/// all before the first version of the service. It reads an eighth of its limit at a time.
+/// The limit is the largest of three numbers: the normal retention limit, the entries not known to
+/// be committed, and the entries before the first version of the service. One read, an eighth of
+/// the retention limit, is allowed on top.
 ///
 /// # Errors
-/// It has had more.
+/// The peak exceeds the limit.
 pub fn restarted(node: &Node, limits: &Limits) -> Result {
     let (log, commit, retained) = (node.consensus().log(), node.consensus().commit(), limits.retention.entries_max);
     let undecided = if log.may_compact(commit) { log.last().saturating_sub(commit) } else { log.last() };

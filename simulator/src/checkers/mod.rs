@@ -169,7 +169,7 @@ pub type Result = std::result::Result<(), Violation>;
 /// Place of an operation in the log: the index of its entry, and its position in that entry.
 pub type Place = (LogIndex, u8);
 
-/// Tells reads from writes, for a version in force.
+/// A function that classifies a request as a read or a write, given the service version in force.
 pub type Classifier = fn(u32, &[u8]) -> Class;
 
 /// All checkers of a world.
@@ -207,9 +207,10 @@ pub struct Checkers {
     same_reply: same_reply::SameReply,
     aggregated: aggregated::Aggregated,
     numbers: bundled::Numbers,
-    /// Number of callbacks of each node's service so far, and the version that it executes.
+    /// For each node: the number of timer and session callbacks that its service has had so far,
+    /// and the service version in force.
     callbacks: BTreeMap<NodeId, (u64, u32)>,
-    /// Scanned part of each node's log.
+    /// For each node: how far the checkers have scanned its log.
     seen: BTreeMap<NodeId, Seen>,
 }
 
@@ -257,7 +258,7 @@ impl Checkers {
         }
     }
 
-    /// Returns the same checkers, which the world consults only if `are_on` is set.
+    /// Switches the checkers on or off. The simulated world consults them only if `are_on` is set.
     pub(crate) fn switched(self, are_on: bool) -> Self {
         Self { are_on, ..self }
     }
@@ -267,9 +268,9 @@ impl Checkers {
         self.are_on
     }
 
-    /// Records that a process starts as this node. If it `remembers`, it has the storage of the
-    /// previous process, and the promises of that process still hold. Otherwise it is a different
-    /// node that only has the same name.
+    /// Records that a process starts as this node. With `remembers`, it has the storage of the
+    /// previous process, so the term and vote of that process still bind it. Otherwise it is a
+    /// different node that only has the same name.
     pub fn started(&mut self, member: MemberId, remembers: bool) {
         if remembers {
             self.votes.restarted(member);
@@ -297,7 +298,8 @@ impl Checkers {
         &self.snapshots
     }
 
-    /// Returns the numbers of the executed operations.
+    /// Returns the table that maps each executed operation to its number, which the service sees as
+    /// its index.
     pub(crate) fn numbers(&self) -> &bundled::Numbers {
         &self.numbers
     }
@@ -319,7 +321,8 @@ impl Checkers {
         node.diverged_at().map_or(Ok(()), |_| self.same_state.works_diverged(node.me().node()))
     }
 
-    /// Records an entry that workers may answer before any node has executed it in log order.
+    /// Records an entry that is scheduled for parallel execution. Workers may reply to it before
+    /// any node has executed it in log order.
     pub(crate) fn scheduled(&mut self, Committed { index, entry, part, .. }: &Committed) {
         self.same_reply.ordered(entry);
         if !part.is_last {
@@ -348,7 +351,8 @@ impl Checkers {
         self.same_state.exempt.insert(node);
     }
 
-    /// Records that an operator has told a node in a dispute to take the state of its leader.
+    /// Records that an operator has told `node` to take the state of its leader, in a dispute over
+    /// differing state hashes.
     pub(crate) fn defers(&mut self, node: NodeId) {
         self.same_state.deferring.insert(node);
     }
@@ -362,7 +366,7 @@ impl Checkers {
         self.same_state.distrusts(node, changed.index())
     }
 
-    /// Checks the identity that a start has decided.
+    /// Checks the member identity that a starting process has chosen.
     ///
     /// # Errors
     /// See [`identities`].
@@ -401,8 +405,8 @@ impl Checkers {
         self.epochs = epochs::Epochs::new(first);
     }
 
-    /// Continues with `new` checkers, because `survivor` is to continue alone. Returns the checkers
-    /// of the replaced cluster.
+    /// Continues with `new` checkers, because a recovery makes `survivor` the only member of a new
+    /// cluster. Returns the checkers of the replaced cluster.
     pub(crate) fn recover(&mut self, new: Self, survivor: &Node, applier: &Applier) -> Self {
         let (id, consensus) = (survivor.me().node(), survivor.consensus());
         let mut old = self.restore(new, survivor.cluster(), consensus.commit());
@@ -464,8 +468,8 @@ impl Checkers {
         }
     }
 
-    /// Returns whether [`Checkers::sent`] and [`Checkers::received`] use messages of this name, as
-    /// [`crate::Flight::what`] gives it. Other messages need not be parsed.
+    /// Returns whether [`Checkers::sent`] and [`Checkers::received`] need messages of the kind
+    /// `what`, a name from [`crate::Flight::what`]. Other messages need not be parsed.
     pub fn inspects(what: &str) -> bool {
         matches!(what, "append_ack" | "vote" | "vote_reply" | "members" | "arm" | "agg_commit" | "installed")
     }
@@ -662,7 +666,7 @@ fn bound<K: Ord, V>(map: &mut BTreeMap<K, V>) {
 #[cfg(test)]
 mod samples;
 
-/// Scanned part of a node's log.
+/// How far the checkers have scanned a node's log, and the node's state at the last check.
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
     last: LogIndex,
@@ -670,8 +674,8 @@ struct Seen {
     persisted: LogIndex,
     /// Last term in which the node was seen as leader.
     led: Term,
-    /// Index of the last membership that the node has proposed, and of the last that it has
-    /// committed.
+    /// Index of the last membership that the node has proposed. `committed` is the index of the
+    /// last one that it has committed.
     proposed: LogIndex,
     committed: LogIndex,
     /// Commit index at the last check, with the term of its entry.

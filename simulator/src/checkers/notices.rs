@@ -1,4 +1,6 @@
-//! A notice verifies nothing, and commits at most verified(T) (protocol.md §6.6).
+//! Checks the effect of a notice, a message with a commit index but no entries (protocol.md §6.6).
+//! It may commit only up to verified(T), the highest index that the follower has accepted by an
+//! Append of this term. It must not raise that index.
 //!
 //! A mistake here commits a wrong entry only if the follower's log diverges just then, which is
 //! rare. So this checker compares the follower's state before and after each notice.
@@ -8,7 +10,8 @@ use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::{Result, Violation};
 
-/// The state of a follower.
+/// A follower's term, its commit index, and the index up to which it has verified its log against
+/// the leader's.
 #[derive(Clone, Copy, Debug)]
 pub struct Knowledge {
     term: Term,
@@ -17,14 +20,16 @@ pub struct Knowledge {
 }
 
 impl Knowledge {
-    /// Returns the state of a node, if it does not lead and `what` names a notice.
+    /// Returns the state of a node before or after a message of the kind `what`. `None` if the node
+    /// is the leader, or if the message is not a heartbeat, commit notice or AggCommit.
     pub fn at(what: &str, consensus: &Consensus) -> Option<Self> {
         (matches!(what, "heartbeat" | "commit_notice" | "agg_commit") && consensus.role() != Role::Leader)
             .then(|| Self { term: consensus.term(), verified: consensus.verified(), commit: consensus.commit() })
     }
 }
 
-/// Checks the effect of a notice.
+/// Checks the effect of a notice (a message with a commit index but no entries), from the
+/// follower's state `before` and `after` it.
 ///
 /// # Errors
 /// The node relies on an entry that it has not compared with the log of this term's leader.

@@ -25,9 +25,10 @@ pub struct Outcomes {
     sent: BTreeMap<Ticket, (Header, Instant)>,
     /// The datagram to which the client reacts, and its source.
     arrived: Option<(Address, Bytes)>,
-    /// The operations that this datagram must end.
+    /// The operations that the datagram in `arrived` replies to, and that the client must therefore
+    /// complete.
     answered: Vec<Ticket>,
-    /// Id of the client's cluster when it last waited.
+    /// Id of the client's cluster when the client was last idle.
     cluster: u64,
 }
 
@@ -42,11 +43,11 @@ impl Outcomes {
         self.sent.get(&ticket)
     }
 
-    /// Checks the first packet of a copy of an operation.
+    /// Checks the first packet of each transmission of an operation.
     ///
     /// # Errors
-    /// The client retransmits a request without a session, or has changed the name of the
-    /// operation.
+    /// The client retransmits a request without a session, or has changed the rid, session, seq or
+    /// cluster of the operation.
     pub fn sends(&mut self, now: Instant, ticket: Ticket, header: &Header) -> Result {
         let (first, at) = *self.sent.entry(ticket).or_insert((*header, now));
         if header.extensions.session.is_none() && at < now {
@@ -144,7 +145,8 @@ impl Outcomes {
     }
 }
 
-/// Returns whether `packet` repeats the rid and the name of `request`, and names no other cluster.
+/// Returns whether `packet` refers to `request`: it has the same rid, the same session and seq (or
+/// nonce), and names no other cluster.
 fn names(packet: &Header, request: &Header) -> bool {
     let (said, asked) = (&packet.extensions, &request.extensions);
     let is_named = match asked.session {

@@ -1,8 +1,9 @@
-//! A client treats each operation by itself, also in a bundle (protocol.md §3.8).
+//! Checks that a client treats each operation individually, even when it bundles several into one
+//! request (protocol.md §3.8).
 //!
 //! - An operation ends by its own deadline.
-//! - No packet has an operation that has ended, or another body than the submitted one.
-//! - A bundle has only reads or only writes, as the application has called them.
+//! - No packet has an operation that has ended, or a body other than the submitted one.
+//! - A bundle has only reads or only writes, as the application has classified them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,10 +54,12 @@ impl OwnFate {
         self.names.get(&ticket).copied()
     }
 
-    /// Checks a packet that the client sends. `ticket_of` returns the operation that a header names.
+    /// Checks a packet that the client sends. `ticket_of` returns the operation that a header
+    /// names.
     ///
     /// # Errors
-    /// The packet has an operation that has ended or differs, or operations of both kinds.
+    /// The packet has an operation that has ended or whose body has changed, or it mixes reads and
+    /// writes.
     pub fn sends(&mut self, packet: &[u8], ticket_of: impl Fn(&Header) -> Option<Ticket>) -> Result {
         let mut first_kind = None;
         for (header, payload) in bundles::operations(packet) {
@@ -82,10 +85,10 @@ impl OwnFate {
         Ok(())
     }
 
-    /// Checks a client that has no more outputs, and whose next timer is `at`.
+    /// Checks a client that has no more outputs, and whose next timer fires at `at`.
     ///
     /// # Errors
-    /// The deadline of an operation is earlier.
+    /// The deadline of an operation is before `at`.
     pub fn waits(&self, at: Instant) -> Result {
         let Some((deadline, ticket)) = self.deadlines.first().filter(|(deadline, _)| *deadline < at) else {
             return Ok(());

@@ -8,8 +8,8 @@ use hovercraft_core::{LogIndex, MemberId, NodeId, Term};
 
 use super::{Result, Violation};
 
-/// Checks a message that a node sends in `term` to `to`, or to the whole group if that is `None`.
-/// The disk holds `safe`.
+/// Checks that a vote or vote request is persisted before a node sends it in `term` to `to`
+/// (`None`: the whole group). `safe` is the term and vote on the node's disk.
 ///
 /// # Errors
 /// The message promises a vote that the node would forget in a crash.
@@ -35,8 +35,9 @@ pub fn acknowledged(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> 
     if matched == 0 || safe >= term { Ok(()) } else { Err(Violation::TermNotPersisted { node, term, safe }) }
 }
 
-/// Checks that a node may count or acknowledge everything up to `index`, whose entry is of `term`.
-/// On its disk the entry there is of term `safe`, or missing.
+/// Checks that a node has persisted the entry at `index` before it counts or acknowledges it.
+/// `term` is the entry's term in memory, and `safe` its term on disk (`None` if it is missing
+/// there).
 ///
 /// # Errors
 /// A crash would lose an entry that other nodes rely on.
@@ -49,11 +50,12 @@ pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<T
     }
 }
 
-/// Checks that a node may report a snapshot as installed. Its journal holds the entries `safe`.
+/// Checks that a node may report a snapshot as installed. `safe` has the terms of the entries that
+/// are durable in its journal.
 ///
 /// # Errors
-/// After a crash the journal would not state that the node has acknowledged these entries. If the
-/// snapshot is damaged then, the node votes without them (protocol.md §7.4).
+/// After a crash the journal would not show that the node has acknowledged the entries in the
+/// snapshot. If the snapshot is damaged then, the node votes without them (protocol.md §7.4).
 pub fn installed(node: NodeId, Installed { index, term }: Installed, safe: &Terms) -> Result {
     if index < safe.base().0 { Ok(()) } else { counted(node, index, Some(term), safe.term_at(index)) }
 }

@@ -12,8 +12,8 @@ use hovercraft_core::{MemberId, Membership, NodeId, Term};
 use super::changes::is_quorum;
 use super::{Result, Violation};
 
-/// Number of terms for which a node's pre-votes are remembered. The actual requests may wait for
-/// its disk.
+/// Number of terms for which a node's pre-votes are remembered. Several are needed because the real
+/// vote requests may wait for the node's disk.
 const TERMS_MAX: usize = 8;
 
 /// Pre-votes that each node has received.
@@ -31,7 +31,8 @@ impl PreVote {
         self.campaigned.remove(&node);
     }
 
-    /// Records that a node becomes a candidate. One of these memberships is in force for it.
+    /// Records that a node becomes a candidate in `term`. `memberships` are those that may be in
+    /// force for it.
     pub fn becomes_candidate<'a>(
         &mut self,
         node: NodeId,
@@ -54,8 +55,8 @@ impl PreVote {
         }
     }
 
-    /// Checks a node that requests votes in this term on its own initiative. One of these
-    /// memberships is in force for it.
+    /// Checks a node that requests votes in `term` on its own initiative, and not in a leader
+    /// transfer. `memberships` are those that may be in force for it.
     ///
     /// # Errors
     /// The node is not a voter, or a majority has not granted it pre-votes.

@@ -1,5 +1,6 @@
-//! In one leader's term, no node is the replier of more than B operations that it has not
-//! reported applied (protocol.md §6.5). The newest bundle needs room only for its first one (§3.8).
+//! Checks that, in one leader's term, no node is the replier (the node chosen to reply) of more
+//! than B operations that it has not reported as applied (protocol.md §6.5). The newest bundle
+//! needs room only for its first operation (§3.8).
 //!
 //! The checker counts from the leader's log and from the acknowledgements that reached the leader,
 //! not from the leader's own counts. Entries that the leader inherited from earlier terms do not
@@ -23,7 +24,7 @@ pub struct ReplierQueue {
 struct Leading {
     term: Term,
     looked_at: LogIndex,
-    /// First entry that the leader announced.
+    /// Index of the first request that the leader proposed in this term; 0 if there is none.
     first: LogIndex,
     /// The entries of each replier. A bundle is listed once for each of its operations.
     owed: BTreeMap<NodeId, VecDeque<LogIndex>>,
@@ -49,13 +50,13 @@ impl ReplierQueue {
         self.leaders.get(&leader).map_or(0, |leading| leading.looked_at)
     }
 
-    /// Returns the index of the first entry that the leader announced in its term, or 0.
+    /// Returns the index of the first request that the leader proposed in its term, or 0.
     pub fn first(&self, leader: NodeId) -> LogIndex {
         self.leaders.get(&leader).map_or(0, |leading| leading.first)
     }
 
-    /// Records an entry of its term in the leader's log. A request comes with its replier and its
-    /// number of operations.
+    /// Records an entry that the leader has proposed in its term. If the entry is a request,
+    /// `request` is its replier (the node chosen to reply) and its number of operations.
     pub fn announced(&mut self, leader: NodeId, index: LogIndex, request: Option<(NodeId, u8)>) {
         let leading = self.leaders.entry(leader).or_default();
         leading.looked_at = index;
@@ -67,7 +68,7 @@ impl ReplierQueue {
         }
     }
 
-    /// Records that the leader hears how far a node has applied.
+    /// Records that `leader` has received a report that `node` has applied the log up to `applied`.
     pub fn reported(&mut self, leader: NodeId, node: NodeId, applied: LogIndex) {
         let known = self.reported.entry((leader, node)).or_default();
         *known = applied.max(*known);
@@ -81,7 +82,8 @@ impl ReplierQueue {
         }
     }
 
-    /// Checks all queues of a leader; `limit` is B.
+    /// Checks that no replier of this leader has more than `limit` operations that it has not
+    /// reported as applied. `limit` is the bound B of the protocol.
     ///
     /// # Errors
     /// One of the queues is too long.

@@ -21,7 +21,7 @@ use crate::bundles;
 use crate::check::executed::{Action, Answer};
 use crate::check::observed::Made;
 
-/// The result of a comparison. The error is the rule that does not hold.
+/// The result of a check. The error is the text of the violated rule.
 type Holds = std::result::Result<(), String>;
 
 /// The replies that the applier of one process has yet to send.
@@ -29,7 +29,8 @@ type Holds = std::result::Result<(), String>;
 pub struct Replies {
     node: NodeId,
     owed: VecDeque<Owed>,
-    /// The last entry whose client the node reaches at another address, with that address.
+    /// Index of the last entry whose reply must go to a different address than the entry names, and
+    /// that address.
     translated: Option<(LogIndex, Address)>,
 }
 
@@ -46,7 +47,7 @@ struct Owed {
 #[derive(Debug)]
 struct Contents {
     index: Option<LogIndex>,
-    /// `None` if the checker does not know the status.
+    /// The expected status: `Some(None)` for success, `None` if the checker does not know it.
     status: Option<Option<ReplyStatus>>,
     /// `None` if the checker does not know the body.
     body: Option<Bytes>,
@@ -57,7 +58,8 @@ impl Contents {
         Self { index, status: Some(status), body: None }
     }
 
-    /// The contents for the reply of the service, if the checker has seen that.
+    /// Returns the expected reply for the service call `made` at `index`. Status and body are
+    /// unknown if the checker has not seen the call.
     fn of_call(index: LogIndex, made: Option<&Made>) -> Self {
         let (status, body) = match made.map(|made| &made.done.answer) {
             Some(Answer::Reply(body)) => (Some(None), Some(body)),
@@ -69,7 +71,8 @@ impl Contents {
         Self { index: Some(index), status, body: body.cloned() }
     }
 
-    /// The contents for a retransmission of `request`, if that gets a reply.
+    /// Returns the reply that the session table gives to a retransmission of `request`, or `None`
+    /// if it gives none.
     fn of_table(request: &RequestHead, applier: &Applier) -> Option<Self> {
         let Session { client, seq, .. } = request.session?;
         Some(match applier.sessions().lookup(client, request.key, seq) {
@@ -93,8 +96,8 @@ impl Replies {
         Self { node, owed: VecDeque::new(), translated: None }
     }
 
-    /// Records the replies that `work` demands. `calls` are those of the service for that work, if
-    /// the simulator observes the service.
+    /// Records the replies that the applier must send for `work`. `calls` are the service calls for
+    /// that work; `None` if the simulator does not observe the service.
     pub(crate) fn handled(&mut self, work: &Work, effect: Effect, calls: Option<&[Made]>, applier: &Applier) -> Result {
         let checked = match work {
             Work::Apply(operation) => self.applied(operation, effect, calls, applier),
@@ -161,7 +164,8 @@ impl Replies {
         Ok(())
     }
 
-    /// Follows a read that was executed without an entry.
+    /// Checks a direct read, which was executed without a log entry, and records the reply that the
+    /// applier must send.
     fn read(&mut self, request: &RequestHead, body: &Bytes, calls: Option<&[Made]>, applier: &Applier) -> Holds {
         let found = request.session.map(|of| applier.sessions().lookup(of.client, request.key, of.seq));
         let is_admitted = !matches!(found, Some(Lookup::NoSession | Lookup::Executed(_)));
@@ -185,10 +189,10 @@ impl Replies {
         self.owed.extend(contents.map(|contents| Owed { to, rid: request.rid, name, contents }));
     }
 
-    /// Checks packets that the applier has sent, except those for a pull.
+    /// Checks packets that the applier has sent, except those that a client has pulled.
     ///
     /// # Errors
-    /// A packet begins a reply that the applier does not owe.
+    /// A packet begins a reply that the applier is not expected to send.
     pub fn sent(&mut self, packets: &[(Address, Bytes)]) -> Result {
         for (to, packet) in packets {
             let starts = bundles::operations(packet).filter(|(of, _)| of.kind == MessageType::Response && of.first);
@@ -213,10 +217,10 @@ impl Replies {
         Ok(())
     }
 
-    /// Checks the end of a flush.
+    /// Checks that the applier has sent all expected replies by the end of a flush.
     ///
     /// # Errors
-    /// A reply has not left.
+    /// An expected reply was not sent.
     pub fn flushed(&mut self) -> Result {
         // Without a known status, the checker cannot tell whether the reply is withheld.
         let is_certain = |owed: &Owed| owed.contents.status.is_some() || owed.name.is_some_and(|(_, seq)| seq == 0);
@@ -254,7 +258,8 @@ fn call_of<'a>(
     Ok(made)
 }
 
-/// Checks that the session of a write keeps the reply that it has just got, if there is room.
+/// Checks that the session table has cached `reply` for a write that was just executed, unless the
+/// cache is full.
 fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> Holds {
     let Some(session) = request.session else { return Ok(()) };
     let (table, status) = (applier.sessions(), reply.status);

@@ -19,10 +19,12 @@ use crate::bundles;
 
 /// Mean number of entries between two random snapshots.
 const PAUSE: u32 = 128;
-/// Number of entries that the copy executes behind a snapshot.
+/// Number of entries that the restored applier executes after each snapshot, before the states are
+/// compared.
 const FOLLOWED: u64 = 16;
 
-/// A copy of an applier, which is restored from its snapshots.
+/// A second applier that is restored from snapshots of the original one, to check that both then
+/// behave alike.
 #[derive(Debug)]
 pub struct Restored {
     node: NodeId,
@@ -30,7 +32,7 @@ pub struct Restored {
     rng: SmallRng,
     /// Index of the last snapshot, while the copy follows the original.
     since: Option<LogIndex>,
-    /// Whether the last entry was chosen for a snapshot, which waits for the flush of the original.
+    /// Whether the copy is to be restored from a new snapshot at the original's next flush.
     is_due: bool,
 }
 
@@ -64,10 +66,11 @@ impl Restored {
         self.compare(original, &snapshot)
     }
 
-    /// Takes work that the original has executed, with its effect and its packets.
+    /// Lets the copy execute `work`, and compares the result with the `effect` and `packets` of the
+    /// original.
     ///
     /// # Errors
-    /// The copy gets another result.
+    /// The copy gets a different result.
     pub fn follow(&mut self, work: &Work, effect: Effect, packets: &[(Address, Bytes)], original: &Applier) -> Result {
         self.is_due = false;
         // The address belongs to the process and not to its state. So the original still has it when
@@ -98,10 +101,11 @@ impl Restored {
         Ok(())
     }
 
-    /// Takes the `replies` that a flush of the original has sent.
+    /// Flushes the copy, and compares its replies with the `replies` that a flush of the original
+    /// has sent.
     ///
     /// # Errors
-    /// The copy sends other ones, or cannot be restored.
+    /// The copy sends different replies, or cannot be restored.
     pub fn flush(&mut self, replies: &[(Address, Bytes)], original: &Applier) -> Result {
         let mut sent = Vec::new();
         self.copy.flush(&mut |to, packet| sent.extend(bundles::has_answers(&packet).then_some((to, packet))));
@@ -111,7 +115,8 @@ impl Restored {
         if std::mem::take(&mut self.is_due) { self.restore(original) } else { Ok(()) }
     }
 
-    /// Compares the state of the copy with that of the original, whose `snapshot` this is.
+    /// Compares the state of the copy with that of the original. `snapshot` is a current snapshot
+    /// of the original.
     fn compare(&self, original: &Applier, snapshot: &[u8]) -> Result {
         let facts = |of: &Applier| (of.state_hash(), of.messages(), of.sessions().len(), of.sessions().cached_bytes());
         let is_equal = facts(&self.copy) == facts(original)

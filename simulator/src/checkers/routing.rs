@@ -27,7 +27,8 @@ use super::{Result, Violation};
 /// evicts silent workers only then.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// Records about one router process.
+/// The checker's records of one router process: its workers, and the requests that it has
+/// forwarded.
 #[derive(Debug)]
 pub struct Routing {
     config: RouterConfig,
@@ -87,10 +88,10 @@ impl Routing {
         }
     }
 
-    /// Checks the packets that the router has sent in its last step.
+    /// Checks the packets `said` that the router has sent in its last step.
     ///
     /// # Errors
-    /// The router has broken one of the rules above.
+    /// The router has broken one of the rules in the module documentation.
     pub fn check(&mut self, now: Instant, router: &Router, said: &[(To, Bytes)]) -> Result {
         let deadline = self.config.credit_deadline;
         // Another worker may receive the requests of an evicted one.

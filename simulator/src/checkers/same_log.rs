@@ -13,7 +13,8 @@ use super::{Place, Result, Violation, bound};
 #[derive(Debug, Default)]
 pub struct SameLog {
     entries: BTreeMap<Place, Entry>,
-    /// The place that each node must execute next.
+    /// For each node: the log index and position in the bundle of the operation that it must
+    /// execute next.
     next: BTreeMap<NodeId, Place>,
 }
 

@@ -1,8 +1,10 @@
-//! All replies to one write are equal, including the entry that they name. Replies to a read may
-//! differ, but not if they name the same entry: each is the state at that entry (protocol.md §6.9).
+//! Checks that all replies to one write are equal, including the entry that they name. Replies to a
+//! read may differ, but not if they name the same entry: each is the state at that entry
+//! (protocol.md §6.9).
 //!
-//! A read in the middle of a bundle sees the state before the later operations. A direct copy of it
-//! sees the state behind them, and names the same entry. So such a read may have two replies.
+//! A read in the middle of a bundle sees the state before the later operations. A copy of it that
+//! runs as a direct read sees the state after them, and names the same entry. So such a read may
+//! have two replies.
 //!
 //! The statuses "reply gone" and "not executed" do not count as replies here. Replies of several
 //! packets are not compared, because nodes may split them differently.
@@ -23,8 +25,8 @@ pub struct SameReply {
     /// so that there is one reply whatever entry it names.
     replies: Recent<(u64, u64, Option<LogIndex>), Reply, HISTORY_MAX>,
     reads: Recent<(u64, u64), (), HISTORY_MAX>,
-    /// The second response to each read that is not the last operation of the entry with this
-    /// index.
+    /// Reads in the middle of a bundle, by (client, seq, index of the entry). Each may have two
+    /// different replies; the value is the second, once it is seen.
     inner_reads: Recent<(u64, u64, Option<LogIndex>), Option<Vec<u8>>, HISTORY_MAX>,
 }
 
@@ -44,7 +46,8 @@ impl SameReply {
         }
     }
 
-    /// Records an operation that is not the last one of the entry at `index`.
+    /// Records an operation that is not the last of the bundle at `index`. If it is a read, it may
+    /// have two different replies.
     pub fn precedes_others(&mut self, index: LogIndex, entry: &Entry) {
         if let (true, Some(session)) = (entry.read_only, entry.request.session) {
             self.inner_reads.get_or_insert_with((session.client, session.seq, Some(index)), || None);

@@ -13,11 +13,12 @@ pub struct SameState {
     hashes: BTreeMap<(LogIndex, u32), u64>,
     /// Nodes whose service a scenario damages on purpose.
     pub(super) exempt: BTreeSet<NodeId>,
-    /// Nodes that have had a state which a fault of the swarm has damaged.
+    /// Nodes whose state has at some time been damaged by a randomly injected fault.
     damaged: BTreeSet<NodeId>,
-    /// Nodes that an operator has told to take the leader's state in a dispute.
+    /// Nodes that an operator has told to take the leader's state, in a dispute over differing
+    /// state hashes.
     pub(super) deferring: BTreeSet<NodeId>,
-    /// Nodes that were diverged when they last had no more outputs.
+    /// Nodes that knew that their state had diverged when they last had no pending output.
     quarantined: BTreeSet<NodeId>,
 }
 
@@ -46,19 +47,20 @@ impl SameState {
         _ = if is_diverged { self.quarantined.insert(node) } else { self.quarantined.remove(&node) };
     }
 
-    /// Checks a node that gives work to its applier while it knows that it has diverged.
+    /// Checks a node that gives work to its applier while it knows that its state has diverged.
     ///
     /// # Errors
-    /// The node knew that already before it has decided on the work.
+    /// The node already knew of the divergence before it scheduled the work.
     pub fn works_diverged(&self, node: NodeId) -> Result {
         if self.quarantined.contains(&node) { Err(Violation::DivergedWorks { node }) } else { Ok(()) }
     }
 
-    /// Checks a node that takes its own state at `index` for wrong (protocol.md §7.13).
+    /// Checks that a node has a reason to consider its own state at `index` wrong (protocol.md
+    /// §7.13).
     ///
     /// # Errors
-    /// No scenario has damaged a state, and a fault has damaged at most that of one other node. No operator
-    /// has chosen that state for this node.
+    /// It has none: no scenario has damaged a state, and a fault has damaged at most one other
+    /// node. Nor has an operator told this node to take that damaged state.
     pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
         let may_differ = !self.exempt.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
         let may_differ = may_differ || !self.damaged.is_empty() && self.deferring.contains(&node);

@@ -25,21 +25,24 @@ use super::{Result, Violation};
 use crate::flight::Party;
 use crate::world::client_address;
 
-/// Lead of a sender's clock up to which a protector recognises packets from before its start, in
-/// microseconds.
+/// How far a sender's clock may be ahead, in microseconds, for a packet protector to still
+/// recognise packets that were sealed before its own start.
 const CLOCK_TOLERANCE: WallTime = 1_000_000;
-/// Length of a body from which its encrypted form does not equal it by chance.
+/// Minimum length of a body, in bytes, at which its ciphertext cannot equal the plaintext by
+/// chance.
 const TELLING_LEN: usize = 8;
-/// Type of the extension *forwarded*.
+/// Type code of the header extension *forwarded*, which a gateway or router adds to name the
+/// client.
 const FORWARDED: u8 = 6;
 /// Offset of the address token in a seal.
 const TOKEN_AT: usize = 36;
 
-/// Number of a protector in its run.
+/// Identifies one packet protector (the encryption layer of a process) within a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProtectorId(usize);
 
-/// All protectors of a run, and all packets that they have sealed.
+/// Records of all packet protectors of a run, and of all packets that they have sealed (encrypted
+/// and authenticated).
 #[derive(Debug, Default)]
 pub struct SealedPackets {
     protectors: Vec<ProtectorRecord>,
@@ -48,7 +51,7 @@ pub struct SealedPackets {
     tokens: BTreeSet<(Token, IpAddr)>,
 }
 
-/// The address token in a seal.
+/// The token in a packet's seal with which a client proves that it receives at its address.
 type Token = [u8; 8];
 
 #[derive(Debug)]
@@ -58,28 +61,32 @@ struct ProtectorRecord {
     started: WallTime,
     /// Number of packets that all protectors had sealed before this one started.
     packets_before: usize,
-    /// Highest time at which the protector has sealed a packet. None of its salts is later.
+    /// Highest clock time at which the protector has sealed a packet. None of its salts has a later
+    /// timestamp.
     latest: WallTime,
-    /// Number of steps of replacements that its key file has taken.
+    /// Number of key replacement steps that the protector's key file has gone through. Three steps
+    /// replace one secret.
     steps: u32,
 }
 
 #[derive(Debug)]
 struct PacketRecord {
     sender: Party,
-    /// The only party for which the packet is, if it has one.
+    /// The only intended receiver of the packet; `None` if it has several.
     receiver: Option<Party>,
     /// Number of packets that all protectors had sealed before this one.
     position: usize,
     /// Upper bound on the time of the packet's salt.
     salt_time_max: WallTime,
-    /// Number of the secret that its sender uses, from 0. A reply may be under an earlier one.
+    /// Number of the cluster secret that the packet's sender uses, from 0. A reply may be sealed
+    /// under an earlier secret.
     secret: u32,
     wire: Bytes,
     passed_by: Vec<ProtectorId>,
 }
 
-/// Name of the key, salt and number of a packet: the start of its seal, without the flags.
+/// Identifies a sealed packet by its key name, salt and packet number. These are the first bytes of
+/// its seal, with the flags cleared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct PacketName([u8; 28]);
 
@@ -108,8 +115,8 @@ impl SealedPackets {
         ProtectorId(self.protectors.len() - 1)
     }
 
-    /// Records that the key file of a protector has taken so many steps of replacements. Three
-    /// steps replace one secret.
+    /// Records that the key file of a protector has gone through `steps` steps of key replacement.
+    /// Three steps replace one secret.
     pub fn has_keys_after(&mut self, protector: ProtectorId, steps: u32) {
         self.protectors[protector.0].steps = steps;
     }
@@ -138,11 +145,11 @@ impl SealedPackets {
     }
 
     /// Checks a packet that a protector has sealed at the time `now` on its clock. `plain` is the
-    /// packet without its seal, unless the protector has written it. `receiver` is set if there is
-    /// only one.
+    /// packet before sealing; `None` if the protector has created the packet itself. `receiver` is
+    /// set if the packet has only one receiver.
     ///
     /// # Errors
-    /// The packet repeats a number, or its body is readable.
+    /// The packet reuses a packet number, or its body is readable.
     pub fn sealed(
         &mut self,
         protector: ProtectorId,
@@ -177,19 +184,19 @@ impl SealedPackets {
         }
     }
 
-    /// Records the destination of a sealed packet. A reply or a challenge to a client has the
-    /// token for that address.
+    /// Records the destination of a sealed packet. If the packet is a reply or a challenge to a
+    /// client, its address token counts as issued for `to`.
     pub fn addressed(&mut self, wire: &[u8], to: Address) {
         if PacketName::of(wire).is_some_and(|name| name.has(&[Purpose::Answer])) {
             self.tokens.extend(token_of(wire).map(|token| (token, to.ip())));
         }
     }
 
-    /// Checks a packet that a protector has passed on to its process, in the form in which it has
-    /// arrived from the address `from`.
+    /// Checks a packet that a protector has accepted and passed on to its process. `wire` is the
+    /// packet as it arrived from the address `from`.
     ///
     /// # Errors
-    /// The protector had to refuse the packet.
+    /// The protector should have rejected the packet.
     pub fn passed(&mut self, id: ProtectorId, from: Address, wire: &[u8]) -> Result {
         let protector = &self.protectors[id.0];
         let broken = |what| Err(Violation::SealBroken { party: protector.party, what });

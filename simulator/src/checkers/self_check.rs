@@ -6,11 +6,11 @@ use hovercraft_core::applier::Applier;
 use super::{Result, Violation};
 use crate::flight::Party;
 
-/// Number of steps of a node or client between two checks, and of entries for an applier. A check
-/// reads all of the core's state, which would slow a swarm down if it came with every step.
+/// Interval between two self-checks: in steps for a node or client, in entries for an applier. A
+/// check reads all of the core's state, so running it at every step would slow the simulation down.
 pub const EVERY: u64 = 32;
 
-/// Lets the applier of `node` check itself.
+/// Runs the applier's check of its own invariants, for the applier of `node`.
 ///
 /// # Errors
 /// An invariant of the applier does not hold.
@@ -19,7 +19,8 @@ pub fn applier(node: NodeId, applier: &Applier) -> Result {
     judge(Party::Node(node.0), || applier.check().map_err(explain))
 }
 
-/// Decides when one node, client or network role checks itself.
+/// Counts the steps of one node, client or network role, and runs its invariant check at regular
+/// intervals.
 #[derive(Debug)]
 pub struct SelfCheck {
     party: Party,
@@ -45,7 +46,7 @@ impl SelfCheck {
     }
 }
 
-/// Lets a core of `party` check itself now.
+/// Runs `check`, the invariant check of a core of `party`, and turns a failure into a violation.
 ///
 /// # Errors
 /// `check` has found an invariant that does not hold.

@@ -21,23 +21,26 @@ use crate::check::executed::Action;
 /// Minimum expiry time that a client can choose.
 const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
 
-/// A cache that has always had this many free bytes has evicted no reply.
+/// If the reply cache has always had this many free bytes, it cannot have evicted a reply.
 const ROOM_MIN: usize = 16 << 20;
 
-/// All sessions after the last entry that any node has executed.
+/// A reference model of the session table: all sessions after the last entry that any node has
+/// executed.
 #[derive(Debug, Default)]
 pub struct SessionModel {
     executed: Place,
-    /// Log time.
+    /// Log time (the leader's timestamp in entries) after the last executed entry.
     time: Instant,
-    /// Expiry time of the cluster after the last entry.
+    /// The cluster's session expiry time after the last entry; `None` before the first entry.
     expiry: Option<Duration>,
     sessions: BTreeMap<u64, Session>,
     /// The version of the service in force.
     service: Arc<Descriptor>,
-    /// Whether the sessions are those of an earlier timeline, which the model does not know.
+    /// Whether the sessions were inherited from an earlier cluster by a restore or recovery. The
+    /// model does not know such sessions.
     is_inherited: bool,
-    /// The callbacks of the last entry. The first `expired` of them precede its timers.
+    /// The session callbacks that the last entry must cause. The first `expired` of them come
+    /// before the entry's timers.
     callbacks: Vec<Action>,
     expired: usize,
     /// Whether the cache may have evicted a reply.
@@ -46,16 +49,16 @@ pub struct SessionModel {
 
 #[derive(Debug)]
 struct Session {
-    /// The key of the client that has opened it.
+    /// Number of the key of the client that opened the session.
     owner: u32,
-    /// Address from which the client was last heard.
+    /// Address of the client in the last entry that used the session.
     address: Address,
     is_anonymous: bool,
     /// Whether the service has learnt of the session.
     is_announced: bool,
     /// Index and log time of the last entry that used the session.
     used: (LogIndex, Instant),
-    /// Time without use after which it expires, unless that of the cluster is shorter.
+    /// Idle time after which the session expires, unless the cluster's expiry time is shorter.
     expiry: Duration,
     first_unacked: u64,
     written: BTreeSet<u64>,
@@ -65,7 +68,9 @@ struct Session {
 }
 
 impl Session {
-    /// Returns the callback that tells the service of the session `id`, if that is due.
+    /// Marks the session `id` as known to the service, and returns the `SessionOpened` callback.
+    /// `None` if the service already knows it, or if the session is anonymous or its client is
+    /// incompatible.
     fn announce(&mut self, id: u64) -> Option<Action> {
         let is_due = !self.is_announced && !self.is_anonymous && !matches!(self.fit, Fit::Foreign(_));
         self.is_announced |= is_due;
@@ -85,15 +90,17 @@ impl SessionModel {
         Self { executed: (last, u8::MAX), is_inherited: true, ..Self::default() }
     }
 
-    /// Takes the version in force from the settings of a node, unless an entry has set one. In mode
-    /// `unreplicated` none ever does.
+    /// Initialises the service version in force from the settings of a node, unless an entry has
+    /// set a version. In mode `unreplicated` no entry ever does.
     pub fn start_with(&mut self, service: &Arc<Descriptor>) {
         if self.service.version() == 0 && service.version() == 0 {
             self.service = Arc::clone(service);
         }
     }
 
-    /// Judges the sessions of typed clients again, because the version `new` comes into force.
+    /// Checks again whether the typed client of each session is compatible with the service,
+    /// because the version `new` comes into force. Ends the sessions for which that cannot be
+    /// decided.
     fn change_version(&mut self, new: Arc<Descriptor>) {
         let former = std::mem::replace(&mut self.service, new);
         let (new, former_client) = (&self.service, former.client_hello());
@@ -240,10 +247,12 @@ impl SessionModel {
         }
     }
 
-    /// Checks the table that a node has after `entry`, the operation at `place`.
+    /// Compares the session table that a node has after `entry`, the operation at `place`, with the
+    /// model.
     ///
     /// # Errors
-    /// A session has ended too early or too late, or the table keeps other facts of it.
+    /// A session has ended too early or too late, or the table's record of it differs from the
+    /// model.
     pub fn compare(&mut self, place @ (index, _): Place, entry: &Entry, table: &SessionTable) -> Result {
         if !self.is_after(place) {
             return Ok(());
@@ -276,8 +285,8 @@ impl SessionModel {
         Ok(())
     }
 
-    /// Ends a session, because a client with the key `owner` opens another one: the least recently
-    /// used one of the keys that have the most.
+    /// Evicts one session to make room for a new one of the client key `owner`. The victim is the
+    /// least recently used session of the keys that have the most sessions.
     fn evict(&mut self, owner: u32) {
         let count = |of: u32| self.sessions.values().filter(|session| session.owner == of).count();
         let most = self.sessions.values().map(|session| count(session.owner)).max().unwrap_or_default();
@@ -296,12 +305,13 @@ impl SessionModel {
         });
     }
 
-    /// Returns whether the model knows the sessions, and has followed the operation at `place` last.
+    /// Returns whether the model knows the sessions, and the operation at `place` is the last that
+    /// it has processed.
     pub(super) fn is_after(&self, place: Place) -> bool {
         place == self.executed && !self.is_inherited
     }
 
-    /// Returns log time.
+    /// Returns the log time (the leader's timestamp in entries) after the last executed entry.
     pub(super) fn time(&self) -> Instant {
         self.time
     }

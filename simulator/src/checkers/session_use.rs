@@ -1,16 +1,17 @@
-//! A client uses its sessions as protocol.md §3.3, §5.8, §5.10 and §5.11 say.
+//! Checks that a client uses its sessions as protocol.md §3.3, §5.8, §5.10 and §5.11 say.
 //!
-//! - A session opens only with the reply to the client's latest request for one, and is left
+//! - A session opens only with the reply to the client's latest request for one, and is abandoned
 //!   after the status EXPIRED. An application that has chosen an expiry time learns of each end.
-//! - Each operation has a new seq within the window. The first unacknowledged seq passes each
-//!   operation that has ended, and no other.
-//! - A direct read is sent only while all operations that were given up are fenced.
-//! - A lease counts from the first copy of a request that was answered as ordered. The timer for
-//!   the next keep-alive, or for its repetition, is set.
+//! - Each operation has a new seq within the window. The first unacknowledged seq advances past
+//!   each operation that has ended, and past no other.
+//! - A direct read is sent only while all abandoned operations are fenced: the log has a higher
+//!   first unacknowledged seq.
+//! - A lease counts from the first copy of a request whose reply shows that it was ordered. The
+//!   timer for the next keep-alive, or for its retransmission, is set.
 //! - The client acknowledges exactly the messages that its application has taken.
 //!
 //! A client emits its packets before the completions that have preceded them. So the rules that
-//! connect both are checked when the client waits.
+//! connect both are checked when the client is idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,9 +34,11 @@ pub struct SessionUse {
     current: Option<u64>,
     /// Header and time of the first copy of the latest request for a session.
     opening: Option<(Header, Instant)>,
-    /// The same for the latest update, with the last message that it acknowledges.
+    /// The latest session update (keep-alive or acknowledgement): header and time of its first
+    /// copy, and the number of the last message that it acknowledges.
     update: Option<(Header, Instant, u64)>,
-    /// Whether a session has opened since the application has last learned of an end.
+    /// Whether a session has opened since the application last received `SessionEnded`. The
+    /// application must then be told when this session ends.
     owes_end: bool,
 }
 
@@ -44,24 +47,26 @@ struct Session {
     /// Seqs of the operations in flight.
     open: BTreeSet<u64>,
     highest: u64,
-    /// The highest seq and the first unacknowledged one when the client last waited.
+    /// The highest seq and the first unacknowledged seq when the client was last idle.
     before: (u64, u64),
     /// Highest first unacknowledged seq in any packet.
     stated: u64,
     /// Highest first unacknowledged seq that the log certainly has.
     fenced: u64,
-    /// Highest seq that was given up.
+    /// Highest seq of an operation that the client has abandoned without knowing its outcome.
     given_up: Option<u64>,
     /// The value of `given_up` at the latest direct read.
     read_after: Option<u64>,
-    /// Time of the first copy of the latest request that was answered as ordered.
+    /// Time at which the client first sent the latest request whose reply shows that it was ordered
+    /// in the log.
     used: Option<Instant>,
     has_expired: bool,
     /// Number of messages that the application has taken or missed since the session has opened.
     taken: u64,
     /// Whether `taken` may include events of earlier sessions.
     has_older_events: bool,
-    /// Last message in an update that was answered.
+    /// Number of the last message that the client has acknowledged in a session update which got a
+    /// reply.
     confirmed: u64,
 }
 
@@ -166,7 +171,7 @@ impl SessionUse {
     /// Checks the client `core`, which has no more outputs and waits from `now` until `at`.
     ///
     /// # Errors
-    /// The client has broken one of the rules above.
+    /// The client has broken one of the rules in the module documentation.
     pub fn waits(&mut self, now: Instant, at: Instant, core: &Client) -> Result {
         for (&id, session) in &self.sessions {
             let is_open = session.open.first().is_none_or(|first| session.stated <= *first);
@@ -200,8 +205,8 @@ impl SessionUse {
     }
 }
 
-/// Returns whether a request is a direct read. A client that gives all requests this policy cannot
-/// tell.
+/// Returns whether a request is a direct read (one without a log entry), which has the policy
+/// `Fixed`. Always false for a client that gives all requests this policy.
 fn is_direct(request: &Header, config: &ClientConfig) -> bool {
     request.policy == Policy::Fixed && config.policy != Some(Policy::Fixed)
 }

@@ -18,7 +18,7 @@ use r2p2::{Digest, Instant};
 
 use super::{Result, Violation, bound, self_check};
 
-/// The facts of the executed entries that snapshots must repeat.
+/// Facts about the executed entries, against which the metadata of snapshots is checked.
 #[derive(Debug)]
 pub struct Snapshots {
     limits: SessionlessDedupLimits,
@@ -27,10 +27,11 @@ pub struct Snapshots {
     /// Index of the first entry that a node has executed.
     first: Option<LogIndex>,
     memberships: BTreeMap<LogIndex, Membership>,
-    /// For each sessionless write: when a log had it first, and its first index among the executed
-    /// entries.
+    /// For each sessionless write: the time at which it first appeared in a log, and the index at
+    /// which it was first executed, if any.
     writes: BTreeMap<Digest, (Instant, Option<LogIndex>)>,
-    /// Ids of the snapshot to which the last chunk belongs, and of the other one before.
+    /// Ids of the last two different snapshots from which a chunk was read for a transfer, the
+    /// latest first.
     transferred: [Option<u64>; 2],
     interleavings: u64,
     /// The highest index of a state that each node has saved or received.
@@ -50,7 +51,7 @@ impl Snapshots {
         self.now = now;
     }
 
-    /// Forgets the memberships behind `index`, because a node continues alone from there.
+    /// Forgets the memberships after `index`, because a node continues alone from that index.
     pub fn continue_from(&mut self, index: LogIndex) {
         self.memberships.retain(|at, _| *at <= index);
     }
@@ -77,10 +78,10 @@ impl Snapshots {
         self.newest.entry(node).and_modify(|newest| *newest = index.max(*newest)).or_insert(index);
     }
 
-    /// Checks that a node may give up its intact tables, whose checkpoint has the index `own`.
+    /// Checks that a node may discard its intact tables, whose checkpoint has the index `own`.
     ///
     /// # Errors
-    /// No majority of its voters, without itself, has ever had a newer state.
+    /// The other voters that have ever had a newer state are not a majority.
     pub fn discards(&self, node: &Node, own: LogIndex) -> Result {
         let has_newer = |member: MemberId| member != node.me() && self.newest.get(&member.node()) > Some(&own);
         if node.membership().is_quorum(has_newer) {
@@ -91,7 +92,8 @@ impl Snapshots {
         Err(Violation::RuleBroken { rule, node: node.me().node(), what })
     }
 
-    /// Returns how often a chunk was read between two chunks of another snapshot.
+    /// Returns how often snapshot transfers have interleaved: a chunk of one snapshot was read
+    /// between two chunks of another.
     pub fn interleavings(&self) -> u64 {
         self.interleavings
     }
@@ -124,10 +126,11 @@ impl Snapshots {
         self.check_log(id, node.consensus().log(), applier)
     }
 
-    /// Checks what the `log` of a node says about the index of its `applier`.
+    /// Checks that the `log` of a node agrees with its `applier` at the last applied index.
     ///
     /// # Errors
-    /// The log has another membership, other settings or another time there.
+    /// The log has a different membership, different settings or a different log time at that
+    /// index.
     pub fn check_log(&self, node: NodeId, log: &Log, applier: &Applier) -> Result {
         let index = applier.applied();
         if !(log.first() - 1..=log.last()).contains(&index) {
@@ -189,7 +192,8 @@ fn is_sessionless_write(entry: &Entry) -> bool {
     entry.kind == EntryKind::Request && entry.request.session.is_none() && !entry.read_only
 }
 
-/// A part of a node that describes an index of the log.
+/// Context for a violation message: the node, the log index, and the part being checked (`holder`:
+/// applier, log or snapshot).
 #[derive(Clone, Copy)]
 struct Place {
     node: NodeId,

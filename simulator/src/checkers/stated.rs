@@ -1,6 +1,6 @@
-//! An entry states what its client has stated: where the reply goes, and which operations the
-//! client has given up (protocol.md §3.3). Nothing of that may get lost or change on the way to the
-//! leader, which may be a detour over other nodes.
+//! Checks that an entry has what its client has sent: where the reply goes, and which operations
+//! the client has abandoned (protocol.md §3.3). None of that may get lost or change on the way to
+//! the leader, which may be a detour over other nodes.
 //!
 //! A direct read has no entry. Its node must commit an entry that was not committed anywhere when
 //! the client sent the read (§5.8). The history shows a mistake here only if a write to the same
@@ -16,12 +16,14 @@ use super::recent::Recent;
 use super::{HISTORY_MAX, Result, Violation};
 use crate::bundles;
 
-/// The statements of all clients about each operation of a session.
+/// What clients have sent for each operation of a session, for comparison with the entries that
+/// nodes execute.
 #[derive(Debug, Default)]
 pub struct Stated {
     operations: Recent<(u64, u64), Statement, HISTORY_MAX>,
-    /// Further sources of the copies of a request, behind NAT, with its session and its rid. The seal
-    /// of such a copy hides all operations of a bundle but the first.
+    /// Further source addresses of a request's copies, as behind NAT: (session id, rid, address).
+    /// The key has the rid and not the seq, because encryption hides all operations of a bundle but
+    /// the first.
     translated: Recent<(u64, u16, Address), (), HISTORY_MAX>,
     /// Highest index that any node has executed.
     applied: LogIndex,
@@ -31,7 +33,7 @@ pub struct Stated {
     replaced: Vec<u64>,
 }
 
-/// Statement of a client about an operation, in all copies of its request.
+/// What a client has sent for one operation, over all copies of its request.
 #[derive(Clone, Debug)]
 struct Statement {
     from: Address,
@@ -45,7 +47,8 @@ struct Statement {
 }
 
 impl Stated {
-    /// Returns the checker for the cluster that replaces this one, which has the id `cluster`.
+    /// Returns the checker for the next cluster. `cluster` is the id of the current cluster, which
+    /// is being replaced.
     #[must_use]
     pub fn successor(&self, cluster: ClusterId) -> Self {
         Self { replaced: self.replaced.iter().copied().chain([cluster.0]).collect(), ..Self::default() }
@@ -76,8 +79,9 @@ impl Stated {
         }
     }
 
-    /// Records that an attacker sends a recorded packet from the address `from`. If he has brought the
-    /// token of that address to the client, no node can tell him from a NAT. Module `sealed` checks that.
+    /// Records that an attacker replays a recorded packet from the address `from`. If the attacker
+    /// has passed that address's token to the client, no node can tell it from a NAT. Module
+    /// `sealed` checks that.
     pub fn replayed(&mut self, from: Address, packet: &Bytes) {
         let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else { return };
         let session = header.extensions.session.filter(|_| header.kind == MessageType::Request);
@@ -91,7 +95,8 @@ impl Stated {
         self.newest = self.newest.max((term, index));
     }
 
-    /// Checks a direct read that a node executes behind the entry at `index`, whose term it may know.
+    /// Checks a direct read (one without a log entry) that a node executes after the entry at
+    /// `index`. `term` is the term of that entry, if known.
     ///
     /// # Errors
     /// That entry is older than the read. The reply is stale only if a write was acknowledged in

@@ -18,7 +18,7 @@ use super::{Result, Violation};
 /// Maximum number of terms for which a node's votes are remembered.
 const TERMS_MAX: usize = 4096;
 
-/// Promises of every node.
+/// The current term and the past votes of every member.
 #[derive(Debug, Default)]
 pub struct Votes {
     nodes: BTreeMap<MemberId, Promised>,

@@ -1,17 +1,17 @@
-//! At most P entries of the group are announced and not applied (protocol.md §6.5). Entries that a
-//! leader inherited do not count, because it did not announce them. Neither do entries that are no
-//! requests: they are few and no client waits for them.
+//! Checks that at most P entries (the leader's window) are proposed and not yet applied
+//! (protocol.md §6.5). Entries that a leader inherited do not count, because it did not propose
+//! them. Neither do entries that are not requests: they are few and no client waits for them.
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::{Result, Violation};
 
-/// Checks the window of a leader. It announced its first entry at `first` (0: none yet) and has
-/// applied up to `applied`; its log ends at `last`. `is_request` returns whether the entry at an
-/// index is a request.
+/// Checks the number of requests that a leader has proposed but not applied. It proposed its first
+/// request at `first` (0: none yet) and has applied up to `applied`; its log ends at `last`.
+/// `is_request` returns whether the entry at an index is a request.
 ///
 /// # Errors
-/// More than `limit` (P) entries are announced and not applied.
+/// There are more than `limit` (the window P) of these requests.
 pub fn check(
     leader: NodeId,
     term: Term,

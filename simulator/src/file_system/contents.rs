@@ -16,7 +16,7 @@ const SECTOR: usize = 512;
 /// The contents of a file. See the [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
-    /// The system's copy, which readers see.
+    /// The file's bytes in the simulated page cache, which readers see.
     cached: Vec<u8>,
     /// The bytes on the disk. They are never longer than `cached`.
     durable: Vec<u8>,
@@ -72,7 +72,8 @@ impl Contents {
         self.sync();
     }
 
-    /// Drops the system's copy of the clean pages that end within `offsets`.
+    /// Drops the clean pages that end within `offsets` from the page cache, so that readers see
+    /// what is on the disk.
     pub(super) fn drop_cache(&mut self, offsets: Range<usize>) {
         for page in offsets.start / PAGE..(offsets.end / PAGE).min(self.durable.len().div_ceil(PAGE)) {
             if !self.dirty.contains(&page) {
@@ -127,7 +128,7 @@ impl Contents {
         }
     }
 
-    /// Copies those of the `offsets` to the disk that the file has.
+    /// Copies the bytes at `offsets` from the page cache to the disk, up to the end of the file.
     fn write_back(&mut self, offsets: Range<usize>) {
         let offsets = offsets.start..offsets.end.min(self.cached.len());
         if !offsets.is_empty() {
@@ -157,7 +158,8 @@ impl Values {
         self.durable.extend(self.unsynced.drain(..).flatten());
     }
 
-    /// A database writes a log, so a prefix of the changes survives.
+    /// Simulates a power loss. A database writes a log, so at most a prefix of the unsynced changes
+    /// survives.
     pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
         self.unsynced.truncate(if loss == Loss::Random { rng.random_range(0..=self.unsynced.len()) } else { 0 });
         self.sync();

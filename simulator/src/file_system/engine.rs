@@ -17,11 +17,12 @@ use hovercraft_storage::file_system::{Access, File, Files};
 use hovercraft_storage::tables::TableFiles;
 
 const HEADER_LEN: usize = 16;
-/// Stands in place of a length, for a deleted key, or for the key of a list of all tables.
+/// Marker that is encoded in place of a length. As the length of a value it means a deleted key. As
+/// the length of a key it means that the value lists all tables.
 const NONE: u32 = u32::MAX;
 
-/// Lets the next lookup in an engine of one disk fail, as a bad sector does. Checkers read whole
-/// tables, so scans are spared.
+/// A switch that makes the next lookup in a table engine on one disk fail, as a bad sector does.
+/// Scans never fail, because checkers read whole tables.
 #[derive(Clone, Debug, Default)]
 pub struct ReadFault(Arc<AtomicBool>);
 
@@ -138,7 +139,8 @@ impl Engine for SimulatedEngine {
         is_intact.then_some(true).ok_or_else(|| StorageError::Damaged("it does not match its checksum".to_owned()))
     }
 
-    /// The simulator executes the services' code for reading ahead whenever it can.
+    /// Always returns true, so that the simulator exercises the services' prefetch code as often as
+    /// possible.
     fn is_cold(&self) -> bool {
         true
     }

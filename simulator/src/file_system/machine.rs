@@ -43,7 +43,8 @@ impl Shared {
         Box::new(Spawned { shared: self.clone(), job })
     }
 
-    /// Runs the oldest background job, unless it has run. Returns whether there was one.
+    /// Runs the oldest queued background job, unless it has already run. Returns false if the queue
+    /// was empty.
     pub(super) fn run_next_job(&self) -> bool {
         let Some(job) = self.lock().jobs.pop_front() else { return false };
         job.upgrade().inspect(|job| self.run(job));
@@ -58,7 +59,7 @@ impl Shared {
     }
 }
 
-/// A background job, until it begins.
+/// A background job that has not begun; `None` once it has.
 type Job = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
 struct Spawned {
@@ -82,7 +83,7 @@ impl Background for Spawned {
     }
 }
 
-/// The kind of a change, which decides the faults that it meets.
+/// The kind of a file system change, which determines the faults that can affect it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     /// A new file or directory, or a write that needs a new page.
@@ -91,20 +92,23 @@ pub(super) enum Change {
     Overwrite,
     /// A sync of a file.
     SyncFile,
-    /// A renaming, a removal, or another sync.
+    /// A rename, a removal, or a sync of a directory or database.
     Other,
 }
 
+/// The state of one simulated disk: its files, its faults, and what the current process has open.
 /// See the [module](self).
 #[derive(Debug)]
 pub(super) struct Machine {
     tree: Tree,
     rng: SmallRng,
     fault: Option<Fault>,
-    /// The size of the disk, and the bytes that its files may have.
+    /// The size that the disk reports, and how much of it files may use, both in bytes. `None` if
+    /// it reports no size.
     size: Option<(u64, u64)>,
     trap: Option<(Trap, u32)>,
-    /// Number of changes that pass before `watched` is taken.
+    /// Number of further changes after which the file tree is copied into `watched`. `None` if no
+    /// copy is wanted.
     watch: Option<u32>,
     watched: Option<Tree>,
     /// Number of the current process.
@@ -115,7 +119,8 @@ pub(super) struct Machine {
     locks: BTreeMap<Inode, Weak<()>>,
     /// The background jobs. Their owners keep them alive, because a job has a handle of the machine.
     jobs: VecDeque<Weak<Job>>,
-    /// Whether a background job runs. No other one interrupts it, because that one may wait for it.
+    /// Whether a background job is running. No other job may interrupt it, because that job might
+    /// wait for the interrupted one.
     is_in_job: bool,
 }
 
@@ -207,7 +212,8 @@ impl Machine {
         }
     }
 
-    /// Lets a change of `process` pass the trap and the fault, or returns its error.
+    /// Decides whether a change by `process` succeeds. Returns the error of the one-time trap or
+    /// the lasting fault that affects it.
     pub(super) fn admit(&mut self, process: u64, change: Change) -> io::Result<()> {
         self.check_alive(process)?;
         if self.watch == Some(0) {
@@ -256,7 +262,7 @@ impl Machine {
         admitted
     }
 
-    /// Draws whether something happens that has the chance of one in `n`.
+    /// Returns true with a probability of one in `n`.
     pub(super) fn happens(&mut self, n: u32) -> bool {
         self.rng.random_ratio(1, n)
     }

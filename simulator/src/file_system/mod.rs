@@ -33,9 +33,10 @@ use process::Process;
 /// The part of the unsynced changes that a power loss destroys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Loss {
-    /// All that the system has not written of its own accord.
+    /// All unsynced changes are lost, except those that the operating system has already written
+    /// back.
     Everything,
-    /// A random part.
+    /// A random part of the unsynced changes is lost.
     Random,
 }
 
@@ -50,7 +51,7 @@ pub enum Fault {
     Broken,
 }
 
-/// An event that strikes one change of the files. Syncs count as changes.
+/// A one-time fault that affects a single change of the files. Syncs count as changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trap {
     /// The process dies. This call and all its later ones fail.
@@ -83,15 +84,15 @@ impl SimulatedDisk {
         Self(self.0.lock().copy(seed))
     }
 
-    /// Runs `work`. If it makes more than so many `changes`, also returns a [copy](Self::copy) of the
-    /// disk from the moment before the next one.
+    /// Runs `work`. If it makes more than `changes` changes, also returns a [copy](Self::copy) of
+    /// the disk from just before the next change.
     pub fn copy_during<T>(&self, changes: u32, seed: u64, work: impl FnOnce() -> T) -> (T, Option<Self>) {
         self.0.lock().watch(changes);
         let result = work();
         (result, self.0.lock().take_watched(seed).map(Self))
     }
 
-    /// Ends the current process, and removes the trap.
+    /// Ends the current process, and removes any pending `Trap`.
     pub fn end_process(&self) {
         self.0.lock().end_process();
     }
@@ -101,7 +102,7 @@ impl SimulatedDisk {
         self.0.lock().lose_power(loss);
     }
 
-    /// Makes all changes safe, as the system does of its own accord after a while.
+    /// Makes all changes durable, as the operating system does by itself after a while.
     pub fn write_back(&self) {
         self.0.lock().tree().write_back();
     }
@@ -111,12 +112,13 @@ impl SimulatedDisk {
         self.0.lock().set_fault(fault);
     }
 
-    /// Sets a trap that lets this many changes pass first, or removes the trap.
+    /// Sets a trap (a one-time fault), with the number of changes that succeed before it fires.
+    /// `None` removes the trap.
     pub fn set_trap(&self, trap: Option<(Trap, u32)>) {
         self.0.lock().set_trap(trap);
     }
 
-    /// Whether a trap is set and has not struck yet.
+    /// Whether a trap (a one-time fault) is set and has not fired yet.
     pub fn has_trap(&self) -> bool {
         self.0.lock().has_trap()
     }
@@ -131,13 +133,13 @@ impl SimulatedDisk {
         self.0.lock().tree().all_contents().map(|file| file.bytes().len() as u64).sum()
     }
 
-    /// Length in bytes of each file whose name is `wanted`.
+    /// Returns the length in bytes of each file for whose name `wanted` returns true.
     pub fn sizes(&self, wanted: impl Fn(&str) -> bool) -> Vec<u64> {
         self.0.lock().tree().sizes().filter(|(name, _)| wanted(name)).map(|(_, len)| len).collect()
     }
 
-    /// Lets the file system report this `size`, of which its files may have `usable` bytes. No write
-    /// fails for that. Without a call, it reports no size.
+    /// Makes the file system report this `size`, of which its files may use `usable` bytes. Writes
+    /// beyond that still succeed. By default the file system reports no size.
     pub fn set_size(&self, size: u64, usable: u64) {
         self.0.lock().set_size(size, usable);
     }
@@ -169,7 +171,8 @@ impl SimulatedDisk {
         _ = tree.find(path).and_then(|inode| tree.contents(inode)).map(|file| file.spoil(at as usize));
     }
 
-    /// Makes the flipped bits of a file its contents, which [`Self::undo_flips`] leaves as they are.
+    /// Makes the flipped bits of a file permanent, so that [`Self::undo_flips`] does not restore
+    /// them.
     pub fn keep_flips(&self, path: &Path) {
         let mut machine = self.0.lock();
         let tree = machine.tree();

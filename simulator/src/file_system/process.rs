@@ -107,7 +107,7 @@ impl FileSystem for Process {
         converted(self.change(Change::Other, |machine| machine.tree().sync_directory(path).map(|()| machine.free())))
     }
 
-    /// A simulated machine has no other users.
+    /// Always succeeds, because a simulated machine has no other users.
     fn check_trusted(&self, _: &Path) -> Result<(), StorageError> {
         Ok(())
     }
@@ -188,7 +188,8 @@ impl File for Handle {
         _ = self.process.read(|machine| machine.tree().contents(self.inode).map(|file| file.drop_cache(offsets)));
     }
 
-    /// There is no clock here, so chance decides. A window is out of scale with a small disk.
+    /// Decides at random whether to write through a mapped window, because there is no clock here.
+    /// Returns false if the disk has a size, because a window is too large for a small disk.
     fn is_window_worthwhile(&mut self, _: u64) -> bool {
         let mut machine = self.process.shared.lock();
         machine.happens(16) && machine.room().is_none()
@@ -216,7 +217,7 @@ impl Database for Handle {
     }
 }
 
-/// A window that never expires.
+/// A simulated memory-mapped write window of a file. It never expires.
 #[derive(Debug)]
 struct SimulatedWindow {
     file: Handle,
@@ -229,7 +230,8 @@ impl Window for SimulatedWindow {
         self.until.saturating_sub(at)
     }
 
-    /// A crash may cut the copy after any byte.
+    /// Writes `record` and `marker` at the offset `at`, and returns whether that succeeded. A crash
+    /// may cut the write after any byte.
     fn write(&mut self, at: u64, record: &[u8], marker: &[u8]) -> bool {
         let bytes = [record, marker].concat();
         bytes.len() as u64 <= self.room_from(at) && self.file.write(&bytes, at, 1).is_ok()

@@ -1,4 +1,5 @@
-//! The names of a simulated file system: those that processes see, and those that the disk has.
+//! The directory entries of a simulated file system: those that processes see, and those that are
+//! durable on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -34,7 +35,8 @@ struct Change {
 }
 
 impl Change {
-    /// Changes `names`, unless they lack the earlier change on which this one builds.
+    /// Applies this change to `names`. Does nothing if `names` lacks the earlier change on which
+    /// this one depends.
     fn apply(&self, names: &mut BTreeMap<Name, Inode>) {
         if let Some(from) = &self.from {
             if names.get(from) != Some(&self.inode) {
@@ -124,7 +126,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Makes the changes in a directory safe, and the earlier changes on which they build.
+    /// Makes the changes in a directory durable, together with the earlier changes on which they
+    /// depend.
     pub(super) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
         let (directory, mut needed) = (self.directory(path)?, BTreeSet::new());
         let (mut safe, rest): (Vec<Change>, Vec<Change>) = self.unsynced.drain(..).rev().partition(|change| {
@@ -156,7 +159,7 @@ impl Tree {
         }
     }
 
-    /// Makes all changes safe.
+    /// Makes all changes to names and contents durable.
     pub(super) fn write_back(&mut self) {
         self.unsynced.drain(..).for_each(|change| change.apply(&mut self.durable));
         for item in self.items.values_mut() {

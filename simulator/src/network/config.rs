@@ -12,7 +12,7 @@ pub struct NetworkConfig {
     pub latency: Latency,
     /// Share of datagrams that take [`spike`](Self::spike) longer.
     pub spikes: f64,
-    /// See [`spikes`](Self::spikes).
+    /// Extra latency of the datagrams that [`spikes`](Self::spikes) selects.
     pub spike: Duration,
     /// Whether datagrams from one host to another arrive in the order in which they were sent.
     /// Datagrams chosen by [`reorder`](Self::reorder) and copies are exceptions. If not set, each
@@ -21,7 +21,7 @@ pub struct NetworkConfig {
     /// Share of datagrams that may be overtaken. They take up to [`reorder_by`](Self::reorder_by)
     /// longer, without delaying later datagrams.
     pub reorder: f64,
-    /// See [`reorder`](Self::reorder).
+    /// Maximum extra latency of the datagrams that [`reorder`](Self::reorder) selects.
     pub reorder_by: Duration,
     /// Share of datagrams that are lost, decided separately for each receiver of a multicast.
     pub loss: f64,

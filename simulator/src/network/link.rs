@@ -25,7 +25,8 @@ impl Link {
     }
 }
 
-/// Returns the transmission time of so many bytes, rounded up to a nanosecond.
+/// Returns the transmission time of `len` bytes at `bandwidth` bits per second, rounded up to a
+/// nanosecond.
 fn time_of(len: usize, bandwidth: u64) -> Duration {
     let bits = len as u128 * 8;
     let nanos = (bits * 1_000_000_000).div_ceil(u128::from(bandwidth.max(1)));

@@ -44,8 +44,8 @@ pub struct Network {
     last: BTreeMap<(usize, usize), Instant>,
 }
 
-/// A random generator for each kind of decision. If a configuration does without one of them, all
-/// others stay the same.
+/// A separate random generator for each kind of network decision. So disabling one kind in the
+/// configuration does not change the others.
 #[derive(Debug)]
 struct Randomness {
     loss: SmallRng,
@@ -58,16 +58,17 @@ struct Randomness {
 /// Result of a datagram's way across the network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Crossing {
-    /// Whether it is lost at random.
+    /// Whether the datagram is lost at random.
     pub lost: bool,
-    /// Time at which it reaches the receiver's link, if it is not lost.
+    /// Time at which the datagram reaches the receiver's link, if it is not lost.
     pub at: Instant,
-    /// Time at which a copy reaches the receiver's link, if there is one.
+    /// Time at which a duplicate of the datagram reaches the receiver's link; `None` if there is no
+    /// duplicate.
     pub copy_at: Option<Instant>,
 }
 
 impl Network {
-    /// Creates a network of so many hosts. All randomness comes from `seed`.
+    /// Creates a network of `hosts` hosts. All randomness comes from `seed`.
     pub fn new(seed: u64, hosts: usize, config: NetworkConfig) -> Self {
         Self {
             config,

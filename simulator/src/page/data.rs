@@ -19,7 +19,7 @@ use crate::event::EventKind;
 use crate::flight::Party;
 use crate::recording::{Datagram, Moment, Operation, Recording, outcome_name};
 
-/// Names of the fates, in the order in which the page lists them.
+/// Names of the possible outcomes of a datagram, in the order in which the page lists them.
 const FATES: [&str; 6] = ["delivered", "lost", "cut off", "no receiver", "overflowed", "in flight"];
 
 pub(super) fn of(recording: &Recording, about: &About) -> Value {
@@ -87,7 +87,7 @@ fn kinds(recording: &Recording) -> BTreeMap<&'static str, usize> {
     kinds
 }
 
-/// For each datagram the number of its description, and the descriptions by number.
+/// Returns for each datagram the index of its description, and the list of distinct descriptions.
 fn texts(recording: &Recording) -> (Vec<usize>, Vec<String>) {
     let mut known: BTreeMap<String, usize> = BTreeMap::new();
     let mut texts = Vec::new();
@@ -179,9 +179,9 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
         .collect()
 }
 
-/// For each operation the session and seq under which it travels. They are those of the client's
-/// first request with that body which no earlier operation has claimed. Empty if there is no such
-/// request, and for clients without sessions.
+/// Returns for each operation its session and seq as text. They come from the client's first
+/// request with that body which no earlier operation has claimed. The text is empty if there is no
+/// such request, and for clients without sessions.
 fn keys(recording: &Recording) -> Vec<String> {
     let mut requests: BTreeMap<usize, Vec<(_, _, _)>> = BTreeMap::new();
     for datagram in recording.datagrams() {

@@ -11,7 +11,7 @@ use crate::flight::Party;
 pub struct Datagram {
     /// Number of the datagram in the run, from 1. Copies are counted too.
     pub id: u64,
-    /// Time at which it was sent.
+    /// Time at which the datagram was sent.
     pub sent: Instant,
     /// Sender.
     pub from: Party,
@@ -21,35 +21,35 @@ pub struct Datagram {
     pub source: Address,
     /// Destination address. For a multicast this is the receiver's own address.
     pub destination: Address,
-    /// Whether it was sent to a group.
+    /// Whether the datagram was sent by unicast or to a multicast group.
     pub via: Via,
     /// Kind of the datagram; see [`Flight::what`](crate::Flight::what).
     pub kind: &'static str,
-    /// UDP payload as it travels, but without a seal.
+    /// The UDP payload in plaintext, without its seal (encryption and authentication).
     pub packet: Bytes,
     /// Whether one bit was flipped on the way.
     pub corrupted: bool,
     /// For a copy that the network made: the id of the original.
     pub copy_of: Option<u64>,
-    /// Whether it was delivered, and if not, why.
+    /// Whether the datagram was delivered, and if not, why.
     pub fate: Fate,
 }
 
-/// The end of a datagram's way, with its time.
+/// The outcome of a datagram: delivered or lost, and when.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fate {
     /// Undecided when the recording ended. This includes datagrams in the socket of a process that
     /// is paused or that died before it read them.
     InFlight,
-    /// The receiver read it.
+    /// The receiver has read the datagram.
     Delivered(Instant),
     /// Lost by chance.
     Lost(Instant),
     /// Dropped by a rule or a partition.
     Cut(Instant),
-    /// It arrived at an address where no process runs.
+    /// The datagram arrived at an address where no process runs.
     Unheard(Instant),
-    /// It arrived at a full socket or queue.
+    /// The datagram was dropped at a full socket or queue.
     Overflowed(Instant),
 }
 

@@ -65,11 +65,11 @@ pub struct Recording {
 /// Number of records that were dropped because a limit was reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LeftOut {
-    /// Datagrams.
+    /// Number of datagrams that were dropped from the recording.
     pub datagrams: u64,
-    /// Moments.
+    /// Number of events (`Moment`s) that were dropped from the recording.
     pub moments: u64,
-    /// Operations.
+    /// Number of operations that were dropped from the recording.
     pub operations: u64,
 }
 
@@ -95,7 +95,8 @@ impl Recording {
         self.datagrams.iter()
     }
 
-    /// All other events, in the order in which they happened.
+    /// Returns the events that are not about datagrams or operations, in the order in which they
+    /// happened.
     pub fn moments(&self) -> impl Iterator<Item = &Moment> {
         self.moments.iter()
     }
@@ -175,8 +176,8 @@ impl Recording {
         }
     }
 
-    /// Adds a blocked pair to the last event if that event is a pair blocked at the same time. So a
-    /// partition is one event. Returns false if the last event is another one.
+    /// Merges a blocked pair into the last event, if that event blocks a pair at the same time. A
+    /// whole partition thus becomes one event. Returns whether the pair was merged.
     fn blocked_more(&mut self, at: Instant, from: Party, to: Party) -> bool {
         const TOLD: usize = 60;
         match self.moments.back_mut() {
@@ -238,7 +239,8 @@ fn make_room<T>(kept: &mut VecDeque<T>, most: usize) -> bool {
     kept.len() >= most.max(1) && kept.pop_front().is_some()
 }
 
-/// Shows the beginning of the bytes in hexadecimal, for services that describe nothing.
+/// Formats the first bytes in hexadecimal. This is the default for services that cannot describe
+/// their requests and replies.
 fn hexadecimal(bytes: &[u8]) -> String {
     const SHOWN: usize = 16;
     let mut text: String = bytes.iter().take(SHOWN).map(|byte| format!("{byte:02x}")).collect();

@@ -11,7 +11,7 @@ pub struct Operation {
     pub client: usize,
     /// The client's handle for the operation.
     pub ticket: Ticket,
-    /// Whether the client considers it a read or a write.
+    /// Whether the client considers the operation a read or a write.
     pub kind: Kind,
     /// Request body.
     pub body: Bytes,

@@ -1,5 +1,6 @@
-//! Swarms inside a test: runs on all processors, a smaller run with the same failure, and a page
-//! that shows it.
+//! Runs a swarm (many simulated runs with random seeds) inside a test, on all processors. After a
+//! failure it searches for a smaller run that fails in the same way, and writes an HTML page that
+//! shows it.
 //!
 //! Only this module does I/O. It exists with the feature `shell`.
 
@@ -19,19 +20,20 @@ use crate::page::{About, page};
 use crate::swarm::shrink::{Shrunk, run_again, shrink_simulation};
 use crate::swarm::{Case, Report, Verdict};
 
-/// Environment variable with a run that [`Check::runs`](crate::check::Check::runs) executes instead of a swarm.
+/// Name of the environment variable that makes [`Check::runs`](crate::check::Check::runs) replay
+/// one given run, instead of executing many random ones.
 const REPLAY: &str = "HOVERCRAFT_REPLAY";
 
-/// Maximum time for the search for a smaller run.
+/// Maximum time spent on the search for a smaller run with the same failure.
 const SHRINK_TIME: Duration = Duration::from_secs(60);
 
-/// Maximum number of runs in that search.
+/// Maximum number of runs in the search for a smaller run with the same failure.
 const SHRINK_RUNS: u64 = 2_000;
 
-/// Number of datagrams in a page, such that a browser still draws it smoothly.
+/// Maximum number of datagrams on a diagram page. A browser still draws that many smoothly.
 const DATAGRAMS_MAX: usize = 50_000;
 
-/// Number of last events in the message of a replay.
+/// Number of final events that are printed when a run is replayed.
 const EVENTS_SHOWN: usize = 30;
 
 /// Executes `count` runs of the swarm with this seed, or the one run in [`REPLAY`].
@@ -50,7 +52,8 @@ pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
     }
 }
 
-/// Executes `count` runs of the swarm with this seed, and returns the first failed one, reduced.
+/// Executes `count` runs whose seeds derive from the seed `swarm`. Returns the first failure,
+/// together with the smallest run found that fails in the same way.
 pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Failure> {
     let (number, report) = first_failure(simulation, swarm, count)?;
     let case = Case::of(report.seed);
@@ -65,7 +68,7 @@ pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Fa
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Failure {
-    /// Number of runs up to the failed one.
+    /// Number of runs up to and including the failed one.
     pub runs: u64,
     /// Report of the failed run.
     #[doc(hidden)]
@@ -102,7 +105,8 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Describes a failure. The service's author need not know whose rules it breaks.
+/// Describes a failure. For a safety violation it gives only the violation's text, because the
+/// service's author does not need its category.
 fn reason(verdict: &Verdict) -> String {
     match verdict {
         Verdict::Safety(violation) => violation.to_string(),
@@ -117,7 +121,8 @@ fn write_log(f: &mut impl fmt::Write, report: &Report) -> fmt::Result {
     report.log.iter().try_for_each(|line| writeln!(f, "  {line}"))
 }
 
-/// Returns the failed run of a swarm with the lowest number, and its number.
+/// Executes up to `count` runs of a swarm in parallel. Returns the number and the report of the
+/// failed run with the lowest number.
 fn first_failure(simulation: &Simulation, swarm: u64, count: u64) -> Option<(u64, Report)> {
     let next = AtomicU64::new(0);
     // Runs from this number on need not be executed.
@@ -177,7 +182,8 @@ fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<P
     write(&page(&recording?, &About::of(simulation, case, &report, replay_command(simulation, case))))
 }
 
-/// Writes a page into the target directory of the test, or else into that for temporary files.
+/// Writes an HTML page into the test's target directory, or else into the directory for temporary
+/// files. Returns its path, or `None` on failure.
 fn write(page: &str) -> Option<PathBuf> {
     let program = std::env::current_exe().ok();
     let target = program.as_deref().and_then(|program| {

@@ -15,14 +15,14 @@ use super::terminal::{Purpose, Terminal, UNLIMITED};
 use crate::World;
 use crate::checkers::Violation;
 
-/// Share of the backups that name their node.
+/// Share of the backups that are taken from an explicitly named node instead of the leader.
 const FROM_ANY_NODE: f64 = 0.2;
 
 /// The scheduled backups of a run.
 #[derive(Debug)]
 pub(super) struct Backups {
     terminal: Terminal<Result<(Copied, MemorySnapshotStore), BackupError>>,
-    /// The last entry that the running backup must have.
+    /// Index of the last entry that the running backup must contain.
     promised: LogIndex,
 }
 
@@ -50,7 +50,7 @@ impl Backups {
         });
     }
 
-    /// Gives the running backup up.
+    /// Aborts the running backup.
     pub(super) fn interrupt(&mut self, world: &mut World) {
         self.terminal.interrupt(world);
     }
@@ -60,7 +60,7 @@ impl Backups {
         self.terminal.is_busy().then(|| "a backup is not finished".to_owned())
     }
 
-    /// Lets the running backup go on, and checks it when it is complete.
+    /// Polls the running backup, and checks it when it is complete.
     pub(super) fn act(&mut self, world: &mut World) {
         let what = match self.terminal.poll(world) {
             None => return,
@@ -79,7 +79,8 @@ impl Backups {
     }
 }
 
-/// Returns whether faults can make a backup fail in this way. The operator then repeats it.
+/// Returns whether injected faults can explain this backup error. The operator then retries the
+/// backup.
 pub fn is_exempt(error: &BackupError) -> bool {
     matches!(
         error,

@@ -20,9 +20,10 @@ use crate::world::{Sent, Traffic};
 /// Factor by which the traffic may exceed that of the normal case. Timers are not exact, and a
 /// timeout may end just before the reply arrives.
 const SLACK: f64 = 1.25;
-/// Interval at which nodes state their hashes, and announce themselves to a gateway or router.
+/// Interval at which nodes send their state hashes, and announce themselves to a gateway or router.
 pub(super) const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
-/// Shortest interval at which a node asks another one for the members, or introduces itself.
+/// Shortest interval at which a node asks another node for the membership, or introduces its
+/// process.
 const ASKED_EVERY: Duration = Duration::from_millis(100);
 /// Shortest interval at which a client probes its paths to the nodes.
 const PROBED_EVERY: Duration = Duration::from_millis(400);
@@ -33,9 +34,10 @@ const SHORT_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 12 * 8;
 /// Bytes that a list of the members, or of their acknowledgements, has for each of them.
 const MEMBER_LEN: usize = 64;
 
-/// Length of the time in which an idle cluster is measured, in ticks.
+/// Duration of one measurement of an idle cluster, in ticks.
 const IDLE_TICKS: u32 = 50;
-/// Time within which a cluster must come to rest. A follower may wait 7 s for a snapshot.
+/// Time within which a cluster's traffic must fall to the idle level. A follower may wait 7 s for a
+/// snapshot.
 const REST_WITHIN: Duration = Duration::from_secs(8);
 
 /// Runs a world without any operation, until its traffic is that of an idle cluster.
@@ -59,7 +61,8 @@ pub(super) fn come_to_rest(world: &mut World, is_impaired: bool) -> checkers::Re
 /// The lengths of the request and the reply of an operation, in bytes.
 pub type Lengths = (usize, usize);
 
-/// The counts at the start of a measurement.
+/// Measures the traffic of a simulated cluster against a budget. It holds the counts from the start
+/// of the measurement.
 pub struct Meter {
     since: Instant,
     sent: Sent,
@@ -68,7 +71,7 @@ pub struct Meter {
     messages: u64,
     /// Number of probes that each client has sent.
     probes: Vec<u64>,
-    /// The operations that were passed to [`Self::allow_forward_ids`].
+    /// Request and reply lengths of the operations that were passed to [`Self::allow_forward_ids`].
     by_forward_ids: Vec<Lengths>,
 }
 
@@ -80,8 +83,8 @@ impl Meter {
         Self { since: world.now(), sent, traffic, last, messages, probes, by_forward_ids: Vec::new() }
     }
 
-    /// Adds the traffic of an operation that the log needs, but that its client sends to one node
-    /// only.
+    /// Extends the budget for an operation that must be ordered in the log, but that its client
+    /// sends to one node only. The other nodes must then fetch its body.
     pub(super) fn allow_forward_ids(&mut self, lengths: Lengths) {
         self.by_forward_ids.push(lengths);
     }
@@ -92,11 +95,12 @@ impl Meter {
         Sent { datagrams: now.datagrams - self.sent.datagrams, bytes: now.bytes - self.sent.bytes }
     }
 
-    /// Checks the traffic since the start, in which clients have executed these `operations`. `what`
-    /// names the cluster in a violation. For `is_impaired` see `come_to_rest`.
+    /// Checks the traffic since the start, during which clients have executed these `operations`.
+    /// `what` names the cluster in a violation. `is_impaired` says that a fault lasts, so that any
+    /// follower may need unicast copies.
     ///
     /// # Errors
-    /// The processes have sent more datagrams or more bytes than that needs.
+    /// The processes have sent more datagrams or more bytes than the budget allows.
     pub fn check(&self, world: &World, what: &str, operations: &[Lengths], is_impaired: bool) -> checkers::Result {
         // A client without operations must not probe.
         let probing = if operations.is_empty() { 0 } else { self.probing_clients(world) };
@@ -111,11 +115,12 @@ impl Meter {
         self.compare(world, what, work, &prices)
     }
 
-    /// Checks the traffic since the start, in which one node has received `count` pieces of `len`
-    /// bytes each from another. It may report that a piece has arrived, is stored, and is applied.
+    /// Checks the traffic since the start, during which one node has received `count` pieces of
+    /// `len` bytes each from another node. For each piece, the receiver may report that it has
+    /// arrived, is stored, and is applied.
     ///
     /// # Errors
-    /// The processes have sent more datagrams or more bytes than that needs.
+    /// The processes have sent more datagrams or more bytes than the budget allows.
     pub fn check_transfer(&self, world: &World, what: &str, count: usize, len: usize) -> checkers::Result {
         let prices = Prices::of(world, true, self.probing_clients(world));
         self.compare(world, what, (prices.message(len) + prices.message(0) * 3.0) * count as f64, &prices)
@@ -210,23 +215,24 @@ impl Mul<f64> for Cost {
 struct Prices {
     mode: Mode,
     timing: Timing,
-    /// Maximum length of a packet without its seal.
+    /// Maximum length of a packet in bytes, without the overhead of its encryption.
     packet_max: usize,
-    /// Length of a seal; 0 without seals.
+    /// Bytes that encryption and authentication add to each packet; 0 if packets are not protected.
     seal_len: usize,
     /// Number of members, including dead ones.
     members: f64,
-    /// Number of running nodes, including those that are no members any more.
+    /// Number of running nodes, including those that are no longer members.
     running: f64,
-    /// Number of running nodes that may hear no leader.
+    /// Number of running nodes that may be out of contact with a leader.
     strays: f64,
-    /// Datagrams that take one message of a node to all others.
+    /// Number of datagrams needed to send one message from a node to all others.
     to_group: f64,
-    /// Datagrams that take one packet of a client to all nodes that need it.
+    /// Number of datagrams needed to send one packet from a client to all nodes that need it.
     to_nodes: f64,
     /// 1 if there is a gateway or router, else 0.
     frontends: f64,
-    /// Replies to one request. A direct copy may be executed before that of the gateway arrives.
+    /// Number of replies to one request. It can be 2, because a copy sent directly to the nodes may
+    /// be executed before the gateway's copy arrives.
     answers: f64,
     /// Number of clients with sessions.
     clients: f64,
@@ -271,18 +277,19 @@ impl Prices {
         }
     }
 
-    /// A message with `len` bytes of entries and bodies.
+    /// Returns the traffic of one message with `len` bytes of entries and bodies.
     fn message(&self, len: usize) -> Cost {
         let datagrams = len.div_ceil(self.packet_max - SHORT_LEN).max(1);
         Cost { datagrams: datagrams as f64, bytes: (len + datagrams * (SHORT_LEN + self.seal_len)) as f64 }
     }
 
-    /// A message that lists all members.
+    /// Returns the traffic of one message that lists all members.
     fn list(&self) -> Cost {
         self.message(MEMBER_LEN * self.members as usize)
     }
 
-    /// A message of the leader to all followers, and their replies.
+    /// Returns the traffic of one message with `len` bytes of entries from the leader to all
+    /// followers, including their replies.
     fn round(&self, len: usize) -> Cost {
         let direct = self.message(len) * self.to_group + self.message(0) * (self.running - 1.0);
         // The aggregator passes an Append on, and announces its commit.
@@ -295,7 +302,8 @@ impl Prices {
         }
     }
 
-    /// The traffic of timers.
+    /// Returns the traffic that timers cause within `time`: heartbeats, announcements, elections
+    /// and keep-alives.
     fn idle(&self, time: Duration) -> Cost {
         let times = |every| firings(time, every);
         let others = self.members - 1.0;
@@ -310,14 +318,15 @@ impl Prices {
             + self.update() * self.clients * self.own_expiry.map_or(0.0, |expiry| times(expiry / KEEP_ALIVES))
     }
 
-    /// The probes of clients, to the group and to each node. Each node answers with the members.
+    /// Returns the traffic of the clients' path probes within `time`. A client probes the group and
+    /// each node, and each node replies with the membership.
     fn probes(&self, time: Duration) -> Cost {
         let probes = self.message(0) * (1.0 + self.running) + self.list() * 2.0 * self.running;
         probes * self.probing * firings(time, PROBED_EVERY)
     }
 
-    /// Maximum number of the datagrams with a state hash that new entries cause. They add to the
-    /// repeated hashes of [`Self::idle`].
+    /// Returns the maximum number of state hash datagrams that `entries` new entries cause within
+    /// `time`. They are in addition to the periodic hashes in [`Self::idle`].
     fn hashes_max(&self, time: Duration, entries: u64) -> f64 {
         if entries == 0 {
             return 0.0;
@@ -330,13 +339,14 @@ impl Prices {
         self.running * (new * (self.members - 1.0) + stored * self.to_group)
     }
 
-    /// A log entry: its Append and commit notice, and the acknowledgements that it is stored and
-    /// applied.
+    /// Returns the traffic of one log entry: its Append and commit notice, and the acknowledgements
+    /// that it is stored and applied.
     fn entry(&self) -> Cost {
         self.round(ENTRY_LEN) + self.round(0)
     }
 
-    /// The request and the reply of an operation, and the FEEDBACK about it.
+    /// Returns the traffic of one operation: its request, its reply, and the FEEDBACK to a gateway
+    /// or router.
     fn operation(&self, (request, reply): Lengths) -> Cost {
         // In mode `raft` the body travels with its entry.
         let replicas = if self.mode == Mode::Raft { self.members - 1.0 } else { 0.0 };
@@ -345,21 +355,23 @@ impl Prices {
         self.message(request) * (self.to_nodes + replicas) + (self.message(reply) + questions) * self.answers
     }
 
-    /// The further traffic of an operation whose request only one node has (§7.1): the ForwardIds,
-    /// and a search in which each other node may ask all its peers. The client may send it again
-    /// meanwhile.
+    /// Returns the extra traffic of an operation whose request only one node has received (§7.1).
+    /// It covers the ForwardIds message, and a search for the body in which each other node may ask
+    /// all its peers. The client may retransmit the request meanwhile.
     fn forward_ids(&self, lengths: Lengths) -> Cost {
         let others = self.members - 1.0;
         let search = self.message(0) * 2.0 * others + self.message(lengths.0);
         self.message(0) + search * others + self.operation(lengths)
     }
 
-    /// A message of the service to a client, and its SACK.
+    /// Returns the traffic of one message from the service to a client, including its selective
+    /// acknowledgement (SACK).
     fn event(&self) -> Cost {
         self.message(self.packet_max - SHORT_LEN) + self.update()
     }
 
-    /// A keep-alive or a SACK of a client, its reply, and the FEEDBACK about it.
+    /// Returns the traffic of one keep-alive or selective acknowledgement (SACK) of a client,
+    /// including its reply and the FEEDBACK about it.
     fn update(&self) -> Cost {
         self.message(0) * (self.to_nodes + (1.0 + self.frontends) * self.answers)
     }

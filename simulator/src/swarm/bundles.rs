@@ -8,18 +8,19 @@ use super::random::Draw;
 /// Share of the runs with bundles.
 const SHARE: f64 = 0.7;
 
-/// How the clients of a run form bundles. No other option depends on these, so a run without them is
-/// that of a swarm without bundles.
+/// How the clients of a run form bundles (several operations in one request). No other option
+/// depends on these, so leaving them out changes nothing else in the run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bundles {
     /// Maximum number of operations in a bundle.
     pub operations_max: usize,
-    /// Maximum number of operations that a client submits in one turn. It may have as many in flight.
+    /// Maximum number of operations that a client submits at once. It may have that many in flight.
     pub burst: usize,
-    /// Whether the operations of a turn are all reads or all writes, which makes bundles large.
+    /// Whether the operations that a client submits at once are all reads or all writes, which
+    /// makes bundles large.
     pub is_uniform: bool,
-    /// If set, it replaces a longer time of the service for each request. A slow service answers each
-    /// operation alone, so that clients hardly send bundles.
+    /// If set, an upper bound on the service time of each request. A slow service replies to each
+    /// operation separately, so that clients would hardly send bundles.
     pub service_time_max: Option<Duration>,
 }
 
@@ -34,7 +35,8 @@ impl Bundles {
         })
     }
 
-    /// Returns by how many times a client has more operations. Its bundles need some to grow.
+    /// Returns the factor by which each client's number of operations is multiplied. Bundles need
+    /// enough operations to grow.
     pub(super) fn load(self) -> usize {
         1 + self.burst / 16
     }

@@ -28,7 +28,8 @@ impl Case {
         self.overrides.draw(self.seed)
     }
 
-    /// Formats the run as [`Display`](fmt::Display) does, but names the features that it has if that is shorter.
+    /// Formats the run as command-line arguments, like [`Display`](fmt::Display). If it is shorter,
+    /// it lists the features that the run keeps instead of those that it leaves out.
     pub fn arguments(&self, simulation: &Simulation) -> String {
         let kept = simulation.features().into_iter().filter(|feature| simulation.without(self, feature).is_some());
         let kept: String = kept.map(|feature| format!(",+{feature}")).collect();
@@ -69,7 +70,7 @@ impl Case {
     }
 }
 
-/// All modes by name.
+/// All replication modes, for the lookup of a mode by its name.
 const MODES: [Mode; 4] = [Mode::Unreplicated, Mode::Raft, Mode::Hovercraft, Mode::HovercraftPlusPlus];
 
 impl fmt::Display for Case {

@@ -9,10 +9,12 @@ use rand::rngs::SmallRng;
 
 use crate::World;
 
-/// Time after the last fault for which damaged nodes get no help.
+/// Time after the last fault during which nodes with damaged disks must recover on their own,
+/// before the simulator restores their lost data.
 pub(super) const HELP_AFTER: Duration = Duration::from_millis(500);
 
 /// Flips a bit on the disk of the running node `id`, or on any number of disks at their next start.
+/// Returns `None` if no bit could be flipped.
 pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option<()> {
     if rng.random_bool(0.6) {
         for id in (1..=world.hosts()).filter(|_| rng.random_bool(0.7)) {
@@ -34,9 +36,10 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
     }
 }
 
-/// Restarts each damaged node with its lost data, if there is no leader and no member can send that
-/// data. The protocol then waits for ever. The nodes that are `affected` by lasting faults may be
-/// unable to send, and a majority may need one of them.
+/// Restores the lost data of each damaged node and restarts it, if no member can send that data.
+/// Except for lost tables, it does so only while there is no leader. The protocol would otherwise
+/// wait for ever. Nodes in `affected` have lasting faults and do not count as senders, although a
+/// majority may need one of them.
 pub(super) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     let waiting =
         |id: &u16| world.leader().is_none() && is_lost(world, *id, affected) || lacks_tables(world, *id, affected);
@@ -47,7 +50,8 @@ pub(super) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     }
 }
 
-/// Whether a node has lost its tables, and no other one has tables that could reach them.
+/// Whether node `id` has lost its tables, and no other member can replay the log up to the index of
+/// those tables. Nodes in `affected` do not count.
 fn lacks_tables(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
     let Some((node, lost_at)) = world.node(id).and_then(|node| Some((node, node.tables_lost_at()?))) else {
         return false;

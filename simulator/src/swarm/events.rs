@@ -15,7 +15,8 @@ use super::options::Options;
 #[derive(Clone, Debug, Default)]
 pub struct ErrorWatch {
     first: Arc<Mutex<Option<String>>>,
-    /// Whether a fault damages a state, which the replicas must report.
+    /// Whether the run damages the state of a replica on purpose. Errors about divergence are then
+    /// expected, and ignored.
     expects_divergence: bool,
 }
 

@@ -15,14 +15,16 @@ use super::variation::{PARENT, VARIATIONS, variation};
 use super::{Report, seed_of};
 use crate::streams::stream;
 
-/// Number of runs that may be under way at first. It grows with the swarm, to use many processors.
+/// Initial limit on the runs that may be in progress at once. The limit grows with the number of
+/// finished runs, to use many processors.
 const AHEAD_MIN: u64 = 24;
-/// Maximum of that number.
+/// Upper bound on the number of runs that may be in progress at once.
 const AHEAD_MAX: u64 = 1024;
 
-/// Name of a counter, and whether it has reached [`OFTEN`].
+/// A coverage target: the name of a counter that is not 0, and whether it has reached [`OFTEN`].
 type Situation = (&'static str, bool);
-/// A count from which a situation is a different one. Further steps would only prefer long runs.
+/// Count from which a counter is a separate coverage target ("often" instead of "a few times").
+/// More thresholds would only favour long runs.
 const OFTEN: u64 = 16;
 
 /// Chooses the seeds of a swarm: new ones, and variations of those that have reached rare
@@ -35,9 +37,11 @@ pub struct Explorer {
     ready: VecDeque<(u64, u64)>,
     /// Number of the first run that has no seed yet.
     planned: u64,
-    /// Number of the first run whose report has not counted yet.
+    /// Number of the first run whose report has not been evaluated yet. Reports are evaluated in
+    /// the order of their numbers.
     counted: u64,
-    /// Later runs that have ended.
+    /// Finished runs that wait until the reports of all earlier runs are evaluated, by number, with
+    /// the situations that each has reached.
     ended: BTreeMap<u64, (Kept, Vec<Situation>)>,
     reached: BTreeMap<Situation, Reached>,
     /// Number of variations of each kept seed so far.
@@ -46,13 +50,15 @@ pub struct Explorer {
 
 #[derive(Debug)]
 struct Reached {
-    /// Number of runs that have reached the situation or were meant to.
+    /// Number of runs that have reached this situation, plus the variations that were planned to
+    /// reach it.
     runs: u64,
-    /// The one with the lowest price.
+    /// The run that has reached this situation and is cheapest to vary; see `Kept::price`.
     kept: Kept,
 }
 
-/// The parent of a run, and the datagrams of the run.
+/// A run that is kept for variation: its parent seed, and its number of delivered datagrams as a
+/// measure of its cost.
 #[derive(Clone, Copy, Debug)]
 struct Kept {
     seed: u64,
@@ -60,7 +66,8 @@ struct Kept {
 }
 
 impl Kept {
-    /// Grows with the work for a variation, and with the variations so far.
+    /// Returns the cost of varying this seed once more. It grows with the run's datagrams, and with
+    /// the number of variations so far.
     fn price(self, varied: &BTreeMap<u64, u64>) -> u64 {
         (self.datagrams + 1_000) * (2 + varied.get(&self.seed).unwrap_or(&0))
     }
@@ -80,7 +87,7 @@ impl Explorer {
         self.ready.pop_front()
     }
 
-    /// Takes the report of a run.
+    /// Records the report of the finished run `number`, and plans further runs.
     pub fn end(&mut self, number: u64, report: &Report) {
         let situations =
             report.tally.iter().filter(|(_, count)| **count > 0).map(|(name, count)| (*name, *count >= OFTEN));

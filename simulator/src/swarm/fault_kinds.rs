@@ -37,7 +37,8 @@ pub enum FaultKind {
     Crash,
     /// A durable node crashes between any two changes of its files, and restarts at once.
     FileCrash,
-    /// A durable node is cut off until it needs a snapshot, and crashes while it stores that.
+    /// A durable node is cut off until it needs a snapshot, and crashes while it stores that
+    /// snapshot.
     InstallCrash,
     /// One sync of a file fails. Its node stops, and restarts.
     FailedSync,
@@ -65,7 +66,7 @@ pub enum FaultKind {
     Move,
     /// Multicast fails for a while, for one process or for all.
     NoMulticast,
-    /// A client moves behind another NAT, or behind none.
+    /// A client moves behind a different NAT, or leaves its NAT.
     Nat,
     /// All aggregators are killed; one restarts.
     AggCrash,
@@ -85,8 +86,8 @@ pub enum FaultKind {
     Forgery,
     /// An attacker without a key sends recorded datagrams again.
     Replay,
-    /// The clock of one machine's packet protectors jumps, or time passes for all packet
-    /// protectors.
+    /// The clock that one machine uses for packet encryption jumps, or the encryption clocks of all
+    /// machines advance.
     ProtectorClock,
     /// A client or a network role reads its key file again.
     KeyReload,
@@ -98,7 +99,7 @@ pub enum FaultKind {
     DamagedState,
     /// A minority of the nodes is cut off from all other nodes.
     Laggards,
-    /// A client tries what its key does not permit, or an operator revokes that key.
+    /// A client attempts operations that its key does not permit, or an operator revokes that key.
     Intrusion,
     /// An operator asks some nodes for a snapshot.
     Snapshot,
@@ -112,18 +113,21 @@ pub enum FaultKind {
     SnapshotStoreFull,
     /// A bit flips in the newest snapshot of a running node, or in a record of its journal.
     BitRot,
-    /// Copies of the replies to a client arrive much later, when it has used their rids again.
+    /// Duplicates of the replies to a client arrive much later, after it has reused their request
+    /// ids.
     LateReplies,
-    /// The next step of one kind takes long on each node, or a node hangs directly after its start.
+    /// On each node, the next snapshot or journal step of one kind is slow; or a node hangs
+    /// directly after its start.
     SlowStep,
-    /// No node reaches another one, for longer than short sessions last.
+    /// No node can reach any other node, for longer than the expiry time of short sessions.
     Outage,
-    /// The leader is cut off together with all clients, whose burst gives it a long divergent tail.
+    /// The leader is cut off together with all clients. Their burst of requests gives its log a
+    /// long uncommitted tail that diverges from the next leader's.
     Tail,
-    /// A machine with durability `os` loses its power, and with it writes that were reported as
-    /// safe.
+    /// A machine with durability `os` (no syncs) loses power, and with it writes that it had
+    /// acknowledged.
     PowerLoss,
-    /// Bits flip in the batches of the journal that state term and vote.
+    /// Bits flip in the journal batches that hold the term and the vote.
     VoteRot,
     /// Another program takes most of the room on a small disk.
     Squeeze,
@@ -132,7 +136,7 @@ pub enum FaultKind {
 /// The name of a kind of fault, and how often such faults happen.
 pub(super) struct Profile {
     pub(super) kind: FaultKind,
-    /// Name in overrides, and of the random stream.
+    /// Name of the fault kind on the command line. It also names the kind's random stream.
     pub(super) name: &'static str,
     /// Mean interval between two faults and their mean duration, both in units of
     /// [`Options::fault_every`].
@@ -216,7 +220,7 @@ pub(super) const PROFILES: &[Profile] =
     ];
 
 impl FaultKind {
-    /// Returns the name that overrides use.
+    /// Returns the name of this fault kind on the command line.
     pub fn name(self) -> &'static str {
         PROFILES.iter().find(|profile| profile.kind == self).expect("every kind has a profile").name
     }

@@ -21,7 +21,7 @@ pub const FAULTS_MAX: u32 = 1_000;
 pub struct Fault {
     /// Name of the fault.
     pub id: FaultId,
-    /// Time at which it starts, from the start of the run.
+    /// Time at which the fault starts, measured from the start of the run.
     pub at: Duration,
     /// Duration, or zero if the fault does not end by itself.
     pub lasts: Duration,

@@ -2,9 +2,9 @@
 //! may send.
 //!
 //! It claims that requests are answered, that a member has persisted everything, that all entries
-//! are committed, and that the group has new addresses. None of that may have any effect.
-//! If the nodes have keys, it also lies from the aggregator's address, with the tags that it has
-//! seen.
+//! are committed, and that the group has new addresses. None of that may have any effect. If the
+//! nodes have keys, it also sends forgeries from the aggregator's address, with authentication tags
+//! that it has observed.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,10 +23,10 @@ use crate::flight::{internal_packets, message};
 use crate::world::{aggregator_address, client_address, gateway_address, peer_address};
 use crate::{Party, World};
 
-/// Address from which it sends.
+/// Source address of the forged messages.
 const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 9_000);
 
-/// Number of requests that it remembers. Some of them are not answered yet.
+/// Number of observed requests that the forger remembers. Some of them are not answered yet.
 const REQUESTS: usize = 32;
 
 /// The forger, with the last messages that it observed.
@@ -41,7 +41,7 @@ struct Heard {
     acknowledged: Option<(Envelope, AppendAck)>,
     /// Last log index in the Appends to an aggregator.
     last: u64,
-    /// Last announcement of an aggregator.
+    /// The last AggCommit (commit announcement) that an aggregator has sent.
     announced: Option<(Envelope, AggCommit)>,
 }
 

@@ -32,14 +32,16 @@ use crate::{NetworkConfig, Party, World};
 
 /// Exclusive upper bound on the number of outputs after which a node crashes.
 const OUTPUTS_MAX: u32 = 60;
-/// Share of the snapshot chunks that a run with laggards loses, so that their transfers overlap.
+/// Share of the snapshot chunks that are lost in a run with lagging followers, so that their
+/// snapshot transfers overlap.
 const CHUNK_LOSS: f64 = 0.4;
 /// Maximum error of a time of day, in nanoseconds.
 const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
-/// Maximum delay of a slow step.
+/// Maximum delay that a `SlowStep` fault adds to a snapshot or journal step.
 const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
-/// The steps that can be slow, weighted by their probability. `None` stands for a start.
+/// The steps that a `SlowStep` fault can delay. Likelier ones are listed twice. `None` stands for
+/// the start of a node.
 const STEPS: [Option<Step>; 10] = {
     use Step::{Checkpoint, Install, Read, ReadJournal, Receive, Seal, Take};
     [
@@ -64,7 +66,7 @@ pub(super) struct Injector {
     changes: u64,
     /// Pairs (from, to) that each active partition cuts off.
     cuts: BTreeMap<FaultId, Vec<(Party, Party)>>,
-    /// Pause that holds each paused node.
+    /// For each paused node: the fault that has paused it.
     paused: BTreeMap<u16, FaultId>,
     operator: Operator,
     rollout: Option<Rollout>,
@@ -72,7 +74,7 @@ pub(super) struct Injector {
     /// Nodes that restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
-    /// Node whose service is slow, or whose snapshot store is full.
+    /// For each active fault that slows a service or fills a snapshot store: the affected node.
     impaired: BTreeMap<FaultId, u16>,
     paths: PathFaults,
     seals: SealFaults,
@@ -85,14 +87,15 @@ pub(super) struct Injector {
     wants_burst: bool,
 }
 
-/// Time in which a follower stores the burst of a [`FaultKind::Tail`].
+/// Time allowed for a follower to store the clients' burst in a [`FaultKind::Tail`], before that
+/// follower is paused.
 const TAIL_STORED_WITHIN: Duration = Duration::from_millis(5);
 
 /// Start or end of a fault.
 #[derive(Clone, Copy, Debug)]
 enum FaultChange {
     Start(Fault),
-    /// A node pauses until the end of a fault that has begun.
+    /// Pauses this node until the end of this fault, which has already begun.
     Pause(FaultId, u16),
     End(FaultId),
 }
@@ -124,12 +127,14 @@ impl Injector {
         injector
     }
 
-    /// Returns the end of the fault phase. It cuts all faults short, except an outage.
+    /// Returns the end of the fault phase. All faults stop then at the latest; only an outage
+    /// extends the phase.
     pub(super) fn end(&self) -> Instant {
         self.end
     }
 
-    /// Returns whether a fault since the last call needs a burst of all clients.
+    /// Returns whether a `Tail` fault has begun since the last call, so that all clients must send
+    /// a burst of requests.
     pub(super) fn take_burst(&mut self) -> bool {
         std::mem::take(&mut self.wants_burst)
     }
@@ -191,7 +196,7 @@ impl Injector {
         }
     }
 
-    /// Makes a fault happen. Returns `None` if it finds no victim.
+    /// Injects a fault. Returns `None` if there is no suitable node to affect.
     fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
@@ -521,8 +526,8 @@ impl Injector {
     }
 }
 
-/// Ends the slow steps. They outlast the other faults, because most nodes need a snapshot only
-/// then.
+/// Removes the delays of `SlowStep` faults. They outlast the other faults, because most nodes need
+/// a snapshot only after those.
 pub(super) fn end_slow_steps(options: &Options, world: &mut World) {
     if options.slow_steps {
         (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().remove_delays());
@@ -530,7 +535,7 @@ pub(super) fn end_slow_steps(options: &Options, world: &mut World) {
     }
 }
 
-/// Gives a node a fast service, and room for snapshots.
+/// Ends the slow service and the full snapshot store of node `id`.
 fn repair(world: &mut World, id: u16) {
     world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
     world.host_mut(id).volume_mut().set_snapshot_store_full(false);
@@ -554,7 +559,7 @@ fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
     if leader { world.leader().or(anybody) } else { anybody }
 }
 
-/// Draws the party whose clock is changed. Mostly it is a node.
+/// Draws the party whose clock a fault changes: usually a node, otherwise a client.
 fn clock_owner(options: &Options, world: &World, rng: &mut SmallRng) -> Option<Party> {
     let clients = options.clients + options.plain_clients;
     if rng.random_bool(0.2) {
@@ -567,7 +572,8 @@ fn up_to(most: Duration, rng: &mut SmallRng) -> Duration {
     Duration::from_nanos(rng.random_range(0..=most.as_nanos() as u64))
 }
 
-/// Adds the loss at single receivers and of chunks, and the node that receives nothing from clients.
+/// Installs the loss rules for the whole fault phase: extra loss at single nodes, loss of snapshot
+/// chunks, and a node that receives nothing from clients.
 fn lasting_rules(options: &Options, world: &mut World) {
     for (at, &share) in options.receiver_loss.iter().enumerate() {
         if share > 0.0 {

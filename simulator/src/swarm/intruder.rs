@@ -1,8 +1,10 @@
-//! A client with a valid key that permits only reads, and which tries more (protocol.md §3.5).
+//! A client whose valid key permits only reads, and which attempts more than that (protocol.md
+//! §3.5).
 //!
-//! It writes, uses the sessions of other clients, and gives commands. An operator revokes its key
-//! now and then, and takes that back. The checkers of entries see whether any attempt succeeds. Its
-//! packets name the key without a seal, like those that a packet protector has opened.
+//! It writes, uses the sessions of other clients, and sends admin commands. An operator revokes its
+//! key now and then, and undoes the revocation. The checkers of entries see whether any attempt
+//! succeeds. Its packets name the key but are not encrypted, like packets that a packet protector
+//! has already decrypted.
 //!
 //! It also opens sessions of its own, which a revocation must end. There it uses seqs at both ends
 //! of the window, as no honest client does.
@@ -30,11 +32,12 @@ const LEASE_WAIT_S: u64 = 777;
 /// Maximum length of a write that the intruder copies, in bytes. It fits into one packet.
 const BODY_MAX: usize = 512;
 
-/// The terms of the intruder's sessions. The service sends them no messages, and they soon return
-/// their places to honest clients.
+/// Options of the intruder's sessions. They are anonymous, so the service sends them no messages.
+/// They expire soon, which frees their slots for honest clients.
 const TERMS: SessionTerms = SessionTerms { expiry: Duration::from_millis(200), is_anonymous: true };
 
-/// Makes one attempt, or lets the operator revoke the key. Returns `None` if nothing is sent.
+/// Makes one forbidden attempt as the intruder, or lets the operator revoke the intruder's key.
+/// Returns `None` if nothing is sent.
 pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let leader = world.leader()?;
     let node = world.node(leader).filter(|node| node.cluster().is_complete())?;

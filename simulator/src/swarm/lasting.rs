@@ -1,5 +1,5 @@
-//! Faults that never end. The group must make progress all the same, as long as a majority is
-//! connected pairwise and in both directions. With less, Raft may be unable to elect a leader.
+//! Faults that never end. The group must still make progress, as long as a majority is connected
+//! pairwise and in both directions. With less, Raft may be unable to elect a leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

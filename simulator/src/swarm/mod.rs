@@ -63,7 +63,7 @@ pub use verdict::{Report, Verdict, VerdictKind};
 
 use crate::streams::scramble;
 
-/// Returns the seed of a swarm's run with this number.
+/// Returns the seed of run `number` in the swarm (series of random runs) whose own seed is `swarm`.
 pub fn seed_of(swarm: u64, number: u64) -> u64 {
     scramble(swarm.wrapping_add(number.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
 }

@@ -7,7 +7,7 @@ use hovercraft_core::mutation::{self, Mutation};
 use super::{Case, Explorer, Report, Verdict};
 use crate::Simulation;
 
-/// Result of a search for a mutation.
+/// Result of a search for a run that detects a mutation (a deliberate bug).
 #[derive(Clone, Debug)]
 pub struct Hunt {
     /// The deliberate bug.
@@ -16,13 +16,13 @@ pub struct Hunt {
     pub found: Option<Report>,
     /// Number of runs with the mutation, including the last one.
     pub runs: u64,
-    /// Total virtual time of these runs.
+    /// Total virtual time of all runs with the mutation.
     pub time: Duration,
 }
 
 impl Hunt {
-    /// Executes the run of a seed with the mutation, and returns its report. A run that also fails
-    /// without the mutation proves nothing, and finds nothing.
+    /// Executes the run of `seed` with the mutation, and returns its report. The run counts as a
+    /// detection only if it fails with the mutation and succeeds without it.
     fn try_seed(&mut self, simulation: &Simulation, seed: u64) -> Report {
         let report = run_mutated(simulation, seed, self.mutation);
         self.runs += 1;
@@ -48,11 +48,11 @@ pub fn run_mutated(simulation: &Simulation, seed: u64, mutation: Mutation) -> Re
     simulation.run(&Case::of(seed))
 }
 
-/// Executes runs of a swarm with a mutation until one fails, as long as `go_on(runs so far)`
-/// returns true.
+/// Executes runs of a swarm with a mutation (a deliberate bug) until one fails, as long as
+/// `go_on(runs so far)` returns true.
 ///
-/// The run of the seed `first` comes before them; see [`Simulation::recorded_seed`]. If it finds nothing, the
-/// swarm has the same runs as without it.
+/// The run with the seed `first`, if given, is tried before the others; see
+/// [`Simulation::recorded_seed`]. It does not change which other runs follow.
 pub fn hunt(
     simulation: &Simulation,
     mutation: Mutation,

@@ -12,22 +12,25 @@ use crate::registers::{Request, decode_reply};
 use crate::streams::scramble;
 use crate::{Registers, World, WorldConfig};
 
-/// Interval between two writes of its client. Each must be answered before the next one.
+/// Interval between two writes of the neighbour cluster's client. Each write must be answered
+/// before the next one.
 const WRITE_EVERY: Duration = Duration::from_millis(20);
-/// Its increment, which no client of the other cluster sends.
+/// Amount that the neighbour cluster's client adds to its register. No client of the cluster under
+/// test sends this amount.
 const STEP: u64 = 1_000;
 
-/// A cluster of three nodes without any fault. Its client increments a register.
+/// A second cluster, with three nodes and no faults, on the same multicast addresses as the cluster
+/// under test. Its client increments a register.
 pub(super) struct Neighbour {
     world: World,
-    /// Its age when the other cluster starts.
+    /// How long this cluster had already run when the cluster under test started.
     ahead: Duration,
     writes: u64,
     write_at: Instant,
 }
 
 impl Neighbour {
-    /// Starts the cluster, if the run has one.
+    /// Starts the neighbour cluster. `None` if the run has none.
     pub(super) fn start(options: &Options) -> Option<Self> {
         if !options.neighbour || !options.names_cluster() {
             return None;
@@ -41,7 +44,8 @@ impl Neighbour {
         Some(Self { ahead: world.now().since(Instant::ZERO), writes: 0, write_at: Instant::ZERO, world })
     }
 
-    /// Catches up with the time of the other cluster, and exchanges datagrams with it.
+    /// Runs this cluster up to the current time of the cluster under test, `other`, and exchanges
+    /// datagrams with it.
     pub(super) fn act(&mut self, other: &mut World) {
         other.pass_to(&mut self.world);
         while self.world.step(other.now() + self.ahead) {}

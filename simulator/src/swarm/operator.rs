@@ -1,12 +1,12 @@
 //! An operator that adds, removes and replaces nodes while other faults happen (protocol.md §7.5,
 //! §7.6).
 //!
-//! It does one task at a time. Its [`Terminal`] runs the real commands, which find the leader, repeat
-//! themselves and wait. A command that reports success must have taken effect.
+//! It does one task at a time. Its [`Terminal`] runs the real commands, which find the leader,
+//! retry and wait. A command that reports success must have taken effect.
 //!
-//! The operator also knows which nodes are alive. With that it removes no member, and lets no machine
-//! fail, that the group needs for its majority: such a loss would be no bug. A `Recipe` does not use
-//! this knowledge, and stops a node whenever the commands permit it.
+//! The operator also knows which nodes are alive. So it never removes a member, or lets a machine
+//! fail, that the group needs for its majority: the resulting outage would not be a bug. A `Recipe`
+//! does not use this knowledge, and stops a node whenever the commands permit it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -31,14 +31,15 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::world::{DataCopy, Launch};
 
-/// Interval between two steps that do not follow the end of a command.
+/// Interval between two steps of the operator. The end of a command triggers the next step at once.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
 
 /// Maximum time that the operator waits for the group to refuse a reused identity.
 const REFUSED_WITHIN: Duration = Duration::from_millis(300);
 
-/// Maximum time for which a power loss waits until all members are witnesses. A follower tells the
-/// others of its batches only every 100 ms, so the power often fails after the other faults.
+/// Maximum time for which a power loss is postponed until all other members have recorded the
+/// node's latest write batch. A follower reports its batches only every 100 ms, so the power often
+/// fails after the other faults.
 const WITNESSED_WITHIN: Duration = Duration::from_millis(400);
 
 /// Share of the new members that `cluster add` announces before they start.
@@ -47,7 +48,8 @@ const ANNOUNCED: f64 = 0.5;
 /// Share of the replacements that are planned. In the others the machine fails.
 const PLANNED: f64 = 0.4;
 
-/// The result of a command: whether the operator may go on.
+/// The result of an operator's command. `Ok(true)` means that the operator may continue with its
+/// task.
 type Agrees = Result<bool, OperatorError>;
 
 /// An operator that does its tasks in order.
@@ -56,7 +58,7 @@ pub struct Operator {
     waiting: VecDeque<Fault>,
     task: Option<Task>,
     terminal: Terminal<Agrees>,
-    /// The recipe of [`Task::Follows`].
+    /// The multi-step procedure that the operator follows during [`Task::Follows`].
     recipe: Option<Recipe>,
     /// The node that has started without data, and is not admitted yet.
     joining: Option<u16>,
@@ -69,13 +71,15 @@ pub struct Operator {
     commanded: BTreeMap<u16, Instant>,
     /// Number of machines that have failed for good.
     deaths: usize,
-    /// The data of [`Task::KeepsCopy`]. Without it, the machine loses its power.
+    /// The old copy of a node's data for [`Task::KeepsCopy`]. `None` if that task simulates a power
+    /// loss instead.
     copy: Option<DataCopy>,
     attempt_at: Instant,
     /// Nodes that never return.
     dead: BTreeSet<u16>,
     healed: bool,
-    /// Whether the run has an upgrade. A node that refuses to run would keep a recipe waiting.
+    /// Whether the run has an upgrade. A node may then refuse to start, which would block a
+    /// multi-step procedure (`Recipe`).
     upgrades: bool,
     /// Whether the run upgrades nodes without disks. Each of them must be replaced.
     replaces_all: bool,
@@ -87,11 +91,11 @@ pub struct Operator {
 /// The operator's current task.
 #[derive(Clone, Copy, Debug)]
 enum Task {
-    /// Keeps a copy of a node's data, which ends with batch `number`, until the group must
-    /// recognise it as old. Before a power loss, the copy is the part of the data that is on the
-    /// disk.
+    /// Keeps a copy of a node's data, which ends with write batch `number`, until all other members
+    /// know of a later batch. They must then recognise the copy as stale. For a power loss, the
+    /// copy is the part of the data that has reached the disk.
     KeepsCopy { id: u16, number: u64, epoch: u64, until: Instant },
-    /// Waits until the group has replaced the member with the stale store.
+    /// Waits until the group has replaced the member whose data directory was rolled back.
     RollsBack { id: u16, member: MemberId },
     /// Restarts a node that has lost its state under the same identity, as a careless operator
     /// would, until the group refuses it.
@@ -104,7 +108,7 @@ enum Task {
     Removes { id: u16, kills: bool },
     /// Runs `cluster transfer`.
     HandsOver,
-    /// Follows a recipe.
+    /// Follows a multi-step procedure (`Recipe`), such as a rolling restart.
     Follows,
 }
 
@@ -152,8 +156,8 @@ impl Operator {
         self.deaths
     }
 
-    /// Adds a task, to be done after all others. Faults of disks come first, because few runs have
-    /// them.
+    /// Queues a task for the operator. Tasks for disk faults go to the front of the queue, because
+    /// few runs have them.
     pub fn enqueue(&mut self, fault: Fault) {
         match fault.id.kind {
             FaultKind::PowerLoss | FaultKind::VoteRot => self.waiting.push_front(fault),
@@ -172,7 +176,7 @@ impl Operator {
         self.dead.contains(&id)
     }
 
-    /// Lets a dead node return after all.
+    /// Undoes `mark_dead`, so that the node may return.
     pub(super) fn revive(&mut self, id: u16) {
         self.dead.remove(&id);
     }
@@ -219,8 +223,8 @@ impl Operator {
         may_begin
     }
 
-    /// Returns whether a node has a stale store. The operator replaces it, so it must not
-    /// restart.
+    /// Returns whether the current task has rolled back the data of node `id`. The operator
+    /// replaces that node, so it must not restart.
     fn has_rolled_back(&self, id: u16) -> bool {
         matches!(self.task, Some(Task::RollsBack { id: other, .. }) if other == id)
     }
@@ -327,7 +331,7 @@ impl Operator {
         };
     }
 
-    /// Notes that the joining node has started.
+    /// Records that the joining node, if any, has finished its start.
     fn join(&mut self, world: &World) {
         if let Some(id) = self.joining.take_if(|id| !world.is_starting(*id)) {
             // A fault may have killed the previous process on this host during the task.
@@ -336,7 +340,9 @@ impl Operator {
         }
     }
 
-    /// Takes the next step of the recipe. After its end, a node may still have to join.
+    /// Takes the next step of the current `Recipe`, and returns the operator's next task. `agrees`
+    /// is the result of a command that has just ended, if any. After the recipe's end, a node may
+    /// still have to join.
     fn follow_recipe(&mut self, world: &mut World, agrees: Option<bool>) -> Option<Task> {
         let mut recipe = self.recipe.take()?;
         if recipe.act(world, self, agrees) {
@@ -347,14 +353,15 @@ impl Operator {
         self.joining.map(|_| Task::Admits)
     }
 
-    /// Begins a recipe, unless an earlier command may still change the members.
+    /// Begins a multi-step procedure (`Recipe`), unless an earlier command may still change the
+    /// membership.
     fn follows(&mut self, recipe: Recipe) -> Option<Task> {
         self.recipe = self.commanded.is_empty().then_some(recipe);
         self.recipe.as_ref().map(|_| Task::Follows)
     }
 
-    /// Handles the end of `cluster add` or `cluster remove`. `is_untrue`: the command has reported a
-    /// change that is not committed.
+    /// Handles the end of `cluster add` or `cluster remove` for node `id`. `is_untrue` says that
+    /// the command has reported a change that is not committed, which is a violation.
     fn end_change(&mut self, world: &mut World, id: u16, is_untrue: bool) {
         self.commanded.insert(id, world.last_arrival());
         if is_untrue {
@@ -364,7 +371,8 @@ impl Operator {
         }
     }
 
-    /// Chooses the details of a task, if there is anything to do.
+    /// Starts the task for `fault`, with details drawn from its seed. Returns `None` if the task is
+    /// not possible now.
     fn begin(&mut self, world: &mut World, fault: Fault) -> Option<Task> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         let members = self.settled(world)?.clone();
@@ -439,7 +447,8 @@ impl Operator {
         }
     }
 
-    /// Restarts a node with a copy of its data, if the group can do without the node.
+    /// Restarts a node with an old copy of its data. Returns `None` if the membership has changed
+    /// since `epoch`, or if the group cannot do without the node.
     fn roll_back(&mut self, world: &mut World, id: u16, epoch: u64, copy: DataCopy) -> Option<Task> {
         if self.settled(world)?.epoch != epoch
             || !self.is_alive(world, world.host(id).member()?)
@@ -508,8 +517,8 @@ impl Operator {
             && !is_doomed
     }
 
-    /// Returns whether a majority is alive without this node. That must hold now, and when all
-    /// nodes that are to vote do so.
+    /// Returns whether a majority is alive without node `id` (with `None`: as things are). That
+    /// must hold now, and also after all pending learners are promoted.
     fn can_lose(&self, world: &World, members: &Membership, id: Option<u16>) -> bool {
         let stays = |other: u16| Some(other) != id && !self.commanded.contains_key(&other);
         let alive = |member: &MemberId| self.is_alive(world, *member) && stays(member.node().0);
@@ -536,8 +545,8 @@ impl Operator {
     }
 }
 
-/// Checks the failure of a command without a time limit, and returns false. Only a refusal that a
-/// repetition would not overcome may end such a command.
+/// Reports a violation if a command without a time limit has failed for any reason but a refusal
+/// that a retry cannot overcome. Always returns false.
 fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
     use RefusalReason::{Conflict, LastVoter, NoQuorum, Other, UnknownNode};
     let is_final = |reason| matches!(reason, Conflict | LastVoter | NoQuorum | Other | UnknownNode);
@@ -547,7 +556,8 @@ fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
     false
 }
 
-/// Returns the last batch of a node of which all other members know, even after a crash.
+/// Returns the number of the last write batch of node `id` that all other members have recorded on
+/// their disks.
 pub fn known_batch(world: &World, id: u16) -> Option<u64> {
     let member = world.host(id).member()?;
     let others = world.members()?.members.keys().filter(|other| **other != member);
@@ -557,8 +567,8 @@ pub fn known_batch(world: &World, id: u16) -> Option<u64> {
     others.map(|other| known(other).map_or(0, |peer| peer.stored)).min()
 }
 
-/// Returns whether every client that needs addresses of nodes knows one that stays. It learns the
-/// others with its next reply.
+/// Returns whether every client that needs node addresses knows at least one member that stays and
+/// for which `lives` is true. The client learns the other addresses with its next reply.
 fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool) -> bool {
     // A member that leaves is part of the membership until the change is finished.
     let stays = |at: &Address| {

@@ -39,7 +39,8 @@ pub struct Options {
     pub aggregator_cuts: bool,
     /// Whether a second aggregator runs at times.
     pub aggregator_twins: bool,
-    /// Strategy by which leaders choose repliers.
+    /// Strategy by which leaders choose the replier (the node that replies to the client) of each
+    /// request.
     pub replier_choice: ReplierChoice,
     /// Settings of the gateway, if there is one.
     pub gateway: Option<GatewayConfig>,
@@ -53,15 +54,19 @@ pub struct Options {
     pub gateway_cuts: bool,
     /// Whether a process outside the group sends forged messages.
     pub forgeries: bool,
-    /// Whether the nodes have keys. The forger has then captured the aggregator.
+    /// Whether the nodes have secret keys. The forger then also sends from the aggregator's
+    /// address, as if it had compromised the aggregator.
     pub keys: bool,
-    /// Whether all processes seal their datagrams with real packet protectors.
+    /// Whether all processes seal (encrypt and authenticate) their datagrams with real packet
+    /// protectors.
     pub seals: bool,
-    /// Whether an attacker sends recorded datagrams again. Only with seals.
+    /// Whether an attacker replays recorded datagrams. Applies only if `seals` is set.
     pub replays: bool,
-    /// Whether the clocks of packet protectors jump. Only with seals.
+    /// Whether the clocks of packet protectors (the encryption layer) jump. Applies only if `seals`
+    /// is set.
     pub protector_clocks: bool,
-    /// Whether clients and network roles read their key files again. Only with seals.
+    /// Whether clients, gateways, routers and aggregators reload their key files. Applies only if
+    /// `seals` is set.
     pub key_reloads: bool,
     /// Whether nodes get other addresses.
     pub moves: bool,
@@ -69,13 +74,15 @@ pub struct Options {
     pub multicast_failures: bool,
     /// Whether clients move behind NATs.
     pub nats: bool,
-    /// Share of the messages between nodes that follow an invalid one from the same address.
+    /// Share of the messages between nodes that are preceded by a forged invalid message from the
+    /// same address.
     pub imposters: f64,
     /// Whether clients first send a read to a single node.
     pub direct_reads: bool,
-    /// How clients form bundles, if they do. Behind a gateway or router they only submit in bursts.
+    /// How clients form bundles (several operations in one request); `None` if they do not. Behind
+    /// a gateway or router, clients only submit in bursts.
     pub bundles: Option<Bundles>,
-    /// When checkpoints are due, if the project's own service has a table.
+    /// When checkpoints are due, if the built-in test service keeps its state in a table.
     pub tables: Option<Tables>,
     /// Whether senders make one copy for each node, instead of the network.
     pub unicast: bool,
@@ -88,7 +95,7 @@ pub struct Options {
     /// A distant node and its one-way delay to all other hosts, during the fault phase.
     pub distant: Option<(u16, Duration)>,
     /// Time that the services need for each request during the fault phase. Requests then queue up,
-    /// so that clients get marks and pause while there are faults.
+    /// so that clients get congestion signals and pause while there are faults.
     pub service_time: Duration,
     /// A node that receives nothing from clients during the fault phase.
     pub deaf: Option<u16>,
@@ -127,7 +134,8 @@ pub struct Options {
     pub upgrade: bool,
     /// Whether nodes go back to the old program during an upgrade.
     pub downgrades: bool,
-    /// Whether the operator holds the change of the version back, and releases it later.
+    /// Whether the operator holds back the switch to the new service version, and releases it
+    /// later.
     pub holds: bool,
     /// Whether durable nodes may get the new program all at once.
     pub upgrade_at_once: bool,
@@ -140,7 +148,8 @@ pub struct Options {
     pub slow_services: bool,
     /// Whether hosts have a wrong time of day.
     pub wrong_dates: bool,
-    /// Time between two turns of a node during the fault phase, if it reads datagrams in batches.
+    /// If set, nodes read datagrams in batches during the fault phase, and this is the time between
+    /// two batches.
     pub turn: Option<Duration>,
     /// Whether the limits for bytes in the window, bursts and pending Appends are small.
     pub small_buffers: bool,
@@ -181,9 +190,10 @@ pub struct Options {
     pub steady_state: bool,
     /// Whether the initial members start at different times.
     pub late_starts: bool,
-    /// See [`Launch::crashes`].
+    /// Probability that a starting process dies, before each write and after the last one; see
+    /// [`Launch::crashes`].
     pub launch_crashes: f64,
-    /// Whether the cluster must come to rest after the steady-state check.
+    /// Whether the cluster's traffic must fall to the idle level after the steady-state check.
     pub idle: bool,
     /// Unit of the intervals between faults; see [`FaultKind`](super::FaultKind).
     pub fault_every: Duration,
@@ -193,9 +203,10 @@ pub struct Options {
     pub tick: Duration,
     /// Time after which a leader whose disk or service hangs transfers leadership.
     pub stuck_after: Duration,
-    /// Limit B: maximum number of pending entries per replier.
+    /// Limit B: maximum number of unapplied entries that are assigned to one replier (the node
+    /// chosen to reply).
     pub replier_queue_max: usize,
-    /// Limit P: maximum number of entries that are announced and not applied.
+    /// Limit P: maximum number of entries that the leader has proposed but not applied.
     pub window_entries_max: usize,
     /// Maximum number of entries in one proposal.
     pub batch_entries_max: usize,
@@ -209,9 +220,9 @@ pub struct Options {
     pub held_entries_max: usize,
     /// Age beyond which a request is not ordered any more. Bodies are kept for three times as long.
     pub order_age_max: Duration,
-    /// Maximum number of bodies in the unordered set.
+    /// Maximum number of request bodies that a node keeps before a log entry names them.
     pub unordered_max: usize,
-    /// Maximum number of bodies requested at once.
+    /// Maximum number of missing bodies that a node fetches from other nodes at once.
     pub fetches_max: usize,
     /// Maximum length of a request in bytes.
     pub request_max: usize,
@@ -233,12 +244,12 @@ pub struct Options {
     pub registers: u64,
     /// Weights of the operations get, set, cas and add.
     pub mix: [u32; 4],
-    /// Share of operations that want a longer reply than 8 bytes.
+    /// Share of operations whose reply is longer than 8 bytes.
     pub long_replies: f64,
-    /// Share of operations that the client takes for a read although they write, or the reverse.
+    /// Share of operations that the client labels wrongly: a write as a read, or a read as a write.
     pub wrong_kinds: f64,
-    /// Policy in the headers of all requests, if it does not follow from the operation. Only
-    /// without a gateway or router, which read it.
+    /// If set, the R2P2 routing policy in the headers of all requests, whatever their operation. It
+    /// is not used with a gateway or router, because these act on the policy.
     pub policy: Option<Policy>,
     /// Number of operations that a session accepts beyond the first unacknowledged one.
     pub seq_window: u64,
@@ -260,7 +271,8 @@ pub struct Options {
     pub reminders: f64,
     /// Whether snapshots have several chunks.
     pub large_states: bool,
-    /// If set, the project's own swarm has a service with these schemas in place of its registers.
+    /// If set, the project's own simulation tests a typed service with these schemas instead of the
+    /// register service.
     pub schemas: Option<Schemas>,
     /// Whether some writes panic; see [`Options::panics`].
     pub panics: bool,
@@ -270,7 +282,7 @@ pub struct Options {
     pub laggards: bool,
     /// Whether an operator asks nodes for snapshots.
     pub snapshot_commands: bool,
-    /// Whether a client tries what its key does not permit.
+    /// Whether a client attempts operations that its key does not permit.
     pub intruder: bool,
     /// Whether the sessions of the clients are anonymous.
     pub anonymous: bool,
@@ -278,28 +290,28 @@ pub struct Options {
     pub abandons: bool,
     /// Whether windows and queues are small, and counters begin just before they wrap.
     pub small_windows: bool,
-    /// Number of rids of the clients with sessions, if they have few. Copies of replies then arrive
-    /// late at times.
+    /// If set, clients with sessions have only this many request ids, so they reuse them soon.
+    /// Duplicates of replies then arrive late at times.
     pub few_rids: Option<usize>,
-    /// Whether single steps with snapshots, reads of the journal, and starts are slow.
+    /// Whether single snapshot steps, journal reads and node starts are sometimes slow.
     pub slow_steps: bool,
-    /// The time without a leader that counts as log time, if the run has a long outage; see
-    /// [`Options::outage_min`].
+    /// If set, the run has a long outage, and this is the maximum time without a leader that counts
+    /// as log time; see [`Options::outage_min`].
     pub outage: Option<Duration>,
     /// Whether leaders are cut off together with all clients, which then send a burst.
     pub tails: bool,
     /// Whether single machines lose their power with durability `os`; see [`Options::loses_power`].
     pub power_losses: bool,
-    /// Whether bits flip in the batches of the journal that state term and vote.
+    /// Whether bits flip in the journal batches that hold the term and the vote.
     pub vote_rot: bool,
 }
 
-/// The successor of the first version that a run with schemas has.
+/// How the second version of the typed test service differs from the first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Schemas {
-    /// It has further requests, and a further field in its state.
+    /// The second version has additional requests, and an additional field in its state.
     Extended,
-    /// It has other requests, and migrates the state.
+    /// The second version has different requests, and migrates the state.
     Migrated,
 }
 
@@ -309,7 +321,8 @@ const ROUTED_GIVE_UP: Duration = Duration::from_secs(2);
 /// Minimum number of voters with which a group survives the replacement of one.
 pub(super) const REPLACEABLE_MIN: u16 = 3;
 
-/// Number of entries up to which no limit keeps the divergent tail of a leader short.
+/// Minimum value of the window and queue limits in runs with `tails`. It lets a leader that is cut
+/// off build a divergent log tail of this many entries.
 const TAIL_MAX: usize = 64;
 
 /// Maximum value of a clock when its process starts.
@@ -401,10 +414,11 @@ impl Options {
         self.upgrade && self.mode != Mode::Unreplicated && (self.disk.is_some() || self.nodes >= REPLACEABLE_MIN)
     }
 
-    /// Returns whether some writes of the registers panic, and an operator skips them.
+    /// Returns whether some writes to the register service panic, and an operator skips them.
     ///
-    /// A skip needs the report of each member, and a state from before the entry on each. A write
-    /// that its client has given up could be ordered when the operator has left.
+    /// A skip needs a report from each member, and each member needs a state from before the entry.
+    /// The run must also cancel no writes: an abandoned write could be ordered after the operator
+    /// has left.
     pub fn panics(&self) -> bool {
         // Without a disk, a node does not keep the snapshot that has repaired its state.
         let may_lose_states =
@@ -413,17 +427,19 @@ impl Options {
         self.panics && self.schemas.is_none() && self.keeps_members() && keeps_states && self.cancels == 0.0
     }
 
-    /// Returns whether the state of a replica is damaged. Only a majority of the others can tell.
+    /// Returns whether the run damages the state of one replica. That needs at least three nodes,
+    /// because only a majority of the others can tell which state is wrong.
     pub fn damages_state(&self) -> bool {
         self.damaged_state && self.keeps_members() && self.nodes >= 3
     }
 
-    /// Returns whether the group has a log, and all its first members work in the end.
+    /// Returns whether the group is replicated, and all its initial members are still working at
+    /// the end of the run.
     fn keeps_members(&self) -> bool {
         self.mode != Mode::Unreplicated && self.kills == 0 && !self.changes_members() && self.lasting.is_none()
     }
 
-    /// Returns whether nodes continue from stale stores.
+    /// Returns whether nodes restart from old copies of their data directories.
     pub fn rolls_back(&self) -> bool {
         self.rollbacks && self.disk.is_some()
     }
@@ -435,7 +451,8 @@ impl Options {
     }
 
     /// Returns the minimum duration of the outage, if the run has one. The leader has resigned
-    /// after 120 ticks. Then short sessions would expire if all time without a leader counted.
+    /// after 120 ticks. The outage lasts long enough beyond that for short sessions to expire, if
+    /// all time without a leader counted as log time.
     pub fn outage_min(&self) -> Option<Duration> {
         let expiry = self.own_expiry.unwrap_or(LONG).min(self.session_expiry);
         let counted = self.outage.filter(|_| self.mode != Mode::Unreplicated && self.nodes > 1)?;
@@ -869,10 +886,10 @@ const JUMPS: [Duration; 6] = [
     Duration::from_secs(1200),
 ];
 
-/// More entries than any run has.
+/// A log length that exceeds the number of entries in any run.
 const LONG_LOG: usize = 65_536;
 
-/// Longer than any run.
+/// A duration that is longer than any run.
 const LONG: Duration = Duration::from_secs(600);
 
 #[cfg(test)]

@@ -237,8 +237,8 @@ impl Overrides {
         self.mode = Some(mode);
     }
 
-    /// Leaves out a feature of the runs of `simulation`, by name. `all` stands for every feature, and `+name`
-    /// takes one of them back.
+    /// Disables the feature `name` in the runs of `simulation`. `all` disables every feature, and
+    /// `+name` enables that feature again.
     ///
     /// # Errors
     /// There is no feature of this name.
@@ -276,7 +276,8 @@ impl Overrides {
         Ok(())
     }
 
-    /// Keeps this temporary fault. All faults that were not kept by a call are left out.
+    /// Adds a temporary fault to those that the run keeps. Once this is called, all other faults
+    /// are left out.
     pub fn keep(&mut self, fault: FaultId) {
         self.faults.get_or_insert_default().insert(fault);
     }
@@ -302,26 +303,27 @@ impl Overrides {
         options
     }
 
-    /// Returns the same changes with one more feature left out.
+    /// Returns a copy of these overrides that also leaves out `feature`.
     pub(crate) fn without(&self, feature: &'static str) -> Self {
         let mut smaller = self.clone();
         smaller.without.insert(feature);
         smaller
     }
 
-    /// Returns the same changes with all features.
+    /// Returns a copy of these overrides that leaves out no feature.
     pub(super) fn with_all_features(&self) -> Self {
         Self { without: BTreeSet::new(), ..self.clone() }
     }
 
-    /// Returns the same changes with this value of a quantity.
+    /// Returns a copy of these overrides that sets a quantity to `value`. `quantity` is an index
+    /// into `QUANTITIES`.
     pub(super) fn with(&self, quantity: usize, value: u64) -> Self {
         let mut smaller = self.clone();
         smaller.with.insert(quantity, value);
         smaller
     }
 
-    /// Returns the same changes with these temporary faults only.
+    /// Returns a copy of these overrides that keeps only these temporary faults.
     pub(super) fn only(&self, faults: BTreeSet<FaultId>) -> Self {
         Self { faults: Some(faults), ..self.clone() }
     }

@@ -1,4 +1,4 @@
-//! Partitions, as the pairs (from, to) that they cut off.
+//! Network partitions, each represented by the (sender, receiver) pairs that it blocks.
 
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -33,8 +33,8 @@ pub(super) fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways
     pairs
 }
 
-/// Adds the hosts of operators to the pairs of a partition. Each host is in the same position as one
-/// node, or reaches all nodes. The operator may therefore hear only a leader that is cut off.
+/// Adds the operators' hosts to the blocked pairs of a partition. Each host is cut off like one of
+/// the nodes, or reaches all nodes. So an operator may reach only a leader that is itself cut off.
 pub(super) fn with_operators(mut pairs: Vec<(Party, Party)>, world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     for operator in (0..TERMINALS).map(|number| Party::Client(world.operator_client(number))) {
         let beside = [None, world.leader(), Some(rng.random_range(1..=world.hosts()))][rng.random_range(0..3)];
@@ -60,7 +60,7 @@ pub(super) fn around_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, Pa
     outside.flat_map(|a| inside.iter().flat_map(move |&b| [(a, b.into()), (b.into(), a)])).collect()
 }
 
-/// Draws some pairs of nodes, in both directions.
+/// Draws random pairs of nodes to block, each in both directions.
 pub(super) fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut pairs = Vec::new();
     for a in 1..=hosts {
@@ -99,8 +99,8 @@ pub(super) fn around_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, 
     pairs.filter(|(one, other)| one != other).flat_map(|(one, other)| [(one, other), (other, one)]).collect()
 }
 
-/// Returns the pairs that cut off the leader, perhaps with one follower, and that leave all clients
-/// to these nodes.
+/// Returns the pairs that cut off the leader, perhaps with one follower. Clients, the gateway and
+/// aggregators can then reach only these nodes.
 pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let mut pairs = around_leader(world, rng);
     let Some(leader) = world.leader().map(Party::Node) else { return pairs };
@@ -111,7 +111,7 @@ pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Ve
     pairs
 }
 
-/// Returns the pairs with which no node hears another node or an aggregator.
+/// Returns the pairs to block so that no node receives anything from another node or an aggregator.
 pub(super) fn between_all(world: &World) -> Vec<(Party, Party)> {
     let nodes = || (1..=world.hosts()).map(Party::Node);
     let senders = nodes().chain((0..world.aggregators()).map(Party::Aggregator));

@@ -11,7 +11,8 @@ use super::options::Options;
 use crate::world::Nat;
 use crate::{Party, World};
 
-/// The active faults of this kind.
+/// The active multicast failures, each with the id of its loss rule. This type also starts and ends
+/// host moves and NAT changes.
 #[derive(Debug, Default)]
 pub(super) struct PathFaults {
     rules: BTreeMap<FaultId, u64>,
@@ -43,7 +44,7 @@ impl PathFaults {
         }
     }
 
-    /// Ends a fault. A move ends when the name server follows.
+    /// Ends a fault. The move of a host ends when the name server publishes the new address.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         if let Some(rule) = self.rules.remove(&id) {
             world.remove_rule(rule);

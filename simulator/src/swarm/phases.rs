@@ -25,13 +25,13 @@ use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
 use crate::{World, WorldConfig, panics};
 
-/// Time after the last fault by which the datagrams have arrived that the network has delayed.
+/// Time after the last fault within which all datagrams that the network has delayed have arrived.
 const STRAGGLERS_ARRIVED: Duration = Duration::from_millis(200);
 
-/// Phases that follow each clean run of a simulation, on clusters of their own.
+/// Extra test phases that follow each clean run of a simulation, on clusters of their own.
 ///
-/// They test the protocol and not the service, so only the project's own swarm has any. Their options
-/// follow from the seed of the case and from the features that it leaves out.
+/// They test the protocol and not the service, so only this project's own simulation has any. Their
+/// options follow from the seed of the case and from the features that it leaves out.
 pub trait FurtherPhases: Sync {
     /// Returns the names of the features that a case can leave out of these phases.
     fn features(&self) -> Vec<&'static str>;
@@ -42,8 +42,8 @@ pub trait FurtherPhases: Sync {
     /// Describes the phases of a case, with a line break before each.
     fn describe(&self, case: &Case) -> String;
 
-    /// Executes the phases of a case whose run had these `options`, and adds them to its report. If
-    /// one fails, returns its recording.
+    /// Executes the extra phases of `case`, whose main run had these `options`, and adds their
+    /// results to `report`. If a phase fails, returns its recording.
     fn run(
         &self,
         case: &Case,

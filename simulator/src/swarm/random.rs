@@ -38,7 +38,7 @@ impl Draw {
         Duration::from_micros(self.range(name, range))
     }
 
-    /// Draws the share of a fault. Half of all draws are 0.
+    /// Draws the rate of a fault: 0 for half of all seeds, and otherwise a value below `most`.
     pub fn share(self, name: &str, most: f64) -> f64 {
         self.share_of(name, 0, most)
     }

@@ -1,16 +1,18 @@
-//! The recipes of operating.md that stop nodes: the rolling restart, and the replacement of a
-//! machine. Only the real commands decide when the next node stops.
+//! The operator procedures (*recipes*) of operating.md that stop nodes: the rolling restart, and
+//! the replacement of a machine. Only the real commands decide when the next node stops.
 //!
 //! For each node, the operator runs `cluster can-stop`, stops the node, starts it, and runs
-//! `cluster wait` for it. If all members are alive, the operator may run only `cluster wait` for the
-//! whole cluster between the nodes. A node that has lost its data joins while `cluster wait` runs.
+//! `cluster wait` for it. If all members are alive, the operator may run only `cluster wait` for
+//! the whole cluster between the nodes. A node that has lost its data joins while `cluster wait`
+//! runs.
 //!
 //! The recipes promise to lose nothing. That is checked against the true state of the hosts:
 //!
 //! - When a node stops, the other members that have their data are a quorum.
 //! - When `cluster wait` returns, each awaited node is a member, and has its vote.
 //!
-//! A reply reserves nothing. So the operator gives up if a machine fails for good meanwhile.
+//! A successful `can-stop` or `wait` guarantees nothing about later failures. So the operator gives
+//! up if a machine fails for good meanwhile.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -31,14 +33,14 @@ use crate::checkers::Violation;
 /// Maximum time for which a stopping leader waits for its successor.
 const RESIGNS_FOR: Duration = Duration::from_millis(20);
 
-/// Speeds of the start of a node that joins. With a low one, `cluster wait` sees each step of the
-/// replacement.
+/// Factors by which the startup clock of a joining node runs faster than the simulation. With a low
+/// factor, `cluster wait` sees each step of the replacement.
 const JOIN_SPEEDS: [u32; 4] = [10, 10, 2, 1];
 
 /// Role of a member that never gets a vote.
 const PERMANENT_LEARNER: MemberRole = MemberRole::Learner { promote: false };
 
-/// A recipe that an operator follows.
+/// A multi-step operator procedure in progress: a rolling restart, or the replacement of a machine.
 #[derive(Debug)]
 pub(super) struct Recipe {
     /// The nodes that are still to stop.
@@ -46,7 +48,8 @@ pub(super) struct Recipe {
     step: Step,
     /// Whether a node starts without its data.
     loses_data: bool,
-    /// Whether the operator asks about each node. Otherwise it only waits for the whole cluster.
+    /// Whether the operator runs `cluster can-stop` and `cluster wait` for each node. Otherwise it
+    /// only runs `cluster wait` for the whole cluster.
     names_nodes: bool,
     join_speed: u32,
     /// Number of machines that had failed for good when the recipe began.
@@ -56,16 +59,17 @@ pub(super) struct Recipe {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Begins,
-    /// `cluster can-stop` runs.
+    /// The operator is running `cluster can-stop` for node `id`.
     Asks {
         id: u16,
     },
-    /// The node has got SIGTERM, and hands its leadership over.
+    /// Node `id` has received SIGTERM, and has time `until` then to transfer its leadership.
     Stops {
         id: u16,
         until: Instant,
     },
-    /// `cluster wait` runs, after the start of this node.
+    /// The operator is running `cluster wait`. `started` is the node that it has just started, if
+    /// any.
     Waits {
         started: Option<u16>,
     },
@@ -100,13 +104,14 @@ impl Recipe {
         Self { nodes: nodes.into(), loses_data, names_nodes, ..Self::replacement(0, operator, rng) }
     }
 
-    /// Lets the recipe end after two more nodes. That includes a stop that relies on `cluster wait`.
+    /// Makes the procedure end after at most two more nodes. That still includes a stop that relies
+    /// on `cluster wait`.
     pub(super) fn shorten(&mut self) {
         self.nodes.truncate(2);
     }
 
-    /// Takes the next step if it is due. `agrees` is the result of a command that has just ended.
-    /// Returns whether the recipe goes on.
+    /// Takes the next step if it is due. `agrees` says whether a command that has just ended
+    /// permits that step; `None` if no command has ended. Returns whether the procedure continues.
     pub(super) fn act(&mut self, world: &mut World, operator: &mut Operator, agrees: Option<bool>) -> bool {
         if operator.deaths() > self.deaths {
             return false;
@@ -128,7 +133,7 @@ impl Recipe {
         true
     }
 
-    /// Turns to the next node. Returns whether there is one.
+    /// Begins the procedure for the next node. Returns false if no node is left.
     fn take_next(&mut self, world: &mut World, operator: &mut Operator) -> bool {
         let Some(id) = self.nodes.pop_front() else { return false };
         if self.names_nodes {

@@ -22,8 +22,9 @@ pub const LOOK_EVERY: Duration = Duration::from_millis(2);
 /// Maximum time that a request may wait at a stable, idle leader.
 const WAIT_MAX: Duration = Duration::from_millis(400);
 
-/// The same in ticks, if that is longer. A leader that has lost its quorum orders nothing and sends
-/// no heartbeats. It resigns after at most 120 ticks (protocol.md §7.7).
+/// Maximum number of ticks that a request may wait at a stable leader, if that is longer than
+/// `WAIT_MAX`. A leader that has lost its quorum orders nothing and sends no heartbeats. It resigns
+/// after at most 120 ticks (protocol.md §7.7).
 const WAIT_TICKS_MAX: u32 = 125;
 
 /// The current leader, and the time since which it has been stable and has executed its whole log.

@@ -24,18 +24,19 @@ use crate::World;
 use crate::checkers::Violation;
 use crate::streams::stream;
 
-/// Number of the old program among those of a world with an upgrade.
+/// Index of the old program in the list of programs of a world with an upgrade.
 pub(super) const OLD: usize = 0;
-/// Number of the new program.
+/// Index of the new program in the list of programs of a world with an upgrade.
 pub(super) const NEW: usize = 1;
 
-/// Share of the steps before the change that take a node back to the old program. It is twice as
-/// high before the last node is upgraded.
+/// Probability that a step before the version change downgrades a node to the old program. It is
+/// twice as high when only one node remains to be upgraded.
 const BACK: f64 = 0.3;
 /// Share of the steps that restart all nodes at once.
 const AT_ONCE: f64 = 0.25;
 
-/// Share of the steps that end a hold, once all members run the new program.
+/// Probability that a step releases the operator's hold on the version change, once all members run
+/// the new program.
 const RELEASES: f64 = 0.4;
 
 /// The state of a rolling upgrade.
@@ -49,19 +50,20 @@ pub(super) struct Rollout {
     raised: Option<u32>,
     /// Whether the log of any node has had the entry that changes the version.
     is_proposed: bool,
-    /// Whether the operator holds the change back, or is about to.
+    /// Whether the operator holds back the switch to the new version, or is about to.
     holds: bool,
     /// Members that have run the new program at some time.
     ready: Vec<MemberId>,
-    /// Nodes without which the change was released. The command names no incarnation, so it also
-    /// leaves out one that joins meanwhile.
+    /// Nodes that `upgrade release` has told the leader not to wait for. The command names no
+    /// incarnation, so it also covers one that joins meanwhile.
     left_out: Vec<NodeId>,
-    /// The host that has got the old program on purpose, and has not started it yet.
+    /// The host that was downgraded to the old program on purpose, and has not started it yet.
     gone_back: Option<u16>,
-    /// Whether further nodes go back to the old program.
+    /// Whether further nodes are downgraded to the old program.
     goes_back: bool,
     is_healed: bool,
-    /// Runs the holds and releases. The next step repeats one that has failed.
+    /// Runs the commands `upgrade hold` and `upgrade release`. The next step retries a command that
+    /// has failed.
     terminal: Terminal<()>,
 }
 
@@ -210,7 +212,8 @@ impl Rollout {
         }
     }
 
-    /// Begins to end the hold, unless a command runs.
+    /// Starts the command `upgrade release`, unless another command is running. The leader then
+    /// does not wait for the nodes in `without`.
     fn release(&mut self, world: &mut World, without: Vec<NodeId>) {
         if !self.terminal.is_busy() {
             self.left_out.extend(&without);
@@ -237,8 +240,8 @@ impl Rollout {
     }
 }
 
-/// Gives a host a program, and starts a process of it if the group can afford that now. Returns
-/// whether the host has got the program.
+/// Installs a program on a host, and restarts or replaces its node if the group can afford that
+/// now. Returns whether the program was installed.
 fn install(options: &Options, world: &mut World, operator: &mut Operator, id: u16, program: usize) -> bool {
     if options.disk.is_none() || world.is_gone(id) {
         let is_replaced = operator.replace(world, id);

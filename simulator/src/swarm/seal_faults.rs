@@ -1,5 +1,5 @@
-//! Faults of the packet protectors in a run with seals: clocks that jump, and new packet protectors
-//! in running processes.
+//! Faults of the packet protectors (the encryption layer), in runs that encrypt packets: clocks
+//! that jump, and running processes that get a new packet protector.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::{Party, World};
 /// and forget it after 40 s.
 const JUMPS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
 
-/// The clocks that return when their fault ends, each with its jump in microseconds.
+/// The clock jumps that are undone when their fault ends. Each has the affected party and the jump
+/// in microseconds.
 #[derive(Debug, Default)]
 pub(super) struct SealFaults(BTreeMap<FaultId, (Party, i64)>);
 
@@ -37,7 +38,7 @@ impl SealFaults {
         Some(())
     }
 
-    /// Ends a fault, if it is a jump that does not last.
+    /// Undoes the clock jump of fault `id`, unless that jump is permanent.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         if let (Some((party, by)), Some(seals)) = (self.0.remove(&id), world.seals_mut()) {
             seals.shift_clock(party, -by);

@@ -36,7 +36,8 @@ impl ServiceFaults {
         }
     }
 
-    /// Gives the commands that a halted service or a dispute needs.
+    /// Gives the operator commands that are needed: skips the entry on which the service has
+    /// panicked, or resolves differing states in favour of the leader.
     pub(super) fn act(&self, options: &Options, world: &mut World) {
         if options.panics()
             && let Some(halt) = world.leader().and_then(|id| world.applier(id)).and_then(Applier::halt)
@@ -59,7 +60,8 @@ impl ServiceFaults {
     }
 }
 
-/// Returns for the running replicas whether their states are damaged, without repetitions.
+/// Returns the set of `is_damaged` values of the running replicas. It has two elements if some
+/// states are damaged and others are not.
 fn states(world: &World) -> BTreeSet<bool> {
     (1..=world.hosts()).filter_map(|id| world.applier(id)).map(Observed::is_damaged).collect()
 }

@@ -23,7 +23,8 @@ use crate::check::executed::{Action, Call, Logs, Place, lock};
 use crate::checkers::{Result, Violation};
 use crate::{Party, World};
 
-/// If all messages together have fewer bytes, nodes have room for them.
+/// Total size of all service messages, in bytes, up to which the nodes have room for them. Up to
+/// this size no message may be dropped for lack of room.
 const KEPT_BYTES: usize = 32 << 20;
 /// Maximum drift of clocks for which leases hold, in parts per million.
 const LEASE_DRIFT_MAX: u32 = 1_000;
@@ -41,8 +42,8 @@ pub(super) struct Sessions {
     len_max: usize,
     /// The applied index at which the open sessions were last compared with a session table.
     compared: LogIndex,
-    /// Clients whose interface the new version of the service does not have. They miss its
-    /// messages.
+    /// Numbers of the clients that are incompatible with the new version of the service. They miss
+    /// its messages.
     outdated: Vec<usize>,
 }
 
@@ -51,13 +52,15 @@ struct Session {
     sent: Vec<Bytes>,
     /// Number of messages that the application has taken or missed.
     taken: usize,
-    /// Whether the service knows it. A client may use it earlier, if it does not fit the version.
+    /// Whether the service has been told of this session. A client that is incompatible with the
+    /// version in force may use its session before that.
     is_opened: bool,
     has_ended: bool,
 }
 
 impl Sessions {
-    /// Creates the record of a run in which these clients do not fit the new version.
+    /// Creates the record of a run. `outdated` lists the clients that are incompatible with the new
+    /// version of the service.
     pub(super) fn new(outdated: Vec<usize>) -> Self {
         Self { outdated, len_max: Limits::default().reply_max, ..Self::default() }
     }
@@ -98,8 +101,9 @@ impl Sessions {
         Ok(())
     }
 
-    /// Checks that the service knows the end of each session that has left the session table. It
-    /// need not if an entry `was_skipped`, because the callbacks of that entry are dropped.
+    /// Checks that the service has been told of the end of each session that has left the session
+    /// table. That is not required if an entry `was_skipped`, because the callbacks of that entry
+    /// are dropped.
     fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
         let last = self.last.map_or(0, |((index, _), _)| index);
         let is_ahead = |applied| applied > self.compared && world.number_after(applied) >= last;
@@ -126,7 +130,8 @@ impl Sessions {
         self.all.get(&id).map_or(0, |session| session.sent.len())
     }
 
-    /// Returns how many of its first `count` messages an open session still has to take.
+    /// Returns how many of the first `count` messages to session `id` its application has not taken
+    /// yet. Returns 0 if the session has ended.
     pub(super) fn lacks(&self, id: u64, count: usize) -> usize {
         self.all.get(&id).filter(|session| !session.has_ended).map_or(0, |session| count.saturating_sub(session.taken))
     }

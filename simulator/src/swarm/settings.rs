@@ -13,15 +13,15 @@ use super::options::Options;
 use crate::World;
 use crate::checkers::Violation;
 
-/// Values of `limits.reply_max`: around the length of the longest reply of the swarm's service. None
-/// exceeds the default, which its longest message does.
+/// Values to try for `limits.reply_max`, around the length of the test service's longest reply.
+/// None exceeds the default, so that the service's longest message always exceeds the limit.
 const REPLY_LIMITS: [u64; 4] = [16_384, 51_999, 52_000, 65_536];
 
 /// Values of `limits.reply_cache_bytes_max`: room for one long reply, for a few, and for all.
 const CACHE_LIMITS: [u64; 3] = [70_000, 200_000, 64 << 20];
 
-/// Gives a command that concerns the settings. Also gives the next process on a host other limits
-/// than the log has.
+/// Gives a random command that concerns the settings, and checks its effect. Also configures the
+/// next process on a random host with session limits that differ from those in the log.
 pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     // Until the first settings are committed, any configuration may still become that of the
     // cluster.
@@ -50,7 +50,8 @@ pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
     Some(())
 }
 
-/// Draws the name of a setting and a value, and changes `settings` as the leader must.
+/// Draws the name of a setting and a value. Also updates `settings` to what the leader must have
+/// after that command.
 fn draw(options: &Options, settings: &mut Settings, rng: &mut SmallRng) -> (&'static str, u64) {
     let names = settings.values().map(|(name, _)| name);
     // Evictions need a low limit of sessions, so that setting changes most often.

@@ -23,7 +23,7 @@ use crate::checkers::Violation;
 pub struct Shrunk {
     /// The smallest failing run.
     pub case: Case,
-    /// Report of that run.
+    /// Report of the smallest failing run.
     pub report: Report,
     /// Number of runs that were tried.
     pub tried: u64,
@@ -86,8 +86,8 @@ pub fn shrink_simulation(
     shrink(simulation, case, report, |case| run_until(attempts, || simulation.run(case), fails), goes_on)
 }
 
-/// Repeats a run until the result is as wanted, if it may depend on something beside the seed.
-/// Returns the last result.
+/// Calls `run` until `is_wanted` accepts its result, at most `ATTEMPTS` times; only once if the
+/// simulation is deterministic. Returns the last result.
 pub fn run_again<T>(simulation: &Simulation, run: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
     run_until(if simulation.is_deterministic() { 1 } else { ATTEMPTS }, run, is_wanted)
 }

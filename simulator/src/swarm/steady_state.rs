@@ -28,7 +28,8 @@ use crate::{Party, World};
 /// Time without any operation before the check, and after the leader has died.
 const REST: Duration = Duration::from_millis(60);
 
-/// Maximum distance between the agreed time of day and the median of the clocks.
+/// Maximum difference between the cluster's replicated time of day and the median of the voters'
+/// clocks.
 const DATE_ERROR_MAX: Duration = Duration::from_millis(200);
 
 /// Maximum time for an operation. It is long because a client may first send a read to a node that
@@ -44,8 +45,8 @@ const FOUND_WITHIN: Duration = Duration::from_secs(5);
 /// Number of clients that have an operation in flight when the leader dies.
 const AT_DEATH: usize = 3;
 
-/// Runs the check. `affected` nodes have a fault that never ends. The error describes the first
-/// thing that is not as it should be.
+/// Runs the steady-state check. `affected` are the nodes with a fault that never ends. The error
+/// describes the first failure.
 pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload, affected: &BTreeSet<u16>) -> Result {
     // A slow disk delays replies for longer than the check waits.
     if !affected.is_empty() && options.lasting == Some(LastingFault::SlowDisk) {
@@ -54,8 +55,9 @@ pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload,
     SteadyStateCheck { options, workload, is_healthy: affected.is_empty(), losing: None }.all(world)
 }
 
-/// Lets each client write once, with retransmissions. An idle client does not notice that nodes
-/// have moved, and nodes cannot send messages to an idle client that has.
+/// Lets each client write once, with retransmissions, so that clients and nodes learn each other's
+/// new addresses. An idle client does not notice that nodes have moved, and nodes cannot send
+/// messages to an idle client that has moved.
 pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Workload) -> Result {
     if !options.moves && !options.nats {
         return Ok(());
@@ -85,7 +87,8 @@ struct SteadyStateCheck<'a> {
     workload: &'a mut Workload,
     /// Whether no fault is left.
     is_healthy: bool,
-    /// The rule that loses retransmissions, and the [`setbacks`] when it began.
+    /// While retransmissions are dropped: the id of that loss rule, and the [`setbacks`] counts
+    /// from when it was installed.
     losing: Option<(u64, Vec<u64>)>,
 }
 
@@ -160,8 +163,9 @@ impl SteadyStateCheck<'_> {
         Ok(())
     }
 
-    /// Checks the traffic since a meter was started, unless a fault or a setback explains more.
-    /// `first` is the number of the operations before, and `before` are the [`setbacks`] then.
+    /// Checks the traffic since `meter` was started, unless a fault or one of the [`setbacks`]
+    /// explains extra traffic. `first` is the number of operations at that start, and `before` has
+    /// the setback counts from then.
     fn check_traffic(&self, world: &mut World, (mut meter, first, before): (Meter, usize, Vec<u64>)) {
         if !self.is_healthy || setbacks(world, true) != before {
             return;
@@ -180,13 +184,13 @@ impl SteadyStateCheck<'_> {
         }
     }
 
-    /// Whether an operation is a direct read for its client, but a write for the nodes. The leader
-    /// learns of it only by a ForwardIds message.
+    /// Whether the client sends an operation to one node as a direct read, although the nodes
+    /// classify it as a write. The leader then learns of it only by a ForwardIds message.
     fn needs_forward_ids(&self, operation: &Operation) -> bool {
         self.options.direct_reads && self.workload.is_ordered_read(operation)
     }
 
-    /// Loses retransmissions from now on.
+    /// Makes the network drop all retransmitted requests from now on.
     fn lose_copies(&mut self, world: &mut World) {
         self.pass_copies(world);
         self.losing = Some((lose_retransmissions(world), setbacks(world, self.is_healthy)));
@@ -284,7 +288,8 @@ impl SteadyStateCheck<'_> {
         Some(outcome)
     }
 
-    /// Whether the others can go on without the leader.
+    /// Whether the other running members form a quorum without the leader, and no joint membership
+    /// is in force.
     fn can_lose_leader(&self, world: &World) -> bool {
         let (Some(leader), Some(members)) = (world.leader(), world.members()) else { return false };
         let lives = |id: MemberId| {
@@ -347,8 +352,8 @@ fn name(kind: Kind) -> &'static str {
     }
 }
 
-/// Loses all copies of requests except the first one for each receiver. Returns the number of the
-/// rule.
+/// Makes the network drop all copies of a request except the first one for each receiver. Returns
+/// the id of that loss rule.
 fn lose_retransmissions(world: &mut World) -> u64 {
     let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
     world.lose_when(move |flight| {
@@ -372,12 +377,15 @@ fn lose_retransmissions(world: &mut World) -> u64 {
     })
 }
 
-/// Counts, for each host, the events after which a client may have to retransmit. A replier that
-/// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
-/// drops old requests. A packet protector refuses a sender that has yet to prove itself, and the
-/// packet protector of that sender does not always retransmit the packet (protocol.md §3.5). A
-/// client's packet protector with a small window takes a reply for a copy if a burst of the
-/// service's messages has overtaken it.
+/// Returns counters of the events after which a client may have to retransmit, even without a
+/// fault:
+///
+/// - A replier (the node chosen to reply) needs a snapshot, and so never executes its entries.
+/// - A lasting fault causes a leader transfer, which drops old requests.
+/// - A packet protector refuses a sender that has not proved itself yet, and the sender's protector
+///   does not always retransmit the packet (protocol.md §3.5).
+/// - A client's packet protector with a small window mistakes a reply for a replay, because a burst
+///   of service messages has overtaken it.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         let counters = node.counters();
@@ -435,7 +443,7 @@ fn lagging(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(is_behind))
 }
 
-/// Checks that nothing is left of earlier work.
+/// Checks that no node has queued work left, and that the gateway counts no request as in flight.
 fn no_leaks(world: &World) -> Result {
     const EMPTY: [&str; 4] = [
         "messages that wait for the disk",
@@ -455,8 +463,8 @@ fn no_leaks(world: &World) -> Result {
     }
 }
 
-/// Number of each host's elections that no leader has asked for. A leader that was deaf or slow may
-/// still hand leadership over.
+/// Returns for each host the number of elections that it has started, except for leader transfers.
+/// A leader that missed client requests or was slow may still transfer leadership.
 fn elections(world: &World) -> Vec<u64> {
     let count =
         |node: &Node| node.counters().elections_started.saturating_sub(node.counters().leader_suspected_transfer);

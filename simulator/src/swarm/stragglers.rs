@@ -3,8 +3,8 @@
 //!
 //! Random latency delays single datagrams, and a retransmission soon replaces each. This fault
 //! holds back all messages of some kinds, so that the cluster has moved on when they arrive. Copies
-//! of the replies to a client are held back in the same way. A filter is similar, but its datagrams
-//! never arrive.
+//! of the replies to a client are held back in the same way. A *filter* fault is similar, but its
+//! datagrams never arrive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,17 +21,18 @@ use crate::flight::message;
 use crate::world::{aggregator_address, client_address};
 use crate::{Party, World};
 
-/// Maximum number of datagrams that one fault keeps. Further ones are lost, unless it keeps copies.
+/// Maximum number of datagrams that one fault holds back. Further datagrams are lost, unless the
+/// fault only holds back copies and lets the originals pass.
 const HELD_MAX: usize = 256;
 
 /// Maximum number of copies of replies that one fault keeps.
 const REPLIES_MAX: usize = 48;
 
-/// Time that the node needs to check a snapshot. It suffices for the held entries to arrive
-/// meanwhile.
+/// Time that the affected node takes to verify a received snapshot. It is long enough for the held
+/// entries to arrive meanwhile.
 const SEAL_DELAY: Duration = Duration::from_millis(8);
 
-/// Kinds of messages that are late together.
+/// Groups of message kinds that are always delayed together.
 const KINDS: &[&[&str]] = &[
     &["append"],
     &["append", "heartbeat"],
@@ -47,11 +48,12 @@ const KINDS: &[&[&str]] = &[
 /// Sender, receiver, packet and UDP payload of a datagram.
 type Datagram = (Party, Party, Bytes, Bytes);
 
-/// Kinds of datagrams that a filter may lose.
+/// Kinds of datagrams that a `Filter` fault may drop.
 const FILTERED: &[&str] =
     &["request", "response", "append", "append_ack", "heartbeat", "commit_notice", "bodies", "vote_reply"];
 
-/// The active faults of this kind, each with the number of its rule.
+/// The active faults that delay or filter datagrams, each with the id of its loss rule and the
+/// datagrams that it holds.
 #[derive(Debug, Default)]
 pub(super) struct Stragglers(BTreeMap<FaultId, (u64, Rc<RefCell<Held>>)>);
 
@@ -60,11 +62,14 @@ struct Held {
     datagrams: Vec<Datagram>,
     /// The node whose messages are held, or `None` for the replies to a client.
     node: Option<u16>,
-    /// Whether the node hears no other node until it has checked its snapshot.
+    /// Whether the node receives nothing from other nodes until it has verified its received
+    /// snapshot.
     is_deaf: bool,
-    /// The first heartbeat, if the node gets a copy of it in place of each later one.
+    /// The first heartbeat during the fault, if the fault replaces each later heartbeat by a copy
+    /// of it.
     heartbeat: Option<Datagram>,
-    /// Whether such a copy is due.
+    /// Whether a heartbeat was dropped, so that a copy of the saved `heartbeat` must be delivered
+    /// instead.
     owes_heartbeat: bool,
 }
 
@@ -129,11 +134,12 @@ impl Stragglers {
         self.0.insert(id, (rule, Rc::new(RefCell::new(Held::default()))));
     }
 
-    /// Delivers held entries while their node checks a snapshot, which is then outdated.
+    /// Delivers the held entries while their node verifies a received snapshot, which makes that
+    /// snapshot outdated.
     ///
     /// Every second fault delivers only the Appends from before the commit of that snapshot, and
-    /// the node hears nothing else. So its log may pass the snapshot, while its commit index does
-    /// not.
+    /// the node receives nothing else. So its log may pass the snapshot, while its commit index
+    /// does not.
     pub(super) fn act(&mut self, world: &mut World) {
         let mut ended = Vec::new();
         for (&id, (_, held)) in &self.0 {
@@ -172,7 +178,8 @@ impl Stragglers {
         }
     }
 
-    /// Ends a fault, if it is of this kind, and delivers its messages.
+    /// Ends the fault `id` and delivers the messages that it has held. Does nothing for faults of
+    /// other kinds.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         let Some((rule, held)) = self.0.remove(&id) else { return };
         world.remove_rule(rule);

@@ -12,12 +12,14 @@ use super::random::Draw;
 /// Share of the runs with a table.
 const SHARE: f64 = 0.25;
 
-/// When the durable nodes of a run take checkpoints. No other option depends on these.
+/// When the durable nodes of a run take checkpoints of their tables. No other option of the run
+/// depends on these values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tables {
     /// Number of entries after which a checkpoint is due.
     pub after_entries: u64,
-    /// Bytes of journal or of changes after which a checkpoint is due. With few, execution waits.
+    /// Bytes of journal or of table changes after which a checkpoint is due. With a small value,
+    /// execution has to wait for checkpoints.
     pub after_bytes: usize,
 }
 

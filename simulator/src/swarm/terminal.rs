@@ -29,7 +29,8 @@ pub const UNLIMITED: Duration = Duration::from_secs(3600);
 /// Time limit of a command that may fail, on the clock of the command.
 pub(super) const BRIEFLY: Duration = Duration::from_millis(500);
 
-/// The terminals of a run. Their commands run at the same time.
+/// Identifies one of the operator terminals of a run. Different terminals can run commands at the
+/// same time.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose {
     /// Changes of the membership and of the settings.
@@ -46,7 +47,8 @@ pub(super) const TERMINALS: usize = 3;
 /// A running command.
 type Command<R> = Pin<Box<dyn Future<Output = R>>>;
 
-/// A terminal whose commands end with an `R`.
+/// An operator's terminal, which runs one command at a time over the simulated network. `R` is the
+/// result type of its commands.
 pub struct Terminal<R> {
     purpose: Purpose,
     running: Option<(Link, Command<R>)>,
@@ -57,13 +59,14 @@ pub struct Terminal<R> {
 pub struct Link(Rc<RefCell<Shared>>);
 
 struct Shared {
-    /// The endpoint of the host while the command is polled, and else an unused one.
+    /// The host's client endpoint while the command is being polled; otherwise an unused
+    /// placeholder.
     endpoint: Endpoint,
     /// Time on the clock of the endpoint.
     local: Instant,
     /// Time on the clock of the command.
     now: Instant,
-    /// Time on the clock of the command until which it waits for a completion.
+    /// Time, on the command's clock, until which the command waits for a request to complete.
     until: Instant,
     completions: Vec<Completion>,
 }
@@ -79,7 +82,8 @@ impl<R: 'static> Terminal<R> {
         self.running.is_some()
     }
 
-    /// Starts a command in place of the one that runs. `name` appears among the events of the run.
+    /// Starts a command, and drops the running one, if any. `name` appears among the events of the
+    /// run.
     pub fn start(
         &mut self,
         world: &mut World,
@@ -95,7 +99,8 @@ impl<R: 'static> Terminal<R> {
         self.running = Some((link, Box::pin(async move { command(&mut operator).await })));
     }
 
-    /// Lets the command go on if a request has ended or its pause is over. Returns its result once.
+    /// Resumes the command if one of its requests has completed or its pause is over. Returns its
+    /// result once, when it has finished.
     pub fn poll(&mut self, world: &mut World) -> Option<R> {
         let (Link(shared), command) = self.running.as_mut()?;
         let client = world.operator_client(self.purpose as usize);

@@ -16,17 +16,18 @@ use crate::{Party, World};
 /// Exclusive upper bound on the number of changes after which a node crashes.
 const CHANGES_MAX: u32 = 60;
 
-/// Time after the other faults for which nodes still crash at an installation. Most nodes that have
-/// fallen behind receive their snapshot only then.
+/// Time after the end of the other faults during which nodes still crash when they install a
+/// snapshot. Most nodes that have fallen behind receive their snapshot only then.
 const INSTALLS_WITHIN: Duration = Duration::from_millis(300);
-/// Maximum number of applied entries in memory while nodes are left behind. A follower needs a
-/// snapshot only for entries that have left the leader's memory.
+/// Maximum number of applied entries kept in memory, in runs that make followers fall behind. A
+/// follower needs a snapshot only for entries that have left the leader's memory.
 pub(super) const RETAINED_MAX: usize = 3;
 
-/// The traps of a run.
+/// The faults of a run that crash a node at a specific change of its files.
 #[derive(Debug, Default)]
 pub(super) struct Traps {
-    /// Time until which nodes that lag are made to need a snapshot, once a fault has begun that.
+    /// Time until which lagging nodes are forced to install a snapshot, and crash while they do.
+    /// `None` if no such fault is active.
     leaves_behind_until: Option<Instant>,
 }
 
@@ -44,7 +45,8 @@ impl Traps {
         }
     }
 
-    /// Begins to leave nodes behind, with the node `id`. Returns the pairs (from, to) to cut off.
+    /// Makes all nodes crash when they install a snapshot, and makes node `id` the first to fall
+    /// behind. Returns the (sender, receiver) pairs to block for that.
     pub(super) fn leave_behind(&mut self, id: u16, world: &mut World) -> Vec<(Party, Party)> {
         self.arm_until(Instant::FAR_FUTURE, world);
         let others = (1..=world.hosts()).filter(|other| *other != id).map(Party::Node);
@@ -59,12 +61,13 @@ impl Traps {
         }
     }
 
-    /// Describes the traps that may still strike, if there are any.
+    /// Returns a description if nodes may still crash when they install a snapshot.
     pub(super) fn unfinished(&self) -> Option<String> {
         self.leaves_behind_until.map(|_| "nodes still crash when they install a snapshot".to_owned())
     }
 
-    /// Restarts the nodes that a trap has killed, and leaves those behind that lag.
+    /// Restarts the nodes that a planned crash has killed. Also makes the leader take a snapshot
+    /// while a node lags, so that this node cannot catch up from the journal.
     pub(super) fn act(&mut self, world: &mut World, operator: &Operator) {
         for id in 1..=world.hosts() {
             if world.host_mut(id).volume_mut().take_trapped() {

@@ -8,9 +8,9 @@ use rand::Rng;
 
 use crate::streams::stream;
 
-/// The bits that a parent may have.
+/// Mask of the bits of a seed that hold the parent seed, from which a variation derives.
 pub(super) const PARENT: u64 = (1 << 40) - 1;
-/// The bits that all variations have.
+/// The high bits that are set in the seed of every variation, and so mark it as one.
 const MARK: u64 = 0xfff << 52;
 /// Number of variations of one parent.
 pub(super) const VARIATIONS: u64 = 1 << 12;

@@ -30,13 +30,13 @@ pub enum Verdict {
 pub enum VerdictKind {
     /// No failure.
     Clean,
-    /// A violation of the same kind.
+    /// A safety violation of this `Violation` variant.
     Safety(Discriminant<Violation>),
-    /// No recovery, whatever was missing.
+    /// The cluster did not recover after the faults, for whatever reason.
     Liveness,
     /// A panic at this source location.
     Panic(String),
-    /// No decision.
+    /// A history was too hard to check.
     Undecided,
 }
 

@@ -12,11 +12,13 @@ use crate::WorldConfig;
 
 /// Time after which the microseconds in the extension *timing* wrap.
 const TIMING_WRAPS_AT: Duration = Duration::from_micros(1 << 32);
-/// The last round of a repair before its labels wrap.
+/// The highest round number in the retransmission of a client's messages before the round labels
+/// wrap around.
 const LAST_ROUND: u64 = 0x7fff;
 
-/// Makes the windows of a run small. Each is small in half of the runs that call this, so that one
-/// full window does not keep the others empty.
+/// Reduces the windows and queues of a run, and starts counters just before they wrap. Each change
+/// applies in half of the runs that call this, so that one full window does not keep the others
+/// empty.
 pub(super) fn shrink(options: &Options, config: &mut WorldConfig) {
     let draw = Draw::new(options.seed);
     let is_small = |name| draw.chance(name, 0.5);

@@ -28,7 +28,8 @@ const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 /// Mean time after which a client cancels an operation, if it does.
 const TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Number of further operations with which all clients together give a leader a long tail.
+/// Number of extra operations that all clients together send to a leader that is cut off, to give
+/// it a long uncommitted log tail.
 const TAIL_OPERATIONS: usize = 48;
 
 /// All clients of a run.
@@ -49,7 +50,8 @@ pub(super) struct Workload {
     cache_bytes_min: usize,
     /// Number of operations that were answered.
     pub(super) answered: u64,
-    /// First response that refuses an operation, or loses a reply, without need.
+    /// Description of the first outcome that refuses an operation, or loses its reply, without a
+    /// valid reason.
     pub(super) invalid_reply: Option<String>,
 }
 
@@ -60,11 +62,12 @@ struct ClientWork {
     left: usize,
     /// Maximum number of operations in flight.
     pipeline: usize,
-    /// Draws the number of operations in each turn, if the client submits in bursts.
+    /// If the client submits in bursts: the bundle options, and the generator that draws the size
+    /// of each burst.
     bursts: Option<(Bundles, SmallRng)>,
     next: Instant,
-    /// Operations in flight: their places in the list of all operations, and when they are
-    /// cancelled.
+    /// Operations in flight, each with its index in `Workload::operations` and the time at which
+    /// the client cancels it.
     outstanding: BTreeMap<Ticket, (usize, Instant)>,
 }
 
@@ -208,8 +211,8 @@ impl Workload {
         }
     }
 
-    /// Lets each client with a session submit further operations, beyond its usual number in
-    /// flight. Each leaves at once, so that it gets an entry of its own.
+    /// Lets each client with a session submit extra operations, beyond its usual number in flight.
+    /// Each operation is sent at once, so that it is not bundled and gets an entry of its own.
     pub(super) fn burst(&mut self, options: &Options, world: &mut World) {
         for number in (options.without_sessions()..self.clients.len()).cycle().take(TAIL_OPERATIONS) {
             self.clients[number].left += 1;
@@ -235,7 +238,8 @@ impl Workload {
         world.drive_client(number);
     }
 
-    /// Submits an operation, if possible of this `kind`. The next turn follows after a mean time of `think`.
+    /// Lets client `number` submit an operation, if possible of this `kind`. The client's next
+    /// submission follows after a mean time of `think`.
     fn submit(&mut self, options: &Options, world: &mut World, number: usize, (think, kind): (Duration, Option<Kind>)) {
         let now = world.now();
         let may_write = self.plan.has_sessionless_writes;
@@ -277,8 +281,8 @@ impl Workload {
         _ = self.send(world, number, kind, request, cancel_at);
     }
 
-    /// Submits a request of this kind for the steady-state check. Returns false if the client has
-    /// none.
+    /// Submits a request of this kind for the steady-state check. Returns false if the client
+    /// cannot or may not send such a request.
     ///
     /// # Errors
     /// The client has reached its limits.
@@ -300,7 +304,8 @@ impl Workload {
         sent.map(|()| true)
     }
 
-    /// Hands an operation to a client, which sends it when it is driven.
+    /// Hands an operation to a client and records it. The client sends it at the next
+    /// `drive_client`.
     fn send(
         &mut self,
         world: &mut World,
@@ -329,14 +334,14 @@ impl Workload {
         Ok(())
     }
 
-    /// Returns whether an operation is a read for its client, but a write for the nodes. They take
-    /// every request for a write that they cannot decode.
+    /// Returns whether an operation is a read for its client, but a write for the nodes. Nodes
+    /// treat every request that they cannot decode as a write.
     pub(super) fn is_ordered_read(&self, operation: &Operation) -> bool {
         operation.is_read && self.plan.new.classifier()(self.version, &operation.request) != Class::Read
     }
 
-    /// Describes a request that one program takes for a read and the other one for a write, if both
-    /// may get it.
+    /// Returns an error message if the old and the new program disagree on whether `request` is a
+    /// read, while both may receive it.
     fn classified_differently(&self, number: usize, request: &Bytes) -> Option<String> {
         let old = self.plan.old.as_ref().filter(|_| self.plan.is_before_change(self.version))?;
         // Both programs refuse a request that the old service cannot decode, whatever its class is.

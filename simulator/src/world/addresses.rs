@@ -48,7 +48,7 @@ pub fn addresses(id: u16) -> Addresses {
     Addresses { peers: peer_address(id), requests: request_address(id), group_requests: None }
 }
 
-/// Returns an address of a node after its host has moved so many times.
+/// Returns what `address` of a node becomes after its host has moved `moves` times.
 pub(super) fn after_moves(address: Address, moves: u8) -> Address {
     let [a, b, _, d] = octets(address);
     Address::v4(Ipv4Addr::new(a, b, moves, d), address.port())
@@ -59,12 +59,12 @@ pub(super) fn member(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
 
-/// Returns the first membership of a group of so many nodes.
+/// Returns the first membership of a group with `nodes` nodes.
 pub(super) fn first_membership(nodes: u16) -> Membership {
     Membership::of_voters((1..=nodes).map(|id| (member(id), addresses(id))))
 }
 
-/// Returns the party at an address, in a world of so many hosts and clients.
+/// Returns the party at an address, in a world with `hosts` hosts and `clients` clients.
 pub(super) fn party(address: Address, hosts: u16, clients: usize) -> Party {
     let [a, b, c, d] = octets(address);
     match (a, b) {

@@ -9,7 +9,7 @@ use super::addresses::PEER_PORT;
 use super::transit::Datagram;
 use crate::network::{Full, Socket, Sockets};
 
-/// A notice that reaches a node from its own host.
+/// A completion signal that a node gets from its own disk or snapshot store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Notice {
     /// The disk has finished a sync.
@@ -18,7 +18,8 @@ pub(super) enum Notice {
     SnapshotStoreDone,
 }
 
-/// The sockets of a node, and the notices that have arrived during its pause.
+/// Input that waits for a node: the datagrams in its sockets, and the local signals that have
+/// arrived while it was paused.
 #[derive(Default)]
 pub(super) struct Backlog {
     is_paused: bool,
@@ -61,7 +62,7 @@ impl Backlog {
         !self.is_paused && self.sockets.is_empty()
     }
 
-    /// Puts a datagram that arrives `now` into its socket, which holds `bytes_max`.
+    /// Puts a datagram that arrives `now` into its socket, which holds at most `bytes_max` bytes.
     #[expect(clippy::result_large_err, reason = "the caller gets its argument back")]
     pub(super) fn push(&mut self, now: Instant, datagram: Datagram, bytes_max: usize) -> Result<(), Full<Datagram>> {
         let socket = if datagram.address.port() == PEER_PORT { Socket::Peers } else { Socket::Clients };
@@ -106,18 +107,19 @@ impl Backlog {
         self.sockets.pop()
     }
 
-    /// Keeps a notice if the node is paused, and returns whether it is.
+    /// If the node is paused, stores `notice` for later. Returns whether the node is paused.
     pub(super) fn defer(&mut self, notice: Notice) -> bool {
         self.notices[notice as usize] |= self.is_paused;
         self.is_paused
     }
 
-    /// Takes a notice that has arrived during a pause, and returns whether there was one.
+    /// Clears a `notice` that was stored during a pause. Returns whether it had been stored.
     pub(super) fn take_deferred(&mut self, notice: Notice) -> bool {
         take(&mut self.notices[notice as usize])
     }
 
-    /// Keeps the notice of a member's exit if the node is paused, and returns whether it is.
+    /// If the node is paused, stores the notification that a member's process has exited. Returns
+    /// whether the node is paused.
     pub(super) fn defer_exit(&mut self, member: MemberId, boot_id: u64) -> bool {
         self.exits.extend(self.is_paused.then_some((member, boot_id)));
         self.is_paused

@@ -29,7 +29,7 @@ pub(super) struct ClientHost {
     timer: Timer,
     translation: Translation,
     completions: Vec<(Instant, Completion)>,
-    /// Events that the application has taken, each with its session.
+    /// Events that the application has taken, each with its time and its session id.
     events: Vec<(Instant, Option<u64>, Event)>,
     /// Whether the application takes no events.
     ignores_events: bool,
@@ -121,8 +121,9 @@ impl ClientHost {
         &mut self.translation
     }
 
-    /// Returns the next output of the endpoint, whose clock shows `local` at the moment `now` of the
-    /// world. Before a timeout the application takes all events, unless it ignores them.
+    /// Returns the next output of the endpoint, whose clock shows `local` at the moment `now` of
+    /// the world. Before it returns a timeout, the application takes all pending events, unless it
+    /// ignores them.
     pub(super) fn poll_output(&mut self, now: Instant, local: Instant) -> EndpointOutput {
         loop {
             let output = self.endpoint.poll_output(local);
@@ -213,8 +214,8 @@ impl ClientHost {
         if self.own_fate.is_open(completion.ticket) { self.outcomes.ended(completion) } else { Ok(()) }
     }
 
-    /// Checks a client that waits from `local` until `at`, and lets it check its own invariants if
-    /// that is due.
+    /// Checks a client that is idle from `local` until `at`, both on its own clock. Also runs the
+    /// client's own invariant check if that is due.
     pub(super) fn check(&mut self, local: Instant, at: Instant) -> checkers::Result {
         self.own_fate.waits(at)?;
         self.outcomes.waits(self.endpoint.core().cluster())?;

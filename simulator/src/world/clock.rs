@@ -32,8 +32,8 @@ const EVEN: u64 = 1_000_000;
 /// The monotonic clock of a process. It may drift, jump ahead and stand still.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// A moment in the world's time, and the nanoseconds that the clock would show then if it could
-    /// go back.
+    /// A reference moment in the world's time. `local` is what the clock would show then, in
+    /// nanoseconds, if it could go backwards.
     world: Instant,
     local: i128,
     /// Lower bound on the shown time, so that it never decreases.

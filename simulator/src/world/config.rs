@@ -40,8 +40,8 @@ pub struct WorldConfig {
     /// Whether the first nodes wait until an operator runs `cluster init`. Otherwise that command has
     /// reached each of them before its first launch.
     pub waits_for_init: bool,
-    /// The hosts whose data is that of a cluster which a restore or a recovery has replaced. The
-    /// world fills them in.
+    /// The hosts whose data still belongs to an old cluster, which a restore or a recovery has
+    /// replaced. The world fills this in.
     pub left_behind: BTreeSet<u16>,
     /// Number of hosts for aggregators. One aggregator runs from the start, on the first of them.
     /// Only mode `hovercraft++` uses aggregators.
@@ -77,36 +77,42 @@ pub struct WorldConfig {
     pub sessions: SessionLimits,
     /// Settings for all clients. At first, clients know the nodes with which the group starts.
     pub client: ClientConfig,
-    /// ClientHellos of the first clients, in place of the one in `client`.
+    /// Encoded ClientHellos (descriptions of a client's service interface) of the first clients, by
+    /// client number. Each overrides the one in `client`.
     pub client_hellos: Vec<Bytes>,
     /// Whether clients, nodes and the aggregator send one copy to each node that they know.
     /// Otherwise the network copies one datagram to all nodes.
     pub unicast: bool,
-    /// Whether all processes seal and open their datagrams; see [`Seals`](super::Seals).
+    /// Whether all processes encrypt and authenticate their datagrams; see [`Seals`](super::Seals).
     pub seals: bool,
-    /// A lower limit than usual for the windows of packet protectors, in packets.
+    /// If set, a smaller maximum size for the replay windows of packet protectors, in packets.
     pub seal_window_max: Option<u64>,
-    /// A lower limit than usual for the packets under one salt.
+    /// If set, a smaller limit on the packets that a packet protector encrypts under one salt.
     pub salt_packets_max: Option<u32>,
-    /// Number of rids of the clients with sessions, if it is not that in `client`. A sessionless
-    /// client would take a late reply for that of its new request.
+    /// Number of request ids that clients with sessions use, if it overrides the one in `client`.
+    /// It does not apply to sessionless clients, which would mistake a late reply for that of a new
+    /// request.
     pub rid_count: Option<usize>,
-    /// See [`ApplierConfig::rounds_after`](hovercraft_core::applier::ApplierConfig::rounds_after).
+    /// Number after which nodes count their rounds of message retransmission; see
+    /// [`ApplierConfig::rounds_after`](hovercraft_core::applier::ApplierConfig::rounds_after).
     pub rounds_after: Option<u64>,
     /// Whether a node receives its own multicast.
     pub loopback: bool,
     /// Maximum number of waiting datagrams that a node reads before it acts.
     pub read_at_once: usize,
-    /// Whether each process of a service with partitions draws a number of workers, and gets a
-    /// [`Twin`](crate::twin::Twin) with these. The twin's service is created with the node id 0.
+    /// Whether each process of a partitioned service gets a [`Twin`](crate::twin::Twin), which
+    /// repeats its execution on a random number of parallel workers. The twin's service is created
+    /// with the node id 0.
     pub workers: bool,
-    /// Whether each process draws two habits of its driver. It may report the applier's progress as late
-    /// as an apply thread does. And it may check after each turn that its node has forgotten no work.
+    /// Whether each process randomly varies how the simulator drives its node. It may report the
+    /// applier's progress as late as a real apply thread does. And it may check after each step
+    /// that its node has forgotten no work.
     pub varied_drivers: bool,
     /// Whether each process gets a copy of its applier that is [restored](crate::checkers::restored)
     /// from snapshots. The copy's service is created with the node id 0, and must be deterministic.
     pub restores: bool,
-    /// First value of [`HostSettings::may_halt`](super::HostSettings::may_halt) on all hosts.
+    /// Whether a panic of the service halts the applier instead of ending the run. It is the
+    /// initial value of [`HostSettings::may_halt`](super::HostSettings::may_halt) on all hosts.
     pub may_halt: bool,
     /// Whether the checkers run. Some of them read all sessions for each entry, so a measurement
     /// with thousands of clients does without them.
@@ -200,8 +206,8 @@ impl WorldConfig {
         self.node.limits.request_max.div_ceil(payload) * copies + self.node.limits.reply_max.div_ceil(payload)
     }
 
-    /// Returns the number of a node's group. Behind a router, each node is a group of its own.
-    /// Otherwise the nodes that were left behind are group 1.
+    /// Returns the number of the replication group of node `id`. Behind a router, each node is a
+    /// group of its own. Otherwise the hosts in `left_behind` are group 1, and all others group 0.
     pub(super) fn group_of(&self, id: u16) -> usize {
         if self.router.is_some() { usize::from(id - 1) } else { self.left_behind.contains(&id).into() }
     }

@@ -1,7 +1,7 @@
-//! The disk thread of a durable node. It runs the real store, and adds only time.
+//! The disk thread of a durable node. It runs the real store, and only adds simulated latency.
 //!
-//! One group of batches is in progress at a time. Its file operations all happen at its end, or as
-//! far as they get when the process dies earlier.
+//! One group of batches is in progress at a time. All its file operations happen at the end of its
+//! sync. If the process dies earlier, only a prefix of them happens.
 
 use std::time::Duration;
 
@@ -45,16 +45,17 @@ pub(super) struct DiskThread {
     group: Vec<Persist>,
     /// Batches that wait for the current sync to end.
     queue: Vec<Persist>,
-    /// Whether the store can write without blocking. The network thread then has it.
+    /// Whether the store can write without blocking. In a real node, the network thread then writes
+    /// to it directly.
     is_lent: bool,
     rest: Rest,
 }
 
-/// When the store rests.
+/// When the disk thread next calls `Storage::rest`, which does the store's idle work.
 #[derive(Clone, Copy, Debug)]
 enum Rest {
     Never,
-    /// A sync has just ended, and the time is not known yet.
+    /// A sync has just ended. The next `rest_if_idle` sets the time of the idle work.
     Soon,
     At(Instant),
 }
@@ -75,7 +76,8 @@ impl DiskThread {
         self.rest = Rest::Never;
     }
 
-    /// Begins one sync for all waiting batches, unless one is in progress. Returns whether it has.
+    /// Begins one sync for all waiting batches, unless a sync is in progress. Returns whether it
+    /// has begun one.
     pub(super) fn begin_sync(&mut self) -> bool {
         let begins = self.group.is_empty() && !self.queue.is_empty();
         if begins {
@@ -84,8 +86,8 @@ impl DiskThread {
         begins
     }
 
-    /// Carries out the current sync, if there is one, and notes its batches in `acknowledged` as
-    /// written. The caller reports them as safe.
+    /// Performs the writes of the current sync, if there is one, and records its batches in
+    /// `acknowledged` as written. The caller reports them as durable.
     pub(super) fn end_sync(&mut self, acknowledged: &mut Acknowledged) -> Result<(), StorageError> {
         let group = std::mem::take(&mut self.group);
         let written = self.write(&group);
@@ -111,7 +113,8 @@ impl DiskThread {
         Ok(())
     }
 
-    /// Lets the store rest if it has been idle for long enough. Returns whether it has.
+    /// Lets the store do its idle work if no batch has arrived for `REST_AFTER`. Returns whether it
+    /// did.
     pub(super) fn rest_if_idle(&mut self, now: Instant) -> Result<bool, StorageError> {
         match self.rest {
             Rest::Soon => self.rest = Rest::At(now + REST_AFTER),

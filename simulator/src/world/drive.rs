@@ -38,15 +38,16 @@ const DATA: &str = "/data";
 /// Exclusive upper bound on the number of changes after which a start crashes. A first start makes
 /// about as many.
 const START_CHANGES_MAX: u32 = 24;
-/// Exclusive upper bound on the number of changes of a group of batches that begins a segment.
+/// Exclusive upper bound on the file changes made by a group commit that begins a new journal
+/// segment.
 const GROUP_CHANGES_MAX: u32 = 12;
 /// Exclusive upper bound on the number of changes after which a restore crashes.
 const RESTORE_CHANGES_MAX: u32 = 30;
-/// Number of bytes of files that one sync pays an audit for. An audit reads all files.
+/// Budget for audits (simulated power losses on a copy of the disk), in bytes of files for each
+/// sync. An audit reads all files, so larger files are audited less often.
 const AUDITED_PER_SYNC: u64 = 1 << 10;
 
-/// Number of random outcomes of a fault among which a drive looks for one that has the wanted
-/// effect.
+/// Number of random outcomes of a fault that a drive tries, to find one with the wanted effect.
 const ATTEMPTS: u32 = 4;
 
 /// How durable nodes keep their files.
@@ -62,7 +63,8 @@ pub struct StorageConfig {
     /// Whether a start may crash between any two of its file operations. The node then starts again
     /// at once.
     pub start_crashes: bool,
-    /// Whether a disk has only the room that the documents demand. Otherwise nodes know of no limit.
+    /// Whether a disk has only the minimum size that the documentation requires. Otherwise it
+    /// reports no size to its node.
     pub is_small: bool,
 }
 
@@ -77,7 +79,7 @@ impl Default for StorageConfig {
 pub struct DataCopy {
     disk: SimulatedDisk,
     acknowledged: Acknowledged,
-    /// Whether the files may lack records before their end.
+    /// Whether the copied journal may have lost records before its end.
     is_damaged: bool,
     /// Whether the store cannot be loaded.
     is_broken: bool,
@@ -88,20 +90,20 @@ pub(super) struct Mounted {
     pub(super) store: DiskStorage,
     pub(super) snapshot_store: FileSnapshotStore,
     pub(super) tables: Arc<Store>,
-    /// The contents of the journal, without a snapshot.
+    /// What the store has loaded from the journal. It does not include a snapshot.
     pub(super) stored: Stored,
 }
 
 /// The result of `cluster restore` on one machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Restoration {
-    /// A node would start from the directory, as this member of this membership.
+    /// The restore is complete: a node would start from the directory, with this identity.
     Complete(Identity),
     /// The command has died, and a node would not find its data.
     Incomplete,
     /// The command has refused a directory with data.
     Refused,
-    /// The command has broken its promise in this way.
+    /// The command has failed or left unsafe data, as the text describes. That is a bug.
     Broken(String),
 }
 
@@ -109,11 +111,11 @@ pub enum Restoration {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NextStart {
     Unchanged,
-    /// Bits flip.
+    /// One to three random bits flip in the files.
     Damaged,
-    /// Bits flip in the batches that state term and vote.
+    /// Bits flip in the journal batches that hold the term and the vote.
     DamagedVote,
-    /// All that was lost is back.
+    /// All damage is undone, and the lost records are stored again.
     Whole,
 }
 
@@ -122,13 +124,15 @@ pub(super) enum NextStart {
 pub enum StoreDamage {
     /// The files of all segments are gone.
     Journal,
-    /// The registers are empty, so the identity is lost too.
+    /// The store's registers (the files in its manifest directory) are gone, so the node's identity
+    /// is lost too.
     Registers,
     /// All files are gone, and only the directories are left.
     Files,
 }
 
-/// See the [module](self).
+/// The simulated disk of a durable node, with a record of what its files must contain. See the
+/// [module](self).
 #[derive(Debug)]
 pub(super) struct Drive {
     disk: SimulatedDisk,
@@ -147,14 +151,14 @@ pub(super) struct Drive {
     is_broken: bool,
     next_start: NextStart,
     rng: SmallRng,
-    /// Decides the details of audits.
+    /// Random generator for the details of audits (simulated crashes on a copy of the disk).
     audits: SmallRng,
-    /// Decides the details of damaged votes and of power losses without syncs.
+    /// Random generator for the details of damaged votes, and of power losses without syncs.
     losses: SmallRng,
     /// Number of syncs until the next audit.
     audit_in: u64,
     small: SmallDisk,
-    /// Index of the last checkpoint that the node has given up for lack of room.
+    /// Index of the last checkpoint that the node has discarded for lack of disk space.
     given_up: LogIndex,
 }
 
@@ -224,8 +228,9 @@ impl Drive {
         self.acknowledged.written_back();
     }
 
-    /// Returns the files as a power loss leaves them, which takes changes since the last
-    /// [write-back](Self::write_back). They lack the batch `known`, or cannot be loaded.
+    /// Returns a copy of the files after a power loss that destroys changes since the last
+    /// [write-back](Self::write_back). The copy lacks the batch `known`, or cannot be loaded.
+    /// `None` if no such outcome is found.
     pub(super) fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
         let acknowledged = self.acknowledged.take_on_disk()?;
         let (disk, is_broken) = (0..=ATTEMPTS).find_map(|attempt| {
@@ -238,7 +243,8 @@ impl Drive {
         Some(DataCopy { disk, acknowledged, is_damaged: true, is_broken })
     }
 
-    /// Returns the files with so many flipped bits that the store has lost its term and vote.
+    /// Returns a copy of the files in which flipped bits have destroyed the store's term and vote.
+    /// `None` if no attempt achieves that.
     pub(super) fn copy_with_lost_vote(&mut self, journal: &DiskJournal) -> Option<DataCopy> {
         let places = journal.locate_vote(self.stored().hard_state);
         (0..ATTEMPTS).find_map(|_| {
@@ -278,7 +284,7 @@ impl Drive {
         std::mem::replace(&mut self.fault, fault)
     }
 
-    /// Lets another program take room of a small disk `until` then.
+    /// Simulates another program that takes up space on a small disk, until the time `until`.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
         self.small.squeeze(squeeze, until, self.disk.sizes(|_| true).iter().sum());
     }
@@ -288,10 +294,11 @@ impl Drive {
         self.given_up = index;
     }
 
-    /// Measures a small disk if that is due. `state` is the longest file with a state on any disk so far.
+    /// Recomputes the size and free space of a small disk if that is due, and returns them. `state`
+    /// is the length of the longest snapshot or table file on any disk so far, and is updated.
     ///
     /// # Errors
-    /// By how much the files of the `node` exceed the disk.
+    /// A message that the files of the `node` exceed the usable space.
     pub(super) fn measure(
         &mut self,
         now: Instant,
@@ -311,7 +318,7 @@ impl Drive {
         Ok(Some(Room { available, size }))
     }
 
-    /// Does `work` on a disk without free space. The journal does not notice that.
+    /// Runs `work` while the disk has no free space. The journal is not affected.
     pub(super) fn while_full<T>(&mut self, work: impl FnOnce() -> T) -> T {
         self.disk.run_background();
         if self.fault.is_none() {
@@ -327,12 +334,12 @@ impl Drive {
         self.disk.set_trap(Some((Trap::Crash, self.rng.random_range(0..changes_max))));
     }
 
-    /// Ends the process. With syncs, the machine loses its power in half of the cases.
+    /// Ends the process. With durability `sync`, the machine also loses power in half of the cases.
     pub(super) fn end_process(&mut self) {
         if self.rng.random() { self.lose_power() } else { self.disk.end_process() }
     }
 
-    /// Ends the process, and with syncs loses changes that are not synced.
+    /// Ends the process. With durability `sync`, also loses changes that are not synced.
     pub(super) fn lose_power(&mut self) {
         match self.config.syncs {
             true => self.disk.lose_power(if self.rng.random_ratio(1, 4) { Loss::Everything } else { Loss::Random }),
@@ -340,8 +347,8 @@ impl Drive {
         }
     }
 
-    /// Flips a bit in the part `offsets` of a file, at a place that `choice` selects; 0 is the middle.
-    /// Returns whether it has.
+    /// Flips a bit within the range `offsets` of a file. `choice` selects the bit; 0 is in the
+    /// middle. Returns whether a bit was flipped.
     pub(super) fn flip(&mut self, path: PathBuf, offsets: std::ops::Range<u64>, choice: u64) -> bool {
         let len = offsets.end - offsets.start;
         let is_flipped = self.disk.flip(&path, offsets.start + (choice % len + len / 2) % len, 1 << (choice >> 61));
@@ -356,8 +363,8 @@ impl Drive {
         self.was_damaged = true;
     }
 
-    /// Makes all flipped bits right again, and returns the file of tables that a node has set
-    /// aside.
+    /// Undoes all flipped bits, and puts back the table file that the node has set aside as
+    /// damaged.
     fn undo_damage(&self) {
         self.disk.undo_flips(None);
         let (files, directory) = (self.disk.files(), Path::new(DATA).join(SNAPSHOTS));
@@ -406,7 +413,7 @@ impl Drive {
         }
     }
 
-    /// Flips bits in the batches that state term and vote.
+    /// Flips bits in the journal batches that hold the term and the vote.
     fn rot_vote(&mut self) {
         let Ok((stored, journal)) = self.inspect(&self.disk) else { return };
         let places = journal.locate_vote(stored.hard_state);
@@ -438,9 +445,10 @@ impl Drive {
         Some(DiskStorage::find(Path::new(DATA), self.owner.0, self.owner.1, &config).0)
     }
 
-    /// Flips the bits back if the node could not continue as the same member, because the group may
-    /// have no majority without it. The store has then lost its term or vote, or an unmarked last
-    /// group. Or the node has no peer.
+    /// Undoes the flipped bits if they would keep the node from continuing as the same member,
+    /// because the group may have no majority without it. That is the case if the store has lost
+    /// its term, its vote, or a last group of batches without a safety marker. It also holds if the
+    /// node has no peer.
     fn undo_fatal_damage(&mut self) {
         let load = |disk: SimulatedDisk| {
             let config = StoreConfig::new(disk.files(), self.safety(), 0);
@@ -554,15 +562,16 @@ impl Drive {
 
     // Audits. They need a process whose batches are all reported as safe.
 
-    /// Counts a sync, and returns whether an audit is due.
+    /// Counts a sync, and returns whether an audit (a simulated crash on a copy of the disk) is
+    /// due.
     pub(super) fn is_audit_due(&mut self) -> bool {
         self.audit_in = self.audit_in.saturating_sub(1);
         self.audit_in == 0
     }
 
-    /// Checks that the safe batches, the files of `snapshots` and the `checkpoint` would survive a power
-    /// loss now. With durability `os`, they must survive the end of the process. Also checks that a
-    /// scrub would find a flipped bit in the newest snapshot.
+    /// Checks that the durable batches, the files of `snapshots` and the `checkpoint` would survive
+    /// a power loss now. With durability `os`, they must survive the end of the process. Also
+    /// checks that a scrub would find a flipped bit in the newest snapshot.
     ///
     /// # Errors
     /// A description of what would be lost.
@@ -614,8 +623,9 @@ impl Drive {
     }
 
     /// Checks that a flipped bit near a record would change neither term and vote, nor the log, nor
-    /// that record. In half of the audits the power fails first. That may take the marker behind
-    /// the last group, and the store then takes that group for an incomplete write.
+    /// that record. In half of the audits the power fails first. That may destroy the safety marker
+    /// after the last group of batches, and the store then treats that group as an incomplete
+    /// write.
     ///
     /// # Errors
     /// A description of what would be lost or changed.
@@ -650,9 +660,9 @@ impl Drive {
         checked.map_err(|what| format!("if a bit flips near the batch of entry {index}, {what}"))
     }
 
-    /// Checks that flipped bits in the batches that state term and vote would change neither. The
-    /// store may refuse to load. It may drop the end of the journal only if the marker is damaged
-    /// too.
+    /// Checks that flipped bits in the batches that hold the term and the vote would change neither
+    /// of them. The store may refuse to load. It may drop the end of the journal only if the safety
+    /// marker is damaged too.
     ///
     /// # Errors
     /// A description of what would be lost or changed.
@@ -673,8 +683,8 @@ impl Drive {
         }
     }
 
-    /// Lets a copy of the disk fail in a group of batches, start again, store a further batch and lose
-    /// its power. Checks that the copy keeps all that its start has loaded.
+    /// Simulates on a copy of the disk a failure during a group commit, a restart, a further batch
+    /// and a power loss. Checks that the copy keeps everything that it loaded at the restart.
     ///
     /// # Errors
     /// A description of what would be lost or changed.
@@ -717,7 +727,7 @@ impl Drive {
         self.copy_of_disk(seed)
     }
 
-    /// Charges the cost of an audit: the larger the files are, the later is the next one.
+    /// Postpones the next audit by a random number of syncs that grows with the size of the files.
     fn postpone_audit(&mut self) {
         self.audit_in += self.audits.random_range(0..=2 * self.disk.used_bytes() / AUDITED_PER_SYNC);
     }
@@ -749,7 +759,8 @@ impl Drive {
     }
 }
 
-/// Returns a batch with one entry of up to a page. Both are so far `ahead` of the last ones in `stored`.
+/// Returns a write batch with one entry of up to a page. Its batch number and its entry's index are
+/// `ahead` higher than the last ones in `stored`.
 fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
     let entry = Entry::tick(NodeId(1), body.len(), Instant::ZERO);
@@ -757,9 +768,9 @@ fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     Persist { number: stored.number + ahead, first: stored.log.last() + ahead, records, ..Persist::default() }
 }
 
-/// Flips a bit in the first of the `places` of [`DiskJournal::locate_vote`]. A later summary makes
-/// up for that batch, so mostly the other places get a flipped bit too. Returns whether the marker
-/// is intact.
+/// Flips a bit in the first of the `places` from [`DiskJournal::locate_vote`]. A later summary in
+/// the journal makes up for that batch, so usually the other places get a flipped bit too. Returns
+/// whether the safety marker, the last of the places, is intact.
 fn flip_vote(disk: &SimulatedDisk, places: &[(PathBuf, std::ops::Range<u64>)], rng: &mut SmallRng) -> bool {
     let (share, mut is_spared) = ([0.0, 0.5, 1.0, 1.0][rng.random_range(0..4)], true);
     for (at, (path, offsets)) in places.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! An attacker without a key, who records sealed datagrams and sends them again later.
+//! An attacker without a key, who records encrypted datagrams and replays them later.
 //!
 //! A copy goes to the same receiver or to another one, from the same address or another one, and
 //! unchanged or altered. It arrives at once, so it may overtake its original.
@@ -73,8 +73,8 @@ impl Eavesdropper {
     }
 }
 
-/// Flips a bit of a sealed packet, or cuts off its end. The extension *forwarded* stays as it is,
-/// because no seal protects it.
+/// Flips a bit of an encrypted packet, or cuts off its end. The header extension *forwarded* stays
+/// as it is, because it is not authenticated.
 pub(super) fn alter(wire: &Bytes, rng: &mut SmallRng) -> Bytes {
     let end = match rng.random_range(0..8) {
         0 => return wire.slice(..rng.random_range(0..wire.len())),

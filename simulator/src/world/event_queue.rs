@@ -26,14 +26,14 @@ pub(super) enum ScheduledEvent {
     ProcessExit { to: u16, process: u64, member: MemberId, boot_id: u64 },
     /// The disk or the snapshot store of a node has finished work for the process with this number.
     Stored { id: u16, process: u64, notice: Notice },
-    /// The process that starts on a host may have waited long enough.
+    /// A timer of the process that is starting on host `id` may be due.
     Start { id: u16 },
-    /// A slow service reports to its node.
+    /// The slow service of node `id` reports its progress to the node.
     Applied { id: u16 },
 }
 
-/// Maximum number of events at one instant. Beyond that number, some core
-/// asks to be woken at once for ever.
+/// Maximum number of events at one instant. More events mean that some core keeps asking for an
+/// immediate wake-up, so that time never advances.
 const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 
 /// The time of a world, and its future events.

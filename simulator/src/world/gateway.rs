@@ -94,8 +94,9 @@ impl Forwarder {
         }
     }
 
-    /// Checks the packets `said`, with which the core has reacted to a packet or, without `handled`, to
-    /// a timeout. A gateway may use the higher of its limits before and after the packet.
+    /// Checks the packets `said` that the core has sent in reaction to the packet `handled`, or to
+    /// a timeout if that is `None`. A gateway may use the higher of its limits before and after the
+    /// packet.
     pub(super) fn check(&mut self, now: Instant, handled: Option<Handled>, said: &[(To, Bytes)]) -> checkers::Result {
         match (self, handled) {
             (

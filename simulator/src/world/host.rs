@@ -56,9 +56,11 @@ pub struct Packets {
 pub(super) struct Started {
     /// Whether the process has found data on its disk.
     pub(super) has_data: bool,
-    /// Whether the promises of the previous process still hold, because its disk is unchanged.
+    /// Whether the process still has the term, vote and entries that the previous one persisted,
+    /// because its disk is unchanged.
     pub(super) remembers: bool,
-    /// Whether the host has got another program since its last start.
+    /// Whether the process runs a different program (build of the service) than the previous one on
+    /// this host.
     pub(super) has_other_program: bool,
 }
 
@@ -68,36 +70,42 @@ pub(super) struct Started {
 pub struct Host {
     id: u16,
     process: Option<Process>,
-    /// The process that is to run the node, until it has decided its identity.
+    /// The node's process during its startup, until it has decided under which member identity it
+    /// runs.
     starter: Option<Starter>,
-    /// Number of starters here so far.
+    /// Number of startup attempts on this host so far, including failed ones.
     launches: u64,
     /// Number of processes started here so far, which is the number of the current one.
     starts: u64,
-    /// Number of the program of the current or last process.
+    /// Index, among the world's programs (builds of the service), of the one that the current or
+    /// last process runs.
     program: usize,
     /// Boot id of the current process.
     boot_id: u64,
-    /// Identity that ran here last, and the membership with which it was first started.
+    /// Member id of the node that ran here last, and the membership with which that member was
+    /// first started.
     identity: Option<(MemberId, Membership)>,
-    /// Whether the state of the identity that ran here last is lost.
+    /// Whether the member that ran here last has lost its state, because it had no disk or its disk
+    /// was replaced.
     is_gone: bool,
     traces: Traces,
     stopped: Option<StopReason>,
     backlog: Backlog,
     timer: Timer,
     volume: Volume,
-    /// Whether the data was replaced by a copy since the last process started.
+    /// Whether the data on the disk was replaced by an earlier copy since the last process started.
     is_put_back: bool,
     settings: HostSettings,
     /// Number of further outputs after which the node crashes, if it is to crash.
     crash_after: Option<u32>,
-    /// Whether a report of the slow service is on its way to the node.
+    /// Whether an event is scheduled that tells the node, after `service_delay`, how far its
+    /// service has executed the log.
     is_report_pending: bool,
-    /// How often the host has got another address.
+    /// Number of times that the host has changed its address.
     moves: u8,
     packets: Packets,
-    /// Role and term in the last event of the current process.
+    /// Role and term that were last recorded as an event for the current process, to detect
+    /// changes.
     role: Option<(Role, Term)>,
     /// Peer addresses of the other members that the process knows.
     others: Vec<Address>,
@@ -111,18 +119,20 @@ pub struct HostSettings {
     /// Number of the program that the next process runs, from 0; see
     /// [`World::with_programs`](crate::World::with_programs).
     pub program: usize,
-    /// Build of the program, which the node reads at its next start. 0 stands for the number of the
-    /// program, counted from 1.
+    /// Build id of the program, which the node reads at its next start. With 0, the build id is the
+    /// program's index plus 1.
     pub build: u64,
-    /// The changed replies that the node accepts at its next start.
+    /// Log index at which the operator accepts that the service's replies have changed. The node
+    /// reads it at its next start.
     pub accept_changed_replies: Option<LogIndex>,
-    /// Whether a panic of the service halts the applier of the next process until an operator skips
-    /// the entry. Otherwise the panic ends the run.
+    /// Whether a panic of the service halts the execution of entries in the next process, until an
+    /// operator skips the entry. Otherwise the panic ends the run.
     pub may_halt: bool,
-    /// Limits of sessions, which the node reads at its next start. `None` for those of the world.
+    /// Limits of sessions, which the node reads at its next start. With `None`, the world's
+    /// configuration applies.
     pub sessions: Option<SessionLimits>,
-    /// Processing time for each datagram. `None` for that of the
-    /// [network's configuration](crate::NetworkConfig::processing).
+    /// Processing time for each datagram. With `None`, the value in the [network's
+    /// configuration](crate::NetworkConfig::processing) applies.
     pub processing: Option<Duration>,
     /// Further processor time for each datagram that the node receives or sends in a
     /// [batch](WorldConfig::read_at_once). The node does nothing else until the end of its next batch.
@@ -132,7 +142,7 @@ pub struct HostSettings {
     /// Time after which the node learns that its service has executed an entry, as with a service on
     /// another thread.
     pub service_delay: Duration,
-    /// Error of the time of day, in nanoseconds.
+    /// Offset of the host's wall clock from the true time of day, in nanoseconds.
     pub time_of_day_error: i64,
 }
 
@@ -196,7 +206,8 @@ impl Host {
         self.identity.as_ref().map(|(me, _)| *me)
     }
 
-    /// Returns the identity of the running node, or the one in the store that the next start finds.
+    /// Returns the member identity of the running node. If no node runs, returns the identity
+    /// stored on the disk, which the next start will find.
     pub fn stored_identity(&self) -> Option<&Identity> {
         self.traces.identity()
     }
@@ -257,7 +268,8 @@ impl Host {
         self.crash_after = self.process.is_some().then_some(outputs);
     }
 
-    /// Cancels [`crash_after`](Self::crash_after) and the traps of the volume if the node has not crashed yet.
+    /// Cancels a pending [`crash_after`](Self::crash_after) and all pending disk faults (traps) of
+    /// the volume, if the node has not crashed yet.
     pub fn spare(&mut self) {
         self.crash_after = None;
         self.volume.spare();
@@ -289,7 +301,7 @@ impl Host {
         self.starter.take()
     }
 
-    /// Returns whether the next start would find no trace of an earlier one.
+    /// Returns whether the next start would find no stored data or marker from an earlier process.
     pub(super) fn is_blank(&self) -> bool {
         self.traces.found(self.volume.broken_data()) == Found::default()
     }
@@ -316,13 +328,14 @@ impl Host {
         self.boot_id
     }
 
-    /// Returns whether the state of the identity that ran here last is lost.
+    /// Returns whether the member that ran here last has lost its state, because it had no disk or
+    /// its disk was replaced.
     pub(super) fn is_gone(&self) -> bool {
         self.is_gone
     }
 
-    /// Returns the peer addresses of the other members that the process knows. It sends one copy to
-    /// each if the network does not copy datagrams.
+    /// Returns the peer addresses of the other members that the process knows. If the network has
+    /// no multicast, the process sends one copy to each.
     pub(super) fn others(&self) -> &[Address] {
         &self.others
     }
@@ -332,7 +345,8 @@ impl Host {
         self.settings.processing.unwrap_or(usual)
     }
 
-    /// Returns whether reading costs the node no time, if other hosts need `usual`.
+    /// Returns whether the node processes received datagrams in zero time. `usual` is the
+    /// processing time of hosts without a setting of their own.
     pub(super) fn reads_at_once(&self, usual: Duration) -> bool {
         self.processing(usual).is_zero() && self.settings.datagram_time.is_zero()
     }
@@ -342,13 +356,15 @@ impl Host {
         self.backlog.is_reading() && !self.settings.datagram_time.is_zero()
     }
 
-    /// Charges the processor for the datagrams that were sent and received since the counts `before`.
+    /// Keeps the processor busy for `datagram_time` for each datagram sent or received since the
+    /// packet counts were `before`.
     pub(super) fn charge(&mut self, now: Instant, before: Packets) {
         let count = self.packets.sent + self.packets.received - before.sent - before.received;
         self.backlog.occupy(now + self.settings.datagram_time * count as u32);
     }
 
-    /// Returns the address that has replaced `first`, one of the host's first addresses.
+    /// Returns the current address of the host that corresponds to `first`, one of its initial
+    /// addresses.
     pub(super) fn present(&self, first: Address) -> Address {
         after_moves(first, self.moves)
     }
@@ -374,8 +390,8 @@ impl Host {
 
     // The life of processes.
 
-    /// Creates the process that decides the identity of the node. `hosts` are the present addresses of
-    /// all hosts.
+    /// Begins the startup of a node: creates the process that decides its member identity. `hosts`
+    /// are the present addresses of all hosts.
     pub(super) fn launch(
         &mut self,
         now: Instant,
@@ -404,7 +420,7 @@ impl Host {
         (self.launches, self.stopped) = (self.launches + 1, None);
     }
 
-    /// Carries out a write of the starter.
+    /// Applies to the host's storage a write that the node's process makes during its startup.
     pub(super) fn write(&mut self, write: Write, world: &WorldConfig) {
         if matches!(write, Write::SetAside(_)) {
             self.volume.replace(world, self.starts);
@@ -412,12 +428,14 @@ impl Host {
         self.traces.write(write);
     }
 
-    /// Notes that the cluster has refused the program of the settings, which so has run here last.
+    /// Notes that the cluster has refused the configured program at startup. That program then
+    /// counts as the last one that ran here.
     pub(super) fn note_refused_program(&mut self) {
         self.program = self.settings.program;
     }
 
-    /// Prepares the host for a node that a script has had admitted, which begins with empty storage.
+    /// Prepares the host for a node that a test script has got admitted to the group: empties the
+    /// storage, and stores `identity`.
     pub(super) fn join(&mut self, identity: Identity, world: &WorldConfig) {
         for write in [Write::SetAside(identity.member.incarnation()), Write::Store(identity), Write::RemoveMark] {
             self.write(write, world);
@@ -447,7 +465,7 @@ impl Host {
         self.is_put_back = true;
     }
 
-    /// Runs the node with the identity that its start has decided.
+    /// Starts the node's process with the member identity that its startup has decided.
     pub(super) fn start(
         &mut self,
         now: Instant,
@@ -548,9 +566,9 @@ impl Host {
         process.receive(local, local - now.since(arrived), datagram)
     }
 
-    /// Ends a sync or a snapshot store job that the process with the number `started` has
-    /// requested, and schedules the end of the next one. Returns whether the node has learnt of it,
-    /// which it does not if it is paused or if that process has ended.
+    /// Completes a disk sync or a snapshot store job that the process number `started` has
+    /// requested, and schedules the end of the next one. Returns whether the node was notified,
+    /// which it is not if it is paused or that process has ended.
     pub(super) fn end_storage_work(&mut self, notice: Notice, started: u64, event_queue: &mut EventQueue) -> bool {
         let Some(process) = &mut self.process else { return false };
         if started != self.starts || self.backlog.defer(notice) {
@@ -582,7 +600,8 @@ impl Host {
         }
     }
 
-    /// Schedules the report of a slow service, if the node lacks one.
+    /// Schedules an event that tells the node, after `service_delay`, about the entries that its
+    /// service has executed. Does nothing if the node knows them, or if such an event is pending.
     pub(super) fn schedule_report(&mut self, event_queue: &mut EventQueue) {
         let delay = self.settings.service_delay;
         if !delay.is_zero() && !self.is_report_pending && self.process.as_ref().is_some_and(Process::owes_report) {
@@ -591,8 +610,8 @@ impl Host {
         }
     }
 
-    /// Tells the node how far its slow service has come, and returns whether it did. A paused node
-    /// gets a later report.
+    /// Tells the node how far its delayed service has executed the log, and returns whether it did.
+    /// A paused node gets a later report.
     pub(super) fn report_applied(&mut self, now: Instant) -> bool {
         self.is_report_pending = false;
         let Some(process) = self.process.as_mut().filter(|_| !self.backlog.is_paused()) else { return false };
@@ -600,12 +619,14 @@ impl Host {
         true
     }
 
-    /// Tells the node of the progress that has waited for its next input.
+    /// Tells the node how far its service has executed the log, if that report was deferred until
+    /// the node's next input.
     pub(super) fn take_left_report(&mut self, now: Instant) {
         self.process.iter_mut().for_each(|process| process.take_left_report(self.timer.local(now)));
     }
 
-    /// Tells the node the room on a small disk. `state` is the longest file with a state on any disk so far.
+    /// Tells the node how much space its disk has, if the simulated disk is a small one. `state` is
+    /// the length of the longest snapshot or table file on any disk so far.
     pub(super) fn measure_disk(&mut self, now: Instant, state: &mut u64) {
         let room = self.volume.measure(now, self.process.as_ref().map(Process::node), state);
         self.node_mut().into_iter().zip(room).for_each(|(node, room)| node.set_room(room));
@@ -718,7 +739,8 @@ impl Host {
         }
     }
 
-    /// Runs the checkers for the state of the node. `is_settled`: the node has no more outputs.
+    /// Runs the checkers for the state of the node. `is_settled` means that the node has no more
+    /// outputs.
     pub(super) fn check_state(&mut self, is_settled: bool, checkers: &mut Checkers) -> checkers::Result {
         let Some(process) = self.process.as_mut().filter(|_| checkers.are_on()) else { return Ok(()) };
         process.check()?;
@@ -776,7 +798,8 @@ impl Host {
     }
 }
 
-/// Draws the number of workers for the process `number`, and creates a twin if it has any.
+/// Draws a random number of worker threads for the process `number`. Unless it is 0, creates a
+/// twin: a second applier that uses these workers, and whose results must match the first.
 fn new_twin(number: u64, config: &ApplierConfig, world: &WorldConfig, program: &Program) -> Option<Twin> {
     let mut rng = stream(world.seed, "workers", number);
     let workers = *[0, 0, 0, 0, 1, 2, 6, 62].choose(&mut rng).filter(|count| world.workers && **count > 0)?;

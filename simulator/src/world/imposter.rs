@@ -22,18 +22,19 @@ use crate::checkers::{self, Violation};
 use crate::flight::{Party, internal, internal_packets, message};
 use crate::streams::stream;
 
-/// Address of no node.
+/// An address that belongs to no node.
 const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), PEER_PORT);
 
-/// A number that no message contains.
+/// A number so high that no real message contains it, but still within the protocol's limit.
 const FAR: u64 = NUMBER_MAX - 1;
-/// Number of mistakes that are drawn for one message. Most of them do not apply to its kind.
+/// Number of attempts to derive an invalid message from one real message. Each draws a random
+/// defect, and most defects do not apply to the message's kind.
 const ATTEMPTS: u32 = 6;
 
 /// Source of invalid messages.
 #[derive(Debug)]
 pub(super) struct Imposter {
-    /// Share of the real messages that invalid ones precede.
+    /// Fraction of the real messages before which invalid ones are injected, from 0 to 1.
     share: f64,
     /// Number of hosts in the world.
     hosts: u16,
@@ -41,13 +42,13 @@ pub(super) struct Imposter {
 }
 
 impl Imposter {
-    /// Creates an imposter whose invalid messages precede this share of the real ones.
+    /// Creates a source that injects invalid messages before the fraction `share` of the real ones.
     pub(super) fn new(share: f64, world: &WorldConfig) -> Self {
         Self { share, hosts: world.hosts(), rng: stream(world.seed, "imposter", 0) }
     }
 
-    /// Perhaps hands invalid messages to a node that is about to receive `packet` from `sender`, and
-    /// checks that they have no effect. `node` is `None` if the node does not run.
+    /// At random, hands invalid messages to a node that is about to receive `packet` from `sender`,
+    /// and checks that they have no effect. `node` is `None` if the node does not run.
     pub(super) fn deceive_node(
         &mut self,
         now: Instant,
@@ -76,8 +77,8 @@ impl Imposter {
         Ok(())
     }
 
-    /// Perhaps hands invalid messages to the aggregator `number`, which is about to receive `packet`,
-    /// and checks that it accepts none.
+    /// At random, hands invalid messages to the aggregator `number`, which is about to receive
+    /// `packet`, and checks that it accepts none.
     pub(super) fn deceive_aggregator(
         &mut self,
         now: Instant,
@@ -100,8 +101,8 @@ impl Imposter {
         Ok(())
     }
 
-    /// Draws the number of attempts to make an invalid message from a real one. Rare kinds always
-    /// have some.
+    /// Draws the number of attempts to make an invalid message from the real `packet`. Rare kinds
+    /// of messages always get attempts.
     fn attempts(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(internal(packet), "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk");
         if is_rare || self.rng.random_bool(self.share) { ATTEMPTS } else { 0 }
@@ -118,9 +119,9 @@ struct Invalid {
     is_counted: bool,
 }
 
-/// Returns whether a packet is a message of `sender` itself. An aggregator also passes on the Appends
-/// of a leader, and an attacker sends recorded messages from any address. A mistake that is invalid
-/// for the apparent sender may be valid for the author.
+/// Returns whether `sender` has written the message in `packet` itself. An aggregator also forwards
+/// the Appends of a leader, and an attacker replays messages from any address. A change that is
+/// invalid for the apparent sender may be valid for the author.
 fn is_author(sender: Party, packet: &Bytes) -> bool {
     message(packet).is_some_and(|(envelope, _)| match sender {
         Party::Node(id) => envelope.from.node() == NodeId(id),
@@ -358,9 +359,10 @@ enum Tail {
     Whole,
     Longer,
     Shorter,
-    /// The first byte after the envelope is 2.
+    /// The first byte after the envelope, a flag, is set to the invalid value 3.
     Flag,
-    /// One bit of the first request in Bodies is flipped: of its first unacknowledged seq.
+    /// One bit is flipped in the first unacknowledged sequence number of the first request in a
+    /// `Bodies` message.
     Head,
     /// One bit of the last byte is flipped.
     Body,

@@ -123,7 +123,7 @@ use crate::network::{Full, NetworkConfig};
 use crate::recording::{Fate, Recording, outcome_name};
 use crate::streams::stream;
 
-/// Names of the counters of what operators have done.
+/// Names of the counters for the actions of simulated operators.
 const OPERATOR_COUNTERS: [&str; 7] = [
     "operator_commands",
     "nodes_stopped_by_recipes",
@@ -134,7 +134,7 @@ const OPERATOR_COUNTERS: [&str; 7] = [
     "key_steps",
 ];
 
-/// Names of the counters of starts.
+/// Names of the counters for events during the startup of nodes.
 const START_COUNTERS: [&str; 6] = [
     "launches_crashed",
     "starts_with_stale_store",
@@ -155,10 +155,11 @@ const RARE_COUNTERS: [&str; 7] = [
     "leaders_with_much_shorter_log",
 ];
 
-/// Number of entries from which a divergent tail counts as long.
+/// Number of entries by which another node's log must exceed a new leader's to count as much longer
+/// in the statistics.
 const LONG_TAIL: u64 = 16;
 
-/// Maximum time after which a supervisor repeats a start that has failed.
+/// Maximum delay before the simulated supervisor retries a start that has failed.
 const RESTART_WITHIN: Duration = Duration::from_millis(10);
 
 /// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
@@ -171,17 +172,19 @@ pub struct World {
     clients: Vec<ClientHost>,
     /// The clients with completions that were not taken yet.
     completed: BTreeSet<usize>,
-    /// The last entry that a reply to a client has named.
+    /// Highest log index in any successful reply that a client has received.
     acknowledged: LogIndex,
     aggregators: Vec<RoleHost<Aggregator>>,
     gateway: RoleHost<Forwarder>,
     outside: Outside,
     imposter: Option<Imposter>,
-    /// The addresses of all hosts that the name server has; empty until they are published.
+    /// The addresses of all hosts, as the simulated name server knows them; empty until they are
+    /// published.
     published: Vec<hovercraft_core::Addresses>,
     seals: Option<Seals>,
     eavesdropper: Eavesdropper,
-    /// Decides when nodes learn of the exit of a process.
+    /// Random generator for the delays after which nodes learn that another node's process has
+    /// exited.
     exit_delays: SmallRng,
     /// Checkers of each group. Behind a router, each node is a group of its own.
     checkers: Vec<Checkers>,
@@ -189,12 +192,13 @@ pub struct World {
     observer: Observer,
     failovers: Failovers,
     clusters: Clusters,
-    /// The id with which the latest cluster has begun, and the one that was committed last.
+    /// Two cluster ids: the one with which the latest cluster was founded, and the one that a node
+    /// has committed last.
     latest_cluster: (ClusterId, ClusterId),
     /// Length of the longest snapshot or file of tables on a small disk so far.
     longest_state: u64,
-    /// Counters of the nodes and aggregators that have ended, and of the programs that hosts have
-    /// got.
+    /// Summed counters of the nodes and aggregators that have ended, plus the world's own counters,
+    /// such as that of replaced programs.
     ended_totals: CounterTotals,
 }
 
@@ -369,13 +373,14 @@ impl World {
         true
     }
 
-    /// Completes the present work of all disks and services now. Its duration was fixed when it
-    /// began, so a repaired disk would still hang.
+    /// Completes the work in progress of all disks and services now. The duration of such work is
+    /// fixed when it begins, so a repaired disk would otherwise still hang.
     pub fn end_hangs(&mut self) {
         self.event_queue.end_hangs();
     }
 
-    /// Returns when the last datagram or exit notice arrives that is on its way now.
+    /// Returns the arrival time of the last datagram, or notification of a process exit, that is in
+    /// flight now.
     pub fn last_arrival(&self) -> Instant {
         self.event_queue.last_arrival()
     }
@@ -432,7 +437,8 @@ impl World {
         totals
     }
 
-    /// Lets the workers of all nodes finish, and compares their states with those of one thread.
+    /// Lets the worker threads of all nodes finish, and compares the resulting states with those of
+    /// single-threaded execution.
     pub fn finish_workers(&mut self) {
         let found = self.hosts.iter_mut().filter_map(Host::process_mut).try_for_each(Process::finish_workers);
         self.judge(found);
@@ -511,8 +517,8 @@ impl World {
             .map(|(_, id)| id)
     }
 
-    /// Returns whether the node on this host has lost its promises, so that it must return as
-    /// another incarnation.
+    /// Returns whether the node on this host has lost its term, vote and log, so that it must
+    /// rejoin under a new identity (another incarnation).
     pub fn is_gone(&self, id: u16) -> bool {
         // A router's workers make no promises.
         self.host(id).is_gone() && self.config.router.is_none()
@@ -523,8 +529,8 @@ impl World {
         self.host(id).starter().is_some()
     }
 
-    /// Returns whether there is a leader, and the disks of all its other members have the boot id of
-    /// this node.
+    /// Returns whether there is a leader, and all other members of its group have stored this
+    /// node's boot id (the random id of its storage) on their disks.
     pub fn is_known_to_all(&self, id: u16) -> bool {
         let (Some(member), Some(members)) = (self.host(id).member(), self.members()) else { return false };
         members.members.keys().filter(|other| **other != member).all(|other| {
@@ -549,9 +555,10 @@ impl World {
 
     // Nodes: their processes and disks.
 
-    /// Starts a new process for a node that does not run. With data it continues from that at once.
+    /// Starts a new process for a node that does not run. If the node has stored data, it continues
+    /// from that data at once.
     ///
-    /// One of the first nodes without data gets its first identity again, with another boot id. A real
+    /// An initial member without data gets its first identity again, with another boot id. A real
     /// node gets that only from a second restore, and only the other members then keep it out. See
     /// [`World::start_with`] for a start that waits until the group adds the node.
     pub fn start(&mut self, id: u16) {
@@ -562,14 +569,16 @@ impl World {
         self.start_with(id, Launch { is_prompt: true, ..Launch::default() });
     }
 
-    /// Returns a boot id that stays the same until a node runs on this host.
+    /// Returns the boot id (the random id of a node's storage) for the next node on this host. The
+    /// value stays the same until a node runs there.
     fn next_boot_id(&self, id: u16) -> u64 {
         stream(self.config.seed, "next boot id", u64::from(id) << 32 | self.host(id).starts())
             .random_range(1..=u64::MAX)
     }
 
-    /// Starts a process on a host where no node runs. It decides its identity as a real one does, and
-    /// then runs the node. If the start fails, a supervisor repeats it with the same options.
+    /// Starts a process on a host where no node runs. It decides its member identity as a real
+    /// process does, and then runs the node. If the start fails, a supervisor retries it with the
+    /// same options.
     pub fn start_with(&mut self, id: u16, launch: Launch) {
         let launch = Launch { join: launch.join || id > self.config.nodes, ..launch };
         let hosts: Vec<_> = self.hosts.iter().map(Host::addresses).collect();
@@ -581,8 +590,8 @@ impl World {
         self.drive_start(id);
     }
 
-    /// Hands a datagram to the process that starts on a host, if there is one. `socket` is `None` for
-    /// that of its operator.
+    /// Hands a datagram to the process that is starting up on host `id`, if there is one. `socket`
+    /// is `None` for the client socket with which that process queries the members.
     fn hand_to_starter(&mut self, id: u16, socket: Option<Socket>, datagram: Datagram) {
         let now = self.now();
         self.record_delivery(&datagram, self.is_starting(id));
@@ -617,7 +626,7 @@ impl World {
         }
     }
 
-    /// Carries out a write of the process that starts on a host.
+    /// Applies a write to storage by the process that is starting up on host `id`.
     fn write_at_start(&mut self, id: u16, write: Write) {
         match &write {
             Write::SetAside(_) => self.count("stale_stores_set_aside"),
@@ -632,7 +641,8 @@ impl World {
         self.hosts[slot(id)].write(write, &self.config);
     }
 
-    /// Runs the node whose start has succeeded, or repeats the start.
+    /// Ends the startup on host `id`: runs the node if the startup has succeeded, and otherwise
+    /// retries it.
     fn end_start(&mut self, id: u16, decision: Decision) {
         let Some(starter) = self.host_mut(id).take_starter() else { return };
         let is_old = |cluster: ClusterId| {
@@ -663,12 +673,14 @@ impl World {
         self.start_with(id, Launch { delay_max: RESTART_WITHIN, ..starter.launch() });
     }
 
-    /// Records a command of the operator that may begin one cluster; see [`checkers::clusters`].
+    /// Records an operator command that permits one new cluster to be founded; see
+    /// [`checkers::clusters`].
     pub fn permit_cluster(&mut self) {
         self.clusters.command();
     }
 
-    /// Continues with the empty cluster whose first member gets this identity.
+    /// Switches the world to a newly founded, empty cluster, and discards the data of the previous
+    /// one. `first` is the identity of its first member.
     fn replace_cluster(&mut self, first: &Identity) {
         self.count("clusters_founded");
         self.record(EventKind::Start(first.member.node().0, "begins a cluster"));
@@ -684,7 +696,8 @@ impl World {
         self.latest_cluster = (first.cluster, first.cluster);
     }
 
-    /// Kills a node, and [starts](World::start) it again with the program of this number.
+    /// Kills a node, and [starts](World::start) it again with another build of the service: the
+    /// world's program with index `program`.
     pub fn restart_with(&mut self, id: u16, program: usize) {
         self.kill(id);
         self.host_mut(id).settings_mut().program = program;
@@ -735,8 +748,8 @@ impl World {
         self.end_process(id, None);
     }
 
-    /// Ends the process of a node, and schedules the notices of its exit for the other nodes. `reason`
-    /// says why the node has stopped, if it has done so by itself.
+    /// Ends the process of a node, and schedules the notifications of its exit for the other nodes.
+    /// `reason` says why the node has stopped, if it has done so by itself.
     fn end_process(&mut self, id: u16, reason: Option<StopReason>) {
         if self.leader() == Some(id) {
             let commits = self.hosts.iter().filter_map(Host::node).map(|node| node.consensus().commit());
@@ -837,7 +850,7 @@ impl World {
     }
 
     /// Replaces the data of a node that does not run by a copy. If the copy is old, the node has
-    /// forgotten its later promises.
+    /// forgotten its later votes and acknowledged entries.
     ///
     /// # Panics
     /// If the node runs, or has no disk.
@@ -925,17 +938,20 @@ impl World {
         self.call_node(id, Node::recover).unwrap_or(Err(CommandError::NotLeader { leader: None }))
     }
 
-    /// Asks a node to stop; see [`Node::resign`].
+    /// Prepares a node for being stopped, and returns whether a leader transfer has begun; see
+    /// [`Node::resign`].
     pub fn resign(&mut self, id: u16) -> bool {
         self.call_node(id, Node::resign).unwrap_or(false)
     }
 
-    /// Lets a node prepare its stop; see [`Node::store_last_hash`].
+    /// Lets a node store the hash of its entries before it is stopped. Returns whether that is
+    /// done, or impossible; see [`Node::store_last_hash`].
     pub fn store_last_hash(&mut self, id: u16) -> bool {
         self.call_node(id, |node, _| node.store_last_hash()).unwrap_or(true)
     }
 
-    /// Lets a node defer to its leader in a dispute, as `hovercraft cluster accept-state` does.
+    /// Makes a node accept its leader's state when the replicas have diverged, as `hovercraft
+    /// cluster accept-state` does.
     pub fn accept_state_of_leader(&mut self, id: u16) {
         if self.node(id).is_some_and(|node| node.disputed_at().is_some()) {
             self.checkers[self.config.group_of(id)].defers(NodeId(id));
@@ -948,7 +964,8 @@ impl World {
         self.call_node(id, |node, _| node.take_snapshot()).unwrap_or(false)
     }
 
-    /// Confirms the clock of a running node, as `hovercraft cluster accept-time` does.
+    /// Tells a running node that the clocks are right although they have jumped, as `hovercraft
+    /// cluster accept-time` does.
     pub fn accept_time(&mut self, id: u16) {
         self.call_node(id, Node::accept_time);
     }
@@ -996,8 +1013,8 @@ impl World {
         self.hosts.iter_mut().filter_map(Host::starter_mut).for_each(|starter| starter.set_seeds(&seeds));
     }
 
-    /// Tells all running nodes the longest datagram of their interfaces, so that they probe their
-    /// paths.
+    /// Tells all running nodes the length limit in bytes of datagrams on their interfaces, so that
+    /// they probe the MTU of their paths.
     pub fn set_packet_limit(&mut self, limit: usize) {
         self.hosts.iter_mut().filter_map(Host::node_mut).for_each(|node| node.set_packet_limit(limit, 0));
     }
@@ -1081,7 +1098,7 @@ impl World {
         self.begin_read(id);
     }
 
-    /// Hands a datagram to a node, which reacts when it is driven.
+    /// Hands a datagram to a node. Its outputs are executed later, by `drive_node`.
     fn hand_to_node(&mut self, id: u16, datagram: Datagram, arrived: Instant, is_first_of_batch: bool) {
         let is_running = self.node(id).is_some();
         let sender = self.record_delivery(&datagram, is_running);
@@ -1162,7 +1179,8 @@ impl World {
         }
     }
 
-    /// Counts a new leader if another node has a longer log, whose tail the leader has to replace.
+    /// Counts a new leader in the statistics if another node has a longer log, whose tail the
+    /// leader has to replace.
     fn count_longer_logs(&mut self, leader: u16) {
         let last = |id| self.node(id).map_or(0, |node| node.consensus().log().last());
         let excess = (1..=self.hosts()).map(last).max().unwrap_or_default() - last(leader);
@@ -1221,7 +1239,8 @@ impl World {
         submitted
     }
 
-    /// Submits operations of a client in one turn, so that they may share a bundle.
+    /// Submits several operations of a client before it sends anything, so that they may share one
+    /// request (a bundle).
     pub fn submit_together(
         &mut self,
         client: usize,
@@ -1233,8 +1252,8 @@ impl World {
         tickets.expect("the client has not reached its limits")
     }
 
-    /// Submits an operation whose caller has `waited` for so long, which counts for its deadline. The
-    /// client sends nothing before it is [driven](World::drive_client).
+    /// Submits an operation whose caller has already waited for the time `waited`, which counts
+    /// towards its deadline. The client sends nothing before it is [driven](World::drive_client).
     ///
     /// # Errors
     /// See [`SubmitError`].
@@ -1254,13 +1273,15 @@ impl World {
         submitted
     }
 
-    /// Returns the index that the service has seen for the last operation in the entries up to `index`.
+    /// Returns the index that the service has seen for the last operation in the log entries up to
+    /// `index`. The two can differ, because one entry may hold several operations.
     pub(crate) fn number_after(&self, index: LogIndex) -> u64 {
         self.checkers[0].numbers().last_of(index)
     }
 
-    /// Returns the index that the service has seen for an operation in the bundle that its reply
-    /// names. `None` if that entry is no bundle with the operation.
+    /// Returns the index that the service has seen for a completed operation within its bundle (a
+    /// log entry with several operations). `None` if the entry that the reply names is no bundle
+    /// with that operation.
     pub(crate) fn number_in_bundle(&mut self, client: usize, completion: &Completion) -> Option<u64> {
         let name = self.clients[client].own_fate().name(completion.ticket)?;
         self.checkers[0].numbers().within(completion.entry_index?, name)
@@ -1287,7 +1308,8 @@ impl World {
         self.clients[client].take_completions()
     }
 
-    /// Runs until a client has ended the pause with which it has reacted to an overload or an outage.
+    /// Runs until a client has ended the pause in sending with which its congestion control has
+    /// reacted to an overload or an outage.
     ///
     /// # Panics
     /// If the pause is longer than 2 s.
@@ -1326,7 +1348,8 @@ impl World {
         self.clients[client].take_events()
     }
 
-    /// Sets whether the application of a client takes no events. They are then not acknowledged.
+    /// Sets whether the application of a client ignores the service's events. Ignored messages are
+    /// not acknowledged.
     pub fn ignore_events(&mut self, client: usize, ignores: bool) {
         self.clients[client].ignore_events(ignores);
         self.drive_client(client);
@@ -1415,13 +1438,13 @@ impl World {
 
     // The hosts of operators.
 
-    /// Returns the number of the client that is the host of this operator.
+    /// Returns the index of the client on which the commands of this `operator` run.
     pub(crate) fn operator_client(&self, operator: usize) -> usize {
         self.clients.len() - self.config.operators + operator
     }
 
-    /// Starts the process of a command on the host of an operator. Returns the former endpoint of the
-    /// host.
+    /// Starts the process for an operator's command on the operator's host. Returns the host's
+    /// previous client endpoint.
     pub(crate) fn begin_command(&mut self, operator: usize, name: &'static str, node: Option<u16>) -> Endpoint {
         self.count("operator_commands");
         self.record(EventKind::Command { client: self.operator_client(operator), name, node });
@@ -1444,7 +1467,7 @@ impl World {
         *self.ended_totals.entry(name).or_default() += 1;
     }
 
-    /// Returns the last entry that a reply to a client has named.
+    /// Returns the highest log index in any successful reply that a client has received.
     pub(crate) fn acknowledged(&self) -> LogIndex {
         self.acknowledged
     }
@@ -1455,7 +1478,8 @@ impl World {
     }
 
     /// Loads a backup of the node `from` into the newest program, as `cluster restore` does, and
-    /// compares its state with that of the replicas. Returns the applier that has loaded it.
+    /// compares its state with that of the replicas. Returns the applier (the part that runs the
+    /// service) with the loaded state.
     pub fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
         self.count("backups_checked");
         let program = &self.programs[self.programs.len() - 1];
@@ -1475,7 +1499,8 @@ impl World {
 
     // Restores and recoveries (protocol.md §3.7). Each begins a timeline with checkers of its own.
 
-    /// Gives up the stopped `cluster`, because another one is to start from a backup at `index`.
+    /// Gives up the stopped `cluster`, because a new cluster will start from its backup at the log
+    /// index `index`.
     pub fn begin_restore(&mut self, cluster: ClusterId, index: LogIndex) {
         self.count("clusters_restored");
         let new = self.new_checkers();
@@ -1483,8 +1508,8 @@ impl World {
         self.leave_behind(old, None);
     }
 
-    /// Gives up the cluster of a running node, which is to continue alone. Returns the last entry that
-    /// the cluster has executed and that is on the disk of the survivor.
+    /// Gives up the cluster of the running node `survivor`, which will continue alone. Returns the
+    /// index of the last entry that the cluster has executed and that is on the survivor's disk.
     pub fn begin_recovery(&mut self, survivor: u16) -> LogIndex {
         let (new, process) = (self.new_checkers(), self.hosts[slot(survivor)].process().expect("the survivor runs"));
         let old = self.checkers[0].recover(new, process.node(), process.applier());
@@ -1496,7 +1521,8 @@ impl World {
         kept
     }
 
-    /// Hands all hosts but the `survivor` to the checkers of a replaced cluster.
+    /// Assigns all hosts except the `survivor` to the replaced cluster, so that its checkers `old`
+    /// go on checking their nodes.
     fn leave_behind(&mut self, old: Checkers, survivor: Option<u16>) {
         self.permit_cluster();
         self.latest_cluster.0 = ClusterId::UNKNOWN;
@@ -1505,7 +1531,8 @@ impl World {
         self.checkers.push(old);
     }
 
-    /// Returns the last entry that a node of the cluster before the present one has executed.
+    /// Returns the index of the last entry that any node of the previous, replaced cluster has
+    /// executed.
     pub fn executed_by_replaced_cluster(&self) -> LogIndex {
         self.checkers.get(1).map_or(0, Checkers::executed)
     }
@@ -1517,8 +1544,8 @@ impl World {
         self.config.left_behind.remove(&id);
     }
 
-    /// Runs `cluster restore` on a host where no node runs, for a new cluster of the nodes `all`. If it
-    /// `may_crash`, it dies after a random number of changes.
+    /// Runs `cluster restore` on a host where no node runs, for a new cluster of the nodes `all`.
+    /// With `may_crash`, the command dies after a random number of file changes.
     pub fn restore(&mut self, id: u16, all: &[u16], backup: Opened, may_crash: bool) -> Restoration {
         let first = Membership::of_voters(all.iter().map(|id| (addresses::member(*id), addresses(*id))));
         let restoration = self.host_mut(id).volume_mut().restore(backup, &first, may_crash);
@@ -1590,7 +1617,7 @@ impl World {
         self.drive_aggregator(number);
     }
 
-    /// Hands a datagram to an aggregator, which reacts when it is driven.
+    /// Hands a datagram to an aggregator. Its outputs are executed later, by `drive_aggregator`.
     fn hand_to_aggregator(&mut self, number: u16, datagram: Datagram) {
         let Some(Datagram { from, ref packet, .. }) = self.open(datagram) else { return };
         let (local, sender) = (self.local_now(Party::Aggregator(number)), self.party(from));
@@ -1688,8 +1715,8 @@ impl World {
         }
     }
 
-    /// Hands a datagram with its source to the gateway or router, or a timeout if there is none.
-    /// Executes and checks all outputs, and schedules the next timeout.
+    /// Hands `datagram`, a source address and a packet, to the gateway or router; with `None`,
+    /// signals a timeout instead. Executes and checks all outputs, and schedules the next timeout.
     fn drive_gateway(&mut self, datagram: Option<(Address, Bytes)>) {
         let (me, now) = (Party::Gateway, self.local_now(Party::Gateway));
         let is_from_node = datagram.as_ref().is_some_and(|(from, _)| matches!(self.party(*from), Party::Node(_)));
@@ -1768,7 +1795,7 @@ impl World {
         self.transit.add_rule(Box::new(rule))
     }
 
-    /// Removes a rule.
+    /// Removes a rule for dropping datagrams. `number` is the value that `lose_when` has returned.
     pub fn remove_rule(&mut self, number: u64) {
         self.transit.remove_rule(number);
     }
@@ -1784,15 +1811,15 @@ impl World {
         self.transit.set_distance(party, one_way);
     }
 
-    /// Sends invalid messages before this share of the messages that nodes and aggregators
-    /// receive from each other, until [`World::heal`].
+    /// Injects invalid messages before the fraction `share` of the messages that nodes and
+    /// aggregators receive from each other, until [`World::heal`].
     pub fn impersonate(&mut self, share: f64) {
         self.imposter = (share > 0.0).then(|| Imposter::new(share, &self.config));
     }
 
     // Seals (protocol.md §3.5).
 
-    /// Returns the keys and packet protectors, if the world has [seals](WorldConfig::seals).
+    /// Returns the keys and packet protectors, if the world [encrypts packets](WorldConfig::seals).
     pub fn seals(&self) -> Option<&Seals> {
         self.seals.as_ref()
     }
@@ -1809,8 +1836,8 @@ impl World {
         self.reload_keys(party);
     }
 
-    /// Makes a client or a network role read its key file again, which gives it a new packet
-    /// protector. If the key of a client has changed, its operations in flight get time to
+    /// Makes a client, gateway, router or aggregator read its key file again, which gives it a new
+    /// packet protector. If the key of a client has changed, its operations in flight get time to
     /// complete.
     pub fn reload_keys(&mut self, party: Party) {
         match (party, &mut self.seals) {
@@ -1823,7 +1850,7 @@ impl World {
         }
     }
 
-    /// Lets an attacker without a key send some of the sealed datagrams of the run again.
+    /// Lets an attacker without a key replay some of the encrypted datagrams of the run.
     pub fn replay(&mut self, rng: &mut SmallRng) {
         for datagram in self.eavesdropper.attack(rng) {
             self.observer.faults_mut().replayed += 1;
@@ -1839,7 +1866,7 @@ impl World {
         date.as_nanos() / 1000
     }
 
-    /// Gives a process new packet protectors, if the world has seals.
+    /// Gives a process new packet protectors, if the world encrypts packets.
     fn start_protectors(&mut self, party: Party) {
         let addresses = match party {
             Party::Node(id) if !self.is_starting(id) => Some(self.host(id).addresses()),
@@ -1849,7 +1876,7 @@ impl World {
         self.seals.iter_mut().for_each(|seals| seals.start(party, addresses, date));
     }
 
-    /// Seals and sends the datagrams that a thread has [posted](Self::post).
+    /// Encrypts and sends the datagrams that a thread has [queued](Self::post).
     fn flush(&mut self, sender: Party, thread: Thread) {
         let date = self.date(sender);
         let Some((datagrams, found)) = self.seals.as_mut().map(|seals| seals.seal(sender, thread, date)) else {
@@ -1859,8 +1886,8 @@ impl World {
         datagrams.into_iter().for_each(|datagram| self.launch(sender, datagram));
     }
 
-    /// Returns a datagram as its receiver's core sees it, or `None` if the packet protector keeps
-    /// it. Sends the packet protector's own reaction.
+    /// Authenticates and decrypts a datagram for its receiver. Returns `None` if the packet
+    /// protector refuses or consumes it. Sends the protector's own messages, such as challenges.
     fn open(&mut self, datagram: Datagram) -> Option<Datagram> {
         let (now, me, date) = (self.now(), datagram.to, self.date(datagram.to));
         let Some(seals) = &mut self.seals else { return Some(datagram) };
@@ -1935,7 +1962,8 @@ impl World {
         self.post(from.0, Datagram::new(self.now(), from, (Party::Raw, group), Via::Group, packet));
     }
 
-    /// Sends a datagram. With seals, it waits for the [flush](Self::flush) of its process.
+    /// Sends a datagram. If the world encrypts packets, the datagram is queued until the next
+    /// [flush](Self::flush) of its process.
     fn post(&mut self, sender: Party, datagram: Datagram) {
         match &mut self.seals {
             Some(seals) if sender != Party::Raw => seals.queue(datagram),
@@ -2014,8 +2042,8 @@ impl World {
         );
     }
 
-    /// Lets a datagram that a rule has held back arrive now. It has crossed the network already.
-    /// `packet` and `wire` are those of its [`Flight`].
+    /// Delivers now a datagram that a `lose_when` rule has intercepted earlier. It meets no further
+    /// network faults. `packet` and `wire` are the fields of its [`Flight`].
     pub fn arrive_late(&mut self, from: Address, address: Address, packet: Bytes, wire: Bytes) {
         let sender = self.party(from);
         let datagram = Datagram::new(self.now(), (sender, from), (self.party(address), address), Via::Unicast, packet);
@@ -2057,7 +2085,8 @@ impl World {
         }
     }
 
-    /// Records that a datagram leaves the network, and whether a process hears it. Returns its sender.
+    /// Records that a datagram reaches its destination host. `is_heard` is whether a process runs
+    /// there to receive it. Returns the datagram's sender.
     fn record_delivery(&mut self, datagram: &Datagram, is_heard: bool) -> Party {
         let Datagram { id, to, what, .. } = *datagram;
         let (from, len) = (self.party(datagram.from), datagram.wire().len());
@@ -2113,7 +2142,8 @@ impl World {
         self.change_clock(party, |clock, now| clock.set_back(now, by));
     }
 
-    /// Ends every standstill: all clocks continue from the time that they show.
+    /// Restarts all clocks that stand still because they were set back. They continue from the time
+    /// that they show.
     pub fn let_clocks_run(&mut self) {
         for party in self.nodes_and_clients() {
             self.change_clock(party, Clock::go_on);
@@ -2134,7 +2164,8 @@ impl World {
         self.event_queue.schedule_wake_up(party, wake_up);
     }
 
-    /// Handles the event `number` of a party's alarm, which wakes the party if its deadline has come.
+    /// Handles the scheduled wake-up event `number` of a party's timer. It wakes the party if its
+    /// deadline has come.
     fn ring(&mut self, party: Party, number: u64) {
         let now = self.now();
         let Some((is_due, wake_up)) = self.timer_mut(party).map(|timer| timer.fired(number, now)) else { return };

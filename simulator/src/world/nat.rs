@@ -10,9 +10,9 @@ use super::addresses::octets;
 /// which the client has sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Nat {
-    /// All receivers see the same port.
+    /// Cone NAT: all receivers see the same source port of the client.
     Cone,
-    /// Each receiver sees another port.
+    /// Symmetric NAT: each receiver sees a different source port of the client.
     Symmetric,
 }
 
@@ -20,7 +20,8 @@ pub enum Nat {
 #[derive(Debug, Default)]
 pub(super) struct Translation {
     nat: Option<Nat>,
-    /// Changes whenever the mappings are lost, so the client moves to other ports.
+    /// Number of times that the NAT has lost its mappings. It determines the client's public ports,
+    /// so they change each time.
     generation: u8,
     /// Pairs of a public address of the client and an address that may send to it.
     open: BTreeSet<(Address, Address)>,

@@ -40,13 +40,13 @@ pub struct Faults {
     pub breaks: u64,
     /// Disks that became full or broke.
     pub disks: u64,
-    /// Nodes whose data was replaced by a copy.
+    /// Nodes whose stored data was replaced by an earlier copy.
     pub rollbacks: u64,
-    /// Datagrams of another cluster.
+    /// Datagrams passed in from another simulated cluster that uses the same multicast addresses.
     pub of_neighbour: u64,
     /// Hosts that got another address.
     pub moves: u64,
-    /// Sealed datagrams that an attacker has sent again.
+    /// Encrypted datagrams that an attacker has replayed.
     pub replayed: u64,
 }
 
@@ -55,7 +55,7 @@ const RECENT_MAX: usize = 64;
 
 /// Keeps the record of a run.
 pub(super) struct Observer {
-    /// Whether a violation ends the run; otherwise it panics.
+    /// Whether a violation is stored and ends the run. If false, a violation panics.
     collects: bool,
     violation: Option<Violation>,
     faults: Faults,

@@ -11,15 +11,15 @@ use r2p2::Address;
 
 use super::addresses::{GROUP, PEER_GROUP, octets};
 
-/// First byte of the addresses of the other world.
+/// First byte of the IP addresses under which a world sees the hosts of another, connected world.
 const OTHER: u8 = 11;
 
 /// Datagrams that have left a world.
 #[derive(Debug, Default)]
 pub(super) struct Outside {
     mailboxes: BTreeMap<Address, Vec<Bytes>>,
-    /// Datagrams for the other world, with source and destination as that world sees them. `None`
-    /// without such a world.
+    /// Datagrams for a second, connected world, as (source, destination, packet) with the addresses
+    /// that this second world sees. `None` if no world is connected.
     exports: Option<Vec<(Address, Address, Bytes)>>,
 }
 
@@ -46,8 +46,8 @@ impl Outside {
         }
     }
 
-    /// Takes the datagrams for the other world, with source and destination. They are kept only from
-    /// the first call on.
+    /// Takes the datagrams for the connected second world, as (source, destination, packet). The
+    /// world collects them only from the first call on.
     pub(super) fn take_exports(&mut self) -> Vec<(Address, Address, Bytes)> {
         self.exports.replace(Vec::new()).unwrap_or_default()
     }

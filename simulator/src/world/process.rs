@@ -35,7 +35,7 @@ use crate::twin::Twin;
 pub(super) struct Drained {
     /// Packets of the node itself, for other nodes and for clients.
     pub(super) sends: Vec<Output>,
-    /// Packets of the applier for clients.
+    /// Packets for clients from the applier, the part of the node that executes entries.
     pub(super) replies: Vec<(Address, Bytes)>,
     /// FEEDBACK for gateways and routers.
     pub(super) feedback: Vec<(Address, Bytes)>,
@@ -83,36 +83,46 @@ pub(super) struct Process {
     node: Node,
     applier: Applier,
     thread: ServiceThread,
-    /// Time at which the applier was last flushed, or has got work after an idle time.
+    /// Start of the applier's current batch of work: the time of its last flush of replies, or of
+    /// its first work after being idle.
     batch_began: Instant,
-    /// The [slice](Work::slice) of the last work.
+    /// Time for which the applier may batch work before it flushes its replies: the
+    /// [slice](Work::slice) of the last work.
     slice: Duration,
     /// Whether the applier has executed work since its last flush.
     is_unflushed: bool,
-    /// That work with its digests, if there is a twin. The twin must not answer before the applier.
+    /// The work that the applier has executed since its last flush, with its state digests, kept
+    /// for the twin (a second applier with worker threads). The twin must not answer before the
+    /// applier.
     for_twin: Vec<(Work, Option<StateDigest>)>,
-    /// A second applier with workers, which must agree with the first.
+    /// A second applier that executes the same work on worker threads, and must agree with the
+    /// first.
     twin: Option<Twin>,
-    /// A further applier that continues from snapshots, and must agree too.
+    /// A further applier that is restored from each snapshot and then executes the same work. It
+    /// must agree with the main applier.
     restored: Option<Restored>,
     self_check: SelfCheck,
-    /// `None` in a world without checks.
+    /// The checkers for this process; `None` in a world without checks.
     checkers: Option<ProcessCheckers>,
-    /// The replies that the applier owes, from its first work on, if the checkers are on.
+    /// Checks that the applier sends the replies that its work requires. It is created at the first
+    /// work, if the checkers are on.
     owed_replies: Option<Replies>,
     /// See [`HostSettings::may_halt`](super::HostSettings::may_halt).
     may_halt: bool,
     /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
     has_lost_state: bool,
-    /// Whether progress that the node does not await waits for its next input, as with an apply thread.
+    /// Whether the node learns of executed entries only with its next input, unless it waits for
+    /// them. This imitates a separate apply thread.
     reports_late: bool,
-    /// Since when such progress waits.
+    /// Time since which a report of executed entries has been deferred until the node's next input.
     report_left: Option<Instant>,
-    /// The apply report that the node knows.
+    /// The applier's last status report that was passed to the node.
     apply_report: ApplyReport,
-    /// Whether each turn ends with a [full pass](Self::pass_again).
+    /// Whether the node makes an extra [full pass](Self::pass_again) over all its parts before it
+    /// sleeps, to check that it has forgotten no work.
     passes_again: bool,
-    /// Whether a report of the applier has shortened the log in memory since the last such pass.
+    /// Whether a report of executed entries has evicted entries from the in-memory log since the
+    /// last extra full pass (`pass_again`).
     has_evicted: bool,
 }
 
@@ -148,7 +158,9 @@ impl Process {
         }
     }
 
-    /// See [`WorldConfig::varied_drivers`](super::WorldConfig::varied_drivers).
+    /// Chooses at random how this process drives its node: whether it reports executed entries
+    /// late, and whether it makes extra full passes. See
+    /// [`WorldConfig::varied_drivers`](super::WorldConfig::varied_drivers).
     pub(super) fn draw_habits(&mut self, rng: &mut impl Rng) {
         (self.reports_late, self.passes_again) = (rng.random_ratio(1, 2), rng.random_ratio(1, 4));
     }
@@ -191,7 +203,7 @@ impl Process {
         Ok(())
     }
 
-    /// Tells the node that its batches up to `number` are safe.
+    /// Tells the node that its batches of disk writes up to `number` are durable.
     pub(super) fn handle_persisted(&mut self, now: Instant, number: u64) {
         self.checkers.iter_mut().for_each(|checkers| checkers.persisted(now, number));
         self.node.handle_persisted(now, number);
@@ -207,7 +219,8 @@ impl Process {
         self.checkers.as_mut().map_or(Ok(()), |checkers| checkers.observe(now, &self.node))
     }
 
-    /// Takes the next output of the node, and checks it. The disk of the node has `stored`.
+    /// Takes the next output of the node, and checks it. `stored` is the durable data on the node's
+    /// disk, if it has one.
     pub(super) fn poll_output(&mut self, now: Instant, stored: Option<&Stored>, drained: &mut Drained) -> Output {
         let output = match self.node.poll_output(now) {
             Output::Timeout(due, _) if self.passes_again && due > now && self.node.is_steady() => {
@@ -221,8 +234,9 @@ impl Process {
         output
     }
 
-    /// Lets a steady node that wants to sleep until `due` ask all its parts, and returns the first output.
-    /// Forgotten work would be a stall that the next tick hides.
+    /// Makes a node in a steady state, which wants to sleep until `due`, poll all its parts once
+    /// more, and returns the first output. Reports a violation if that finds work that must not
+    /// wait. Such forgotten work would be a stall that the next tick hides.
     fn pass_again(&mut self, now: Instant, due: Instant, drained: &mut Drained) -> Output {
         let too_old = self.node.counters().requests_refused_waited_too_long;
         self.node.unsettle();
@@ -248,8 +262,8 @@ impl Process {
         output
     }
 
-    /// Hands work to a service that needs `service_time` for each request. The work takes
-    /// `delay` longer. Returns the work if it need not wait.
+    /// Queues work for a service that needs `service_time` for each request, plus `delay` for this
+    /// work. Returns the work if the caller can execute it at once.
     pub(super) fn enqueue(
         &mut self,
         now: Instant,
@@ -288,15 +302,16 @@ impl Process {
         }
     }
 
-    /// Ends a batch of work, unless the service goes on with a young one. The node must not learn of an
-    /// applied entry before its replies have left.
+    /// Flushes the applier's replies, unless more work waits and the current batch is younger than
+    /// its time slice. The node must not learn of an applied entry before its replies have left.
     pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
         if self.is_unflushed && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice) {
             self.flush(now, drained);
         }
     }
 
-    /// Sends the waiting replies and the feedback of the applier, and lets its copies follow.
+    /// Sends the applier's waiting replies and FEEDBACK, and checks them against the extra appliers
+    /// that shadow it (`twin` and `restored`).
     fn flush(&mut self, now: Instant, drained: &mut Drained) {
         let earlier = drained.replies.len();
         (self.batch_began, self.is_unflushed) = (now, false);
@@ -314,8 +329,8 @@ impl Process {
         drained.judge(restored.and(twin).and(owed));
     }
 
-    /// Carries out work for the applier, and checks its results. A bundle leaves its replies to
-    /// [`end_batch`](Self::end_batch).
+    /// Carries out work for the applier, and checks its results. The replies to a bundle (a request
+    /// with several operations) wait for [`end_batch`](Self::end_batch).
     pub(super) fn apply(
         &mut self,
         now: Instant,
@@ -330,8 +345,8 @@ impl Process {
         }
     }
 
-    /// Like [`apply`](Self::apply), but returns the rest of a bundle. With `pauses` that is all behind
-    /// the first operation.
+    /// Like [`apply`](Self::apply), but returns the unexecuted rest of a bundle (a request with
+    /// several operations). With `pauses`, only its first operation is executed.
     fn execute(
         &mut self,
         now: Instant,
@@ -387,8 +402,9 @@ impl Process {
 
     /// Passes work to the applier, and checks each operation. Returns whether the work is complete.
     ///
-    /// The applier takes a bundle whole, and its restored copy takes the operations one by one. So does
-    /// the twin, unless the applier has executed the whole rest of the bundle at once.
+    /// The applier takes a bundle (a request with several operations) whole. The shadow applier
+    /// `restored` takes the operations one by one. So does `twin`, unless the applier has executed
+    /// the whole rest of the bundle at once.
     fn handle(
         &mut self,
         now: Instant,
@@ -450,8 +466,9 @@ impl Process {
         handled
     }
 
-    /// Gives the twin the operation on which the service has panicked, and later ones. Its workers may
-    /// answer later requests, which must get the same replies when the entry is skipped.
+    /// Gives the twin (the shadow applier with worker threads) the operation on which the service
+    /// has panicked, and later ones. Its workers may answer later requests, which must get the same
+    /// replies when the entry is skipped.
     fn overtake_panic(&mut self, work: Work, checkers: &mut Checkers) {
         let (Some(twin), Work::Apply(committed), Some(halt)) = (&mut self.twin, &work, self.applier.halt()) else {
             return;
@@ -462,7 +479,8 @@ impl Process {
         }
     }
 
-    /// Lets the twin finish, and checks the replies that it has given behind a panic.
+    /// Lets the twin (the shadow applier with worker threads) finish, and checks its replies to
+    /// operations that follow a panic of the service.
     fn settle_twin(&mut self, checkers: &mut Checkers) -> checkers::Result {
         self.finish_workers()?;
         let early = self.twin.as_mut().map(Twin::take_early_packets).unwrap_or_default();
@@ -516,7 +534,8 @@ impl Process {
         finished.and(installed)
     }
 
-    /// Stops the node, because the disk has failed under its state. No waiting reply leaves it.
+    /// Stops the node, because a disk failure has damaged the service's state. Replies that wait
+    /// are not sent.
     fn lose_state(&mut self, error: StorageError) {
         (self.has_lost_state, self.is_unflushed, self.twin, self.restored) = (true, false, None, None);
         self.node.handle_storage_error(error);
@@ -527,7 +546,8 @@ impl Process {
         self.applier.applied() > self.node.applied()
     }
 
-    /// Returns whether the node must learn of such entries before its next input.
+    /// Returns whether the node must be told about newly executed entries now, before its next
+    /// input.
     pub(super) fn is_report_due(&mut self) -> bool {
         self.owes_report()
             && (!self.reports_late
@@ -535,19 +555,20 @@ impl Process {
                 || self.applier.apply_report().is_urgent_after(&self.apply_report))
     }
 
-    /// Leaves a report that is owed for the next input.
+    /// Defers the report of newly executed entries, if there are any, until the node's next input.
     pub(super) fn leave_report(&mut self, now: Instant) {
         self.report_left = self.owes_report().then_some(now);
     }
 
-    /// Makes the report that was left, unless replies have begun to wait since.
+    /// Gives the node the deferred report of executed entries, unless the applier now has replies
+    /// that are not flushed.
     pub(super) fn take_left_report(&mut self, now: Instant) {
         if self.report_left.is_some() && !self.is_unflushed {
             self.report_applied(now);
         }
     }
 
-    /// Tells the node how far the applier has come.
+    /// Tells the node up to which index the applier has executed the log.
     pub(super) fn report_applied(&mut self, now: Instant) {
         self.apply_report = self.applier.apply_report();
         self.node.handle_apply_report(self.apply_report);
@@ -556,7 +577,8 @@ impl Process {
         self.has_evicted |= self.node.consensus().log().first() > first;
     }
 
-    /// Lets the twin's workers finish, and compares their state with that of the applier.
+    /// Lets the twin (the shadow applier with worker threads) finish its work, and compares its
+    /// state with that of the applier.
     pub(super) fn finish_workers(&mut self) -> checkers::Result {
         self.twin.as_mut().map_or(Ok(()), |twin| twin.catch_up(&self.applier))
     }
@@ -572,7 +594,8 @@ impl Process {
     }
 }
 
-/// Returns whether the reply to this work may share a packet.
+/// Returns whether this work comes from a bundle (a request with several operations), so that its
+/// reply may share a packet with others.
 fn is_from_bundle(work: &Work) -> bool {
     let request = match work {
         Work::Apply(committed) => &committed.entry.request,

@@ -46,8 +46,9 @@ impl Program {
         Self { make, versions, classify }
     }
 
-    /// Makes this a program of a made-up later release, which knows the next format. Its layouts
-    /// are those of the present format, so it shows only how a cluster agrees on the change.
+    /// Makes this a program of a made-up later release, which supports the next format version. Its
+    /// encodings are those of the present format, so it tests only how a cluster agrees on the
+    /// change.
     #[must_use]
     pub fn with_next_format(self) -> Self {
         Self { versions: Arc::new(self.versions.with_format(self.versions.own().format().next())), ..self }
@@ -63,7 +64,8 @@ impl Program {
         (self.make)(id)
     }
 
-    /// Returns the function that tells reads from writes, for a version in force.
+    /// Returns the function that classifies a request as a read or a write, given the service
+    /// version in force and the request's body.
     pub(super) fn classifier(&self) -> fn(u32, &[u8]) -> Class {
         self.classify
     }

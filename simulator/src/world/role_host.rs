@@ -9,7 +9,8 @@ use super::transit::Datagram;
 /// Maximum number of datagrams that wait for a paused process.
 const WAITING_MAX: usize = 256;
 
-/// A host whose process has the core `C`, and no state that outlasts the process.
+/// The simulated machine of an aggregator, gateway or router, whose sans-IO state machine has the
+/// type `C`. No state outlasts its process.
 #[derive(Debug)]
 pub(super) struct RoleHost<C> {
     core: Option<C>,

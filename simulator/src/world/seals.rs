@@ -45,18 +45,20 @@ const PEERS: usize = 2;
 /// A thread of a process that sends datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Thread {
-    /// The thread that also receives. Clients and network roles have no other.
+    /// The thread that receives datagrams, and sends some. Clients, gateways, routers and
+    /// aggregators have no other thread.
     Network,
     /// The thread of a node's applier.
     Apply,
 }
 
-/// The keys and protectors of a world.
+/// The key files and packet protectors (which encrypt and authenticate packets) of all machines in
+/// a world.
 #[derive(Debug)]
 pub struct Seals {
     /// The operator's key file.
     secrets: ClusterSecrets,
-    /// Number of steps of replacements that the operator's key file has taken.
+    /// Number of key rotation steps that have been applied to the operator's key file.
     steps: u32,
     /// The key file with which the cluster began. Each machine has it until it gets another one.
     first: ClusterSecrets,
@@ -71,7 +73,7 @@ pub struct Seals {
     /// Number of the first client that is the host of an operator.
     first_operator: usize,
     frontend: Option<Address>,
-    /// Datagrams that wait to be sealed together.
+    /// Datagrams that wait to be encrypted as one batch.
     outbox: Vec<Datagram>,
     checker: SealedPackets,
     /// Counters of the protectors that have been replaced.
@@ -80,19 +82,22 @@ pub struct Seals {
 
 #[derive(Debug, Default)]
 struct Machine {
-    /// The secrets behind the machine's key file, if that was replaced.
+    /// The secrets from which the machine's key file derives; `None` while it has the cluster's
+    /// first key file.
     file: Option<ClusterSecrets>,
-    /// Number of steps of replacements in that file.
+    /// Number of key rotation steps that the machine's key file includes.
     steps: u32,
-    /// The same number for the file that the current or last process has read.
+    /// Number of key rotation steps in the key file that the machine's current or last process has
+    /// read.
     steps_read: u32,
-    /// Error of the time that its protectors read, in microseconds.
+    /// Offset of the time that the machine's packet protectors read from its time of day, in
+    /// microseconds.
     clock_error: i64,
     /// The protectors of the current or last process. The first is that of the network thread.
     protectors: Vec<(ProtectorId, PacketProtector)>,
-    /// Number of the key with which a client seals.
+    /// Number of the key with which the client on this machine encrypts its requests.
     client_key: u32,
-    /// The change of a client to the key in its replaced file.
+    /// A client's switch to the key in its new key file, while that switch is in progress.
     change: Option<KeyChange>,
 }
 
@@ -122,11 +127,11 @@ impl Seals {
         &self.secrets
     }
 
-    /// Takes a step of the replacement of keys in the operator's key file. No machine has the new
-    /// file before [`World::install_keys`](crate::World::install_keys).
+    /// Applies one step of key rotation to the operator's key file. No machine has the new file
+    /// before [`World::install_keys`](crate::World::install_keys).
     ///
     /// # Errors
-    /// The step that is due, if it is another one.
+    /// Returns the step that is due, if `step` is a different one.
     pub fn rotate(&mut self, step: Rotation) -> Result<(), Rotation> {
         self.secrets.rotate(step, || Secret::new(self.rng.random())).map(|()| self.steps += 1)
     }
@@ -142,13 +147,13 @@ impl Seals {
         (machine.file, machine.steps) = (None, 0);
     }
 
-    /// Moves the clock that the protectors of a machine read, by so many microseconds.
+    /// Shifts the clock that the packet protectors of a machine read by `micros` microseconds.
     pub fn shift_clock(&mut self, party: Party, micros: i64) {
         self.machines.entry(party).or_default().clock_error += micros;
     }
 
-    /// Returns the counters of the protector that receives for the current or last process of a
-    /// party.
+    /// Returns the counters of the packet protector on the receiving thread of a party's current or
+    /// last process.
     pub fn counters(&self, party: Party) -> Option<&ProtectorCounters> {
         Some(self.machines.get(&party)?.protectors.first()?.1.counters())
     }
@@ -213,8 +218,8 @@ impl Seals {
         machine.steps_read = machine.steps;
     }
 
-    /// Lets a client change to the key in its replaced file, as soon as its operations permit that.
-    /// Returns the time on its clock at which the next call is due.
+    /// Switches a client to the key in its new key file, as soon as its operations in flight permit
+    /// that. Returns the time on the client's clock at which the next call is due.
     pub(super) fn follow_key(&mut self, number: usize, client: &mut Endpoint, now: Instant, date: WallTime) -> Instant {
         let Some(Machine { file, change: change @ Some(_), client_key, .. }) =
             self.machines.get_mut(&Party::Client(number))
@@ -263,7 +268,8 @@ impl Seals {
         self.outbox.push(datagram);
     }
 
-    /// Seals the datagrams that a thread has queued. Returns them, with the verdict of the checker.
+    /// Encrypts the datagrams that a thread has queued. Returns them, with the verdict of the
+    /// checker.
     pub(super) fn seal(&mut self, party: Party, thread: Thread, date: WallTime) -> (Vec<Datagram>, checkers::Result) {
         let mut datagrams = std::mem::take(&mut self.outbox);
         let Some(machine) = self.machines.get_mut(&party).filter(|_| !datagrams.is_empty()) else {
@@ -286,8 +292,8 @@ impl Seals {
         (datagrams, found)
     }
 
-    /// Lets the protector of its receiver open a datagram. Returns the datagram without its seal,
-    /// unless the protector keeps it from the process, and the verdict of the checker.
+    /// Lets the receiver's packet protector authenticate and decrypt a datagram. Returns the plain
+    /// datagram (`None` if the protector refuses or consumes it), and the verdict of the checker.
     pub(super) fn open(
         &mut self,
         now: Instant,

@@ -15,13 +15,14 @@ pub(super) struct ServiceThread {
     free: Instant,
 }
 
-/// A piece of work in the thread. The service executes the operations of a bundle one at a time.
+/// A piece of work that is queued for the service's thread, with its timing. The service executes
+/// the operations of a bundle (a request with several operations) one at a time.
 pub(super) struct Waiting {
     pub(super) work: Work,
     pub(super) pace: Pace,
 }
 
-/// The times of a piece of work.
+/// When a piece of work for the service has arrived, and how long it takes.
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
     arrived: Instant,
@@ -32,15 +33,16 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Returns whether time passes between the operations of a bundle.
+    /// Returns whether simulated time passes between the operations of a bundle (a request with
+    /// several operations).
     pub(super) fn pauses(self) -> bool {
         !self.service_time.is_zero()
     }
 }
 
 impl ServiceThread {
-    /// Adds work of the node `me`, whose service needs `service_time` for each request. The work
-    /// takes `delay` longer. Returns the work if it need not wait.
+    /// Queues work of the node `me`, whose service needs `service_time` for each request, plus
+    /// `delay` for this work. Returns the work if the caller can execute it at once.
     pub(super) fn push(
         &mut self,
         now: Instant,
@@ -56,7 +58,8 @@ impl ServiceThread {
         None
     }
 
-    /// Returns the rest of a bundle to the front.
+    /// Puts the unexecuted operations of a bundle (a request with several operations) back at the
+    /// front of the queue.
     pub(super) fn resume(&mut self, mut rest: Waiting, me: NodeId) {
         rest.pace.takes = if is_request(&rest.work, me) { rest.pace.service_time } else { Duration::ZERO };
         self.waiting.push_front(rest);
@@ -72,7 +75,8 @@ impl ServiceThread {
         self.waiting.front().map_or(Instant::FAR_FUTURE, |first| self.free.max(first.pace.arrived) + first.pace.takes)
     }
 
-    /// Takes the oldest work if it is finished, together with the time at which it was.
+    /// Takes the oldest work if its execution time has elapsed by `now`, together with the time at
+    /// which it finished.
     pub(super) fn pop(&mut self, now: Instant) -> Option<(Waiting, Instant)> {
         let due = Some(self.due()).filter(|due| *due <= now)?;
         self.waiting.pop_front().map(|first| (first, due))

@@ -9,32 +9,38 @@ use hovercraft_core::Node;
 use hovercraft_core::storage::Room;
 use r2p2::Instant;
 
-/// The size that the file system reports. It sets the floor, which must exceed a burst of the swarm.
+/// The disk size in bytes that the file system reports. It determines the floor, the free space
+/// that a node keeps, which must exceed a burst of writes in randomised runs.
 const SIZE: u64 = 4 << 20;
-/// Time between two measurements of a node.
+/// Time between two measurements of a node's free disk space.
 const MEASURED_EVERY: Duration = Duration::from_millis(4);
 
 /// How much room another program leaves on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Squeeze {
-    /// It takes all but so many sixteenths of the floor, once.
+    /// The other program takes space once, and leaves this many sixteenths of the floor (the space
+    /// that a node keeps free).
     Leaves(u64),
-    /// It grows and shrinks, so that the node lacks only one byte for a snapshot that it needs.
+    /// The other program's usage grows and shrinks, so that the node lacks only one byte for a
+    /// snapshot that it needs.
     Tight,
 }
 
-/// See the [module](self).
+/// Simulates a disk with no more space than the documentation demands, of which another program may
+/// take a part. See the [module](self).
 #[derive(Debug, Default)]
 pub(super) struct SmallDisk {
-    /// The squeeze and its end, and the bytes that the node may use meanwhile.
+    /// While another program takes disk space: how it does so, the time at which it stops, and the
+    /// bytes that the node may use meanwhile.
     squeeze: Option<(Squeeze, Instant, u64)>,
-    /// The free room of a tight disk.
+    /// Free space in bytes that the other program leaves under `Squeeze::Tight`.
     tight: u64,
     measure_at: Instant,
 }
 
 impl SmallDisk {
-    /// Lets another program take room `until` then from a node that has `used` so many bytes.
+    /// Lets another program take disk space until the time `until`. `used` is the bytes that the
+    /// node uses now.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant, used: u64) {
         let floor = Room { available: 0, size: SIZE }.floor();
         self.tight = if let Squeeze::Leaves(sixteenths) = squeeze { floor * sixteenths / 16 } else { floor * 3 / 2 };
@@ -49,8 +55,9 @@ impl SmallDisk {
         is_due
     }
 
-    /// Returns the size of the disk, and the bytes that a `node` which has `used` so many may use in all.
-    /// Without a squeeze these are three times its `state`, eight segments, and the reserve.
+    /// Returns the size of the disk, and the total bytes that `node` may use; it now uses `used`
+    /// bytes. Unless another program takes space, the total is three times the size of its `state`,
+    /// eight journal segments, and the reserve.
     pub(super) fn limits(&mut self, node: Option<&Node>, used: u64, (state, segment): (u64, u64)) -> (u64, u64) {
         let usable = match self.squeeze {
             None => 3 * state + 8 * segment + 4 * Room { available: 0, size: SIZE }.floor(),

@@ -58,7 +58,7 @@ pub(super) struct SnapshotStore {
     seal_delay: Duration,
     /// Additional time for the next step of each kind.
     delays: BTreeMap<Step, Duration>,
-    /// Number of steps that have had such a delay.
+    /// Number of steps that were slowed down by an entry of `delays`.
     delayed: u64,
 }
 
@@ -166,7 +166,8 @@ impl SnapshotStore {
         Some(usual + delay)
     }
 
-    /// Lets the next step of a kind take longer, also in a later process.
+    /// Makes the next piece of work of the kind `step` take `delay` longer, even if it happens in a
+    /// later process.
     pub(super) fn delay_next(&mut self, step: Step, delay: Duration) {
         self.delays.insert(step, delay);
     }
@@ -207,13 +208,15 @@ impl SnapshotStore {
         self.kept.list().into_iter().filter(|info| !self.is_in_store(info)).collect()
     }
 
-    /// Returns the newest snapshot or checkpoint whose pairs are in the tables.
+    /// Returns the newest snapshot or checkpoint whose key-value pairs are in the node's table
+    /// database, and not in a file of their own.
     pub(super) fn newest_in_store(&self) -> Option<SnapshotInfo> {
         let views = self.kept.list().into_iter().filter(|info| self.is_in_store(info));
         views.chain(self.checkpoint()).max_by_key(|info| info.index)
     }
 
-    /// Whether an applier finds this snapshot in its tables.
+    /// Whether the node's table database holds this snapshot, so that it can be loaded without a
+    /// snapshot file.
     pub(super) fn is_in_store(&self, info: &SnapshotInfo) -> bool {
         self.store.as_ref().is_some_and(|store| store.has(info))
     }
@@ -234,7 +237,7 @@ impl SnapshotStore {
         self.is_sealing().then(|| self.kept.receiving())?.map(|info| info.index)
     }
 
-    /// Returns the checkpoint whose tables the snapshot store is giving up, if there is one.
+    /// If the current job discards the node's tables, returns their checkpoint.
     pub(super) fn discarded(&self) -> Option<SnapshotInfo> {
         matches!(self.work.front(), Some(Job::Work(SnapshotStoreWork::DiscardTables))).then(|| self.checkpoint())?
     }

@@ -22,28 +22,31 @@ use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Usual maximum duration of a write, on the clock of a start.
+/// Usual maximum duration of a write to storage during a node's startup, on the accelerated clock
+/// of that startup.
 const SOON: Duration = Duration::from_millis(5);
-/// Maximum duration of a slow write, and the share of such writes.
+/// Maximum duration of a slow write during a node's startup, and the fraction of writes that are
+/// slow.
 const SLOW: (Duration, f64) = (Duration::from_millis(500), 0.05);
-/// Number of datagrams that wait in the sockets of the node.
+/// Maximum number of datagrams that wait in the sockets of a node during its startup.
 const SOCKET_MAX: usize = 64;
 
 /// The options with which an operator starts a node, and the faults of that start.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Launch {
-    /// The option `--join`. The configuration of a spare host has it anyway.
+    /// Whether the node starts with the option `--join`. A spare host, which is no initial member,
+    /// always has it.
     pub join: bool,
     /// Whether the node stays a learner if the group adds it.
     pub learner: bool,
     /// Whether the node's configuration lists only the first members, and not all hosts.
     pub knows_first_only: bool,
-    /// Whether writes take no time.
+    /// Whether writes to storage during the startup take no time.
     pub is_prompt: bool,
     /// Maximum of the random time before the process begins.
     pub delay_max: Duration,
-    /// Factor by which the clock of the start is faster than the world, at least 1. The time limits
-    /// of a start are longer than most runs.
+    /// Factor by which the clock of the startup runs faster than the world's, at least 1. The real
+    /// time limits of a startup are longer than most simulated runs.
     pub speed: u32,
     /// Probability that the process dies, before each write and after the last one.
     pub crashes: f64,
@@ -74,11 +77,13 @@ pub(super) type Decision = Result<Startup, Refusal<Crashed>>;
 /// An instruction of [`Starter::poll`] to the world.
 #[derive(Debug)]
 pub(super) enum Action {
-    /// Send a datagram from a socket of the node, or with `None` from that of the start's operator.
+    /// Send a datagram from a socket of the node. With `None`, send it from the client socket with
+    /// which the starting process queries the members.
     Send(Option<Socket>, Address, Bytes),
-    /// Change the files.
+    /// Apply this write to the node's storage.
     Write(Write),
-    /// Nothing is to do now. If there is a time, the starter needs another event then.
+    /// There is nothing to do now. If a time is given, the world must schedule another poll for
+    /// that time.
     Wait(Option<Instant>),
     End(Decision),
 }
@@ -86,7 +91,7 @@ pub(super) enum Action {
 /// A process that has not decided yet under which identity it runs.
 pub(super) struct Starter {
     launch: Launch,
-    /// The other nodes in its configuration.
+    /// The other nodes that the starting node's configuration lists.
     known: Vec<NodeId>,
     link: Link,
     start: Pin<Box<dyn Future<Output = Decision>>>,
@@ -98,16 +103,18 @@ pub(super) struct Starter {
     wakes_at: Instant,
 }
 
-/// The host of a start, and the transport of its operator.
+/// The simulated environment of a node's startup code: its sockets and storage, and the client with
+/// which it queries the members.
 #[derive(Clone)]
 struct Link(Rc<RefCell<Shared>>);
 
-/// The state that a start shares with its [`Starter`]. All times are those of the world.
+/// The state that the node's startup code shares with its [`Starter`]. All times are those of the
+/// world.
 struct Shared {
     launch: Launch,
     rng: SmallRng,
     now: Instant,
-    /// Time until which the start waits, unless a request ends.
+    /// Time until which the startup code sleeps, unless a request completes or a datagram arrives.
     until: Instant,
     addresses: Addresses,
     endpoint: Endpoint,
@@ -119,8 +126,8 @@ struct Shared {
 }
 
 impl Starter {
-    /// Creates the process of a node that has `found` these traces. `hosts` are the present
-    /// addresses of all hosts.
+    /// Creates the starting process of a node. `found` is what earlier processes have left in its
+    /// storage. `hosts` are the present addresses of all hosts.
     pub(super) fn new(
         now: Instant,
         launch: Launch,
@@ -173,7 +180,8 @@ impl Starter {
         self.link.0.borrow_mut().endpoint.set_seeds(seeds);
     }
 
-    /// Hands the process a datagram for a socket of the node, or with `None` for its operator.
+    /// Hands the starting process a datagram for a socket of the node. With `None`, it is for the
+    /// client with which the process queries the members.
     pub(super) fn receive(&mut self, now: Instant, socket: Option<Socket>, from: Address, packet: Bytes) {
         let mut shared = self.link.0.borrow_mut();
         match socket {
@@ -226,7 +234,8 @@ impl Starter {
 }
 
 impl Link {
-    /// Waits for `duration` on the clock of the start, or until `is_done`.
+    /// Waits for `duration` on the accelerated clock of the startup, or until `is_done` returns
+    /// true.
     fn wait(&self, duration: Duration, is_done: fn(&Shared) -> bool) -> impl Future<Output = ()> {
         let shared = self.0.borrow();
         let until = shared.now + duration / shared.launch.speed + Duration::from_nanos(1);

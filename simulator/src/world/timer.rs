@@ -1,8 +1,8 @@
 //! The clock and the deadline of a process, and the one event that wakes the process.
 //!
-//! Most deadlines move back: each reply postpones the next retransmission. An event that is then
-//! too early stays in the schedule, and another one follows it. So there is not one event for every
-//! deadline that ever was.
+//! Most deadlines move to a later time: each reply postpones the next retransmission. An event that
+//! is then too early stays in the schedule, and schedules another one when it fires. This avoids
+//! one event for every deadline that was ever set.
 
 use r2p2::Instant;
 
@@ -26,7 +26,7 @@ impl Default for Timer {
     }
 }
 
-/// An event to schedule.
+/// A wake-up event that the caller must add to the world's event queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WakeUp {
     pub(super) at: Instant,
@@ -58,8 +58,8 @@ impl Timer {
         self.set(self.deadline, now)
     }
 
-    /// Handles the event of this number. Returns whether the process wakes up, and otherwise the
-    /// next event to schedule.
+    /// Handles the wake-up event `number`. Returns whether the process wakes up now, and the next
+    /// event to schedule if its deadline is later.
     pub(super) fn fired(&mut self, number: u64, now: Instant) -> (bool, Option<WakeUp>) {
         if number != self.number {
             return (false, None);

@@ -5,17 +5,19 @@ use hovercraft_core::config::StaleStore;
 use hovercraft_core::start::{Data, Found, Identity, Write};
 use hovercraft_core::{Incarnation, Node};
 
-/// The identity in the store of a node, and the mark on that store.
+/// What a node's processes leave for the next start: the member identity in its store, and a marker
+/// that declares the store outdated or damaged.
 #[derive(Debug, Default)]
 pub(super) struct Traces {
     store: Option<Identity>,
-    /// The mark of a stale store, or of damaged data.
+    /// Marker that the store is stale (has returned to an earlier state) or damaged: the
+    /// incarnation that it concerns, and the evidence for a stale store.
     mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
 impl Traces {
-    /// Returns the traces that a start reads. `broken` is the data that it finds in a store that a
-    /// fault has broken.
+    /// Returns the identity and the marker that the next start finds. If a fault has broken the
+    /// store, `broken` is what the start finds instead of the identity.
     pub(super) fn found(&self, broken: Option<Data>) -> Found {
         Found { data: broken.unwrap_or_else(|| self.store.clone().map_or(Data::None, Data::Store)), mark: self.mark }
     }
@@ -25,7 +27,7 @@ impl Traces {
         self.store.as_ref()
     }
 
-    /// Carries out a write of a start.
+    /// Applies a write that a node makes during its startup.
     pub(super) fn write(&mut self, write: Write) {
         match write {
             Write::Mark(incarnation) => self.mark = Some((incarnation, None)),
@@ -35,7 +37,8 @@ impl Traces {
         }
     }
 
-    /// Sets or removes the mark of a stale store, as the process of `node` has done before its end.
+    /// Sets or removes the marker of a stale store (one that has returned to an earlier state), as
+    /// the process of `node` would have before it ended.
     pub(super) fn follow(&mut self, node: &Node) {
         self.mark = node.stale_store().map(|proof| (node.me().incarnation(), Some(proof)));
     }

@@ -20,12 +20,12 @@ pub struct Fates {
     pub corrupted: u64,
 }
 
-/// An amount that processes have sent. A multicast datagram counts once.
+/// The number and size of the datagrams that processes have sent. A multicast datagram counts once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sent {
     /// Number of datagrams.
     pub datagrams: u64,
-    /// Their UDP payload in bytes.
+    /// Total UDP payload of the sent datagrams, in bytes.
     pub bytes: u64,
 }
 
@@ -33,7 +33,8 @@ pub struct Sent {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Traffic {
     fates: [Fates; KINDS.len()],
-    /// Highest number that has arrived, by sender and receiver.
+    /// Highest datagram number that has arrived, by sender and receiver. It serves to detect
+    /// reordering.
     newest: Vec<Vec<u64>>,
 }
 

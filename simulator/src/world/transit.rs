@@ -21,7 +21,7 @@ use crate::network::{Crossing, Network, NetworkConfig};
 use crate::recording::{Fate, Sent};
 use crate::streams::stream;
 
-/// Returns whether a datagram is lost.
+/// A predicate that returns whether the network drops a datagram.
 type Rule = Box<dyn FnMut(&Flight<'_>) -> bool>;
 
 /// A datagram in flight.
@@ -37,9 +37,10 @@ pub(super) struct Datagram {
     pub(super) what: &'static str,
     /// The packet as its sender's core has written it.
     pub(super) packet: Bytes,
-    /// The packet with its seal, if it has one. The box keeps all other datagrams small.
+    /// The encrypted form of the packet, if it has one. The box keeps unencrypted datagrams small.
     pub(super) sealed: Option<Box<Bytes>>,
-    /// Position in its [exchange](crate::checkers::exchanges); 0 until it is sent.
+    /// Position of the datagram in its [exchange](crate::checkers::exchanges), a chain of datagrams
+    /// that cause each other; 0 until it is sent.
     pub(super) position: u32,
     /// Whether the network flipped a bit.
     pub(super) is_corrupt: bool,
@@ -91,7 +92,7 @@ pub struct Transit {
     traffic: Traffic,
     /// Number of datagrams sent. Each receiver and each copy counts.
     sent: u64,
-    /// All that has left the hosts of the world.
+    /// Number and bytes of all datagrams that have left the hosts of the world.
     departed: traffic::Sent,
     delivered: u64,
     trace: u64,
@@ -158,7 +159,8 @@ impl Transit {
         }
     }
 
-    /// Drops everything that one party sends to another. Returns `false` if it did so before.
+    /// Drops everything that one party sends to another. Returns `false` if that direction was
+    /// already blocked.
     pub(super) fn block(&mut self, from: Party, to: Party) -> bool {
         self.blocked.insert((from, to))
     }

@@ -29,22 +29,22 @@ use crate::streams::stream;
 
 /// Exclusive upper bound on the file changes that a killed process still makes for its present work.
 const LAST_CHANGES_MAX: u32 = 8;
-/// Number of changes after which a trap for a snapshot strikes. They reach from the sync of its file
-/// into the journal's note of it.
+/// Range for the number of file changes after which an injected crash during a snapshot occurs. It
+/// covers the steps from the sync of the snapshot's file to its record in the journal.
 const SNAPSHOT_CHANGES: Range<u32> = 2..9;
 
-/// Exclusive upper bound on the number of syncs after a new term or vote at which a volume damages
-/// it. Later, summaries in the journal and in the registers repeat it.
+/// Exclusive upper bound on the number of syncs between a new term or vote and the injected damage
+/// to it. After more syncs, summaries in the journal and in the registers hold copies of it.
 const VOTE_SYNCS_MAX: u32 = 6;
 
-/// A moment at which a durable node fails.
+/// A disk fault or crash that is set in advance, and occurs at a chosen moment of a durable node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskTrap {
     /// The process dies after this many changes of its files, perhaps within a write.
     Crash(u32),
     /// The process dies while it stores the next snapshot that it takes, or soon afterwards.
     CrashAtTake,
-    /// The next sync of a file fails, and the system gives up some of its data.
+    /// The next sync of a file fails, and the system discards some of the file's unsynced data.
     FailedSync,
 }
 
@@ -57,7 +57,8 @@ struct Counters {
     audits: u64,
     votes_audited: u64,
     votes_damaged: u64,
-    /// Slow steps of the volumes that this one has replaced.
+    /// Number of delayed snapshot store steps on the host's earlier volumes, which this one has
+    /// replaced.
     slow_steps: u64,
 }
 
@@ -72,28 +73,33 @@ pub struct Volume {
     speed: DiskConfig,
     rng: SmallRng,
     is_snapshot_store_full: bool,
-    /// The last trap that was set for the current process, until it strikes.
+    /// The last fault (trap) that was set for the current process, until it occurs.
     trap: Option<DiskTrap>,
-    /// See [`Volume::crash_at_install`].
+    /// Whether the process dies while it stores the next snapshot that it receives; see
+    /// [`Volume::crash_at_install`].
     crashes_at_install: bool,
-    /// See [`Volume::rot_after_start`].
+    /// If set, a bit flips in the newest snapshot after the next start, and the value selects which
+    /// bit; see [`Volume::rot_after_start`].
     rot_after_start: Option<u64>,
-    /// See [`Volume::rot_at_vote`].
+    /// Whether the next stored term or vote gets damaged; see [`Volume::rot_at_vote`].
     rots_at_vote: bool,
-    /// Number of syncs until the newest term and vote are damaged, in a copy or for real.
+    /// Number of syncs until the newest term and vote are damaged, either in a copy of the disk for
+    /// a check, or on the disk itself.
     vote_due_in: Option<u32>,
-    /// Draws that number.
+    /// Random generator for `vote_due_in`, the number of syncs before a term and vote are damaged.
     votes: SmallRng,
-    /// Whether a trap has killed the last process.
+    /// Whether an injected crash (a trap) has killed the last process.
     was_trapped: bool,
     /// Whether the process closes its store when it is killed.
     closes: bool,
-    /// The log with which the current process has started, until the node has restored it.
+    /// The terms of the log entries, and the stored term, that the current process has loaded. They
+    /// are kept until they are checked against the log that the node has restored.
     loaded: Option<(Terms, Term)>,
-    /// Index of the snapshot from which the node has restored that log. Earlier entries only serve others.
+    /// Index of the snapshot from which the node has restored its log at its start. Earlier entries
+    /// are kept only to serve other nodes.
     started_from: LogIndex,
     is_audited: bool,
-    /// The first violation that a start or an audit has found.
+    /// The first violation found at a start, or by an audit (a check of the files on the disk).
     found: checkers::Result,
     counters: Counters,
 }
@@ -127,7 +133,7 @@ impl Volume {
         }
     }
 
-    /// Returns the data that was reported as safe, if there is a disk.
+    /// Returns the data that was reported to the node as durable, if there is a disk.
     pub fn stored(&self) -> Option<&Stored> {
         self.drive.as_ref().map(Drive::stored)
     }
@@ -137,7 +143,7 @@ impl Volume {
         self.snapshot_store.checkpoint().map(|info| info.index)
     }
 
-    /// Returns a copy of the data, as a snapshot of the machine has it.
+    /// Returns a copy of the data on the disk, as a snapshot of the whole machine would capture it.
     ///
     /// # Panics
     /// If there is no disk.
@@ -150,29 +156,32 @@ impl Volume {
         self.drive.iter_mut().for_each(Drive::write_back);
     }
 
-    /// Returns the data that a power loss would leave with durability `os`, if it lacks the batch
-    /// `known` or cannot be loaded. Any part of the changes since the last write-back may be lost.
+    /// Returns the data that a power loss would leave with durability `os`, but only if that data
+    /// lacks the write batch number `known` or cannot be loaded. Any part of the changes since the
+    /// last write-back may be lost.
     pub fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
         self.drive.as_mut()?.copy_after_power_loss(known)
     }
 
-    /// Returns a copy of the data of a running node in which flipped bits have taken term and vote.
+    /// Returns a copy of the data of a running node in which flipped bits have destroyed the term
+    /// and the vote.
     pub(crate) fn copy_with_lost_vote(&mut self) -> Option<DataCopy> {
         self.drive.as_mut()?.copy_with_lost_vote(self.thread.as_mut()?.journal())
     }
 
-    /// Lets the process die soon after its next term or vote. Bits then flip in the batches that
-    /// state it.
+    /// Lets the process die soon after it stores its next term or vote. Bits then flip in the
+    /// journal batches that contain that term or vote.
     pub(crate) fn rot_at_vote(&mut self) {
         self.rots_at_vote = true;
     }
 
-    /// Lets the next step of a kind take longer, also in a later process.
+    /// Makes the next snapshot or journal work of the kind `step` take `delay` longer, even if it
+    /// happens in a later process.
     pub fn delay_next(&mut self, step: Step, delay: Duration) {
         self.snapshot_store.delay_next(step, delay);
     }
 
-    /// Removes the delays of all steps that have not begun.
+    /// Removes the delays that `delay_next` has set for work that has not begun.
     pub(crate) fn remove_delays(&mut self) {
         self.snapshot_store.remove_delays();
     }
@@ -222,7 +231,7 @@ impl Volume {
         self.drive.as_ref()?.broken_data()
     }
 
-    /// Lets the next start find all data that damage has taken.
+    /// Undoes all injected damage, so that the next start finds the complete data.
     pub(crate) fn return_lost_data(&mut self) {
         self.drive.iter_mut().for_each(|drive| drive.set_next_start(NextStart::Whole));
         self.rot_after_start = None;
@@ -239,12 +248,13 @@ impl Volume {
         drive.stored().log.term_at(index).filter(|_| index > drive.stored().log.base().0)
     }
 
-    /// Returns whether the disk still has data that was damaged under the current process.
+    /// Returns whether the disk still has data that was damaged while the current process ran.
     pub fn is_damaged(&self) -> bool {
         self.drive.as_ref().is_some_and(Drive::is_damaged)
     }
 
-    /// Sets a trap for the current process, if it is that of a durable node.
+    /// Sets a crash or disk fault that will hit the current process, if it is that of a durable
+    /// node.
     pub fn set_trap(&mut self, trap: DiskTrap) {
         let Some(drive) = self.drive.as_ref().filter(|_| self.thread.is_some()) else { return };
         self.trap = Some(trap);
@@ -255,12 +265,14 @@ impl Volume {
         });
     }
 
-    /// Lets the process that receives the next snapshot die while it stores that, or soon afterwards.
+    /// Lets the process that receives the next snapshot die while it stores that snapshot, or soon
+    /// afterwards.
     pub fn crash_at_install(&mut self) {
         self.crashes_at_install = true;
     }
 
-    /// Returns whether a trap has killed a process since the last call, and none has started since.
+    /// Returns whether an injected crash (a trap) has killed a process since the last call, and no
+    /// process has started since.
     pub(crate) fn take_trapped(&mut self) -> bool {
         std::mem::take(&mut self.was_trapped)
     }
@@ -282,7 +294,8 @@ impl Volume {
         self.is_snapshot_store_full = is_full;
     }
 
-    /// Lets another program take room of a [small](super::StorageConfig::is_small) disk `until` then.
+    /// Lets another program take space on a [small](super::StorageConfig::is_small) disk until the
+    /// time `until`.
     pub fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
         self.drive.iter_mut().for_each(|drive| drive.squeeze(squeeze, until));
     }
@@ -312,7 +325,7 @@ impl Volume {
         self.drive.as_mut().is_some_and(|drive| drive.set_fault(fault) != fault)
     }
 
-    /// Removes all traps.
+    /// Cancels all injected crashes and disk faults (traps) that have not occurred yet.
     pub(super) fn spare(&mut self) {
         (self.trap, self.crashes_at_install, self.rots_at_vote) = (None, false, false);
         self.drive.iter().for_each(|drive| drive.disk().set_trap(None));
@@ -358,8 +371,8 @@ impl Volume {
 
     // The life of a process.
 
-    /// Opens the files for a process of `me`, which was first started with the membership `first`.
-    /// Returns the boot id and the data with which it starts, if there is a disk.
+    /// Opens the files for a new process of the member `identity`. Returns the data with which it
+    /// starts, or `None` if there is no disk.
     ///
     /// # Panics
     /// If the files cannot be loaded.
@@ -393,13 +406,13 @@ impl Volume {
         Some(stored)
     }
 
-    /// Whether a trap has killed the current process.
+    /// Whether an injected crash (a trap) has killed the current process.
     pub(super) fn has_crashed(&self) -> bool {
         self.trap.is_some() && self.drive.as_ref().is_some_and(|drive| drive.disk().has_crashed())
     }
 
-    /// Handles the end of the process, and perhaps that of its machine. The present sync and the
-    /// present job of the snapshot store get a random number of changes far.
+    /// Handles the end of the process, and perhaps that of its machine. The sync and the snapshot
+    /// store job in progress stop after a random number of file changes.
     pub(super) fn crash(&mut self) {
         let was_trapped = self.has_crashed();
         if std::mem::take(&mut self.closes) && !was_trapped {
@@ -442,8 +455,8 @@ impl Volume {
         }
     }
 
-    /// Adds a batch. If a sync begins, returns its duration; the caller then calls
-    /// [`Volume::end_sync`].
+    /// Queues a batch of writes for the disk. If a sync begins, returns its duration; the caller
+    /// then calls [`Volume::end_sync`].
     pub(super) fn submit(&mut self, batch: Persist) -> Option<Duration> {
         self.thread.as_mut().expect("durable nodes have disks").push(batch);
         self.begin_sync()
@@ -453,8 +466,8 @@ impl Volume {
         self.thread.as_mut()?.begin_sync().then(|| self.speed.draw_duration(&mut self.rng))
     }
 
-    /// Ends the current sync. Returns the last safe batch, and the duration of the next sync if one
-    /// begins.
+    /// Ends the current sync. Returns the number of the last durable batch of writes, and the
+    /// duration of the next sync if one begins.
     pub(super) fn end_sync(&mut self) -> Result<(u64, Option<Duration>), StorageError> {
         let (drive, thread) = self.drive.as_mut().zip(self.thread.as_mut()).expect("a sync is in progress");
         let (is_due, is_audited_during) = (drive.is_audit_due(), self.rng.random());
@@ -485,8 +498,8 @@ impl Volume {
         Ok((safe, self.begin_sync()))
     }
 
-    /// Damages the newest term and vote in a copy of the disk, and after [`Self::rot_at_vote`] for
-    /// real.
+    /// Damages the newest term and vote in a copy of the disk, to check the effect. After
+    /// [`Self::rot_at_vote`], also damages them on the disk itself.
     fn damage_vote(&mut self) {
         let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return };
         let checked = if self.is_audited { drive.audit_vote(thread.journal()) } else { Ok(()) };
@@ -499,7 +512,7 @@ impl Volume {
         self.judge(checked);
     }
 
-    /// Lets the store rest if it has been idle for long enough.
+    /// Lets the node's store do its idle-time work, if the disk has been idle for long enough.
     pub(super) fn rest_if_idle(&mut self, now: Instant) -> Result<(), StorageError> {
         let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return Ok(()) };
         if thread.rest_if_idle(now)? {
@@ -566,7 +579,7 @@ impl Volume {
     }
 
     /// Checks that the entry `index` of the node's log survives any crash, if there is a disk. Also
-    /// returns what a start or an audit has found.
+    /// returns any violation that a start or an earlier check of the files has found.
     pub(super) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
         let Some(stored) = self.stored() else { return Ok(()) };
         self.found.clone()?;
@@ -589,7 +602,8 @@ impl Volume {
         persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
     }
 
-    /// Checks once for each process that its restored log lacks no entry whose commit may have counted it.
+    /// Checks, once for each process, that the restored log has not dropped a committed entry for
+    /// whose quorum this node's copy may have counted.
     pub(super) fn check_restored(&mut self, node: &Node, checkers: &Checkers) -> checkers::Result {
         let Some((loaded, stored_term)) = self.loaded.take_if(|_| node.damaged_at().is_none()) else { return Ok(()) };
         self.started_from = node.snapshots().map(|info| info.index).fold(self.started_from, u64::max);

@@ -1,9 +1,10 @@
-//! Limits what recorded seals can cost a receiver.
+//! Limits the work that replayed packets can cause in a receiver.
 //!
-//! A recorded seal passes the gate, so it could cause the derivation of a key or a challenge again
-//! and again. A limit on all challenges would let a stranger use up those that members need. So the
-//! receiver notes what it has done for each salt, in a table of a fixed size. The real sender
-//! always has newer numbers than a recording.
+//! A replayed seal passes the cheap check of its gate tag, so it could cause the derivation of a
+//! key or a challenge again and again. A limit on all challenges would let an attacker use up those
+//! that members need. So the receiver notes what it has done for each salt (packet sequence of a
+//! sender), in a table of a fixed size. The real sender always has newer packet numbers than a
+//! replay.
 
 use std::hash::Hash;
 
@@ -12,14 +13,17 @@ use ahash::RandomState;
 use crate::packet::{SaltId, Sealed, Traffic};
 use crate::salt::{SECOND, WallTime};
 
-/// Maximum number of challenges per second to a host that a gateway has named.
+/// Maximum number of anti-replay challenges per second to one client host whose packets a gateway
+/// has forwarded.
 const FORWARDED_PER_S: u32 = 256;
 
-/// The latest seals for which a receiver has done more than check a tag.
+/// The latest packets for which a receiver has done costly work, such as deriving a key or sending
+/// a challenge. It keeps replays from causing that work again.
 #[derive(Debug)]
 pub(crate) struct Attempts {
     hash: RandomState,
-    /// By a hash. An item replaces another with the same slot.
+    /// Fixed-size hash table of the recent packets that have caused costly work, such as a key
+    /// derivation. On a collision, the new packet replaces the old one.
     slots: Box<[Slot]>,
 }
 
@@ -27,12 +31,14 @@ pub(crate) struct Attempts {
 pub(crate) struct Slot {
     stream: u64,
     highest: u32,
-    /// Bit i stands for the number `highest` - i.
+    /// Bitmap of the packet numbers seen. Bit i stands for the number `highest` - i.
     seen: u64,
-    /// Bytes received since the last challenge.
+    /// Bytes received from this sender since it was last sent an authentication challenge. Another
+    /// challenge is sent only after enough bytes have arrived.
     received: usize,
     key: Option<(SaltId, Traffic)>,
-    /// A second, and the number of challenges in it to hosts that a gateway has named.
+    /// Rate limit on anti-replay challenges to a client whose packets a gateway has forwarded:
+    /// (current second of wall time, number of challenges in it).
     forwarded: (u64, u32),
 }
 
@@ -46,13 +52,16 @@ impl Attempts {
         (hash, &mut self.slots[hash as usize % self.slots.len()])
     }
 
-    /// The place for the key of a salt that has no window.
+    /// Returns the cache entry for the decryption key of a sender's packet sequence, identified by
+    /// its `salt`, that this receiver has not accepted yet. The entry may hold the key of another
+    /// salt.
     pub(crate) fn key(&mut self, salt: SaltId) -> &mut Option<(SaltId, Traffic)> {
         &mut self.slot(salt).1.key
     }
 
-    /// Notes a seal. `None` if it was noted before under the same `circumstances`, or if one with a
-    /// much higher number was.
+    /// Records the packet number of a received encrypted packet, to limit the work that replays can
+    /// cause. Returns the state kept for its sender. Returns `None` if this packet, or one with a
+    /// much higher number, was recorded before with the same `circumstances`.
     pub(crate) fn note(&mut self, Sealed { seal, len, .. }: &Sealed, circumstances: impl Hash) -> Option<&mut Slot> {
         // Packets to a group arrive on another socket, and may overtake many others.
         let ((stream, slot), number) = (self.slot((seal.salt_id(), seal.receiver(), circumstances)), seal.number());
@@ -66,7 +75,9 @@ impl Attempts {
         Some(slot)
     }
 
-    /// Whether to challenge a host that a gateway has named. A captured one can invent seals.
+    /// Whether the rate limit permits sending another challenge (a packet that the sender must
+    /// answer to be accepted) because of `host`. A gateway has named `host` as the client of a
+    /// forwarded packet, and a compromised gateway can invent such packets.
     pub(crate) fn may_disturb(&mut self, now: WallTime, host: impl Hash) -> bool {
         let (second, count) = &mut self.slot(host).1.forwarded;
         *count = if *second == now / SECOND { count.saturating_add(1) } else { 1 };
@@ -76,7 +87,8 @@ impl Attempts {
 }
 
 impl Slot {
-    /// Whether to send a challenge: whenever `price` bytes have arrived.
+    /// Whether the receiver may send another authentication challenge, because at least `price`
+    /// bytes have arrived since the last one. If so, resets that byte count.
     pub(crate) const fn affords(&mut self, price: usize) -> bool {
         let is_due = self.received >= price;
         if is_due {

@@ -26,8 +26,8 @@ impl Secret {
         &self.0
     }
 
-    /// Derives another secret. Its owner can find out neither this secret nor others derived from
-    /// it.
+    /// Derives another secret for `label`. The holder of the derived secret can find out neither
+    /// this secret nor others derived from it.
     #[must_use]
     pub fn derive(&self, label: &str) -> Self {
         Self(self.expand(&[b"secret ", label.as_bytes()]))
@@ -69,12 +69,12 @@ impl fmt::Debug for Secret {
 pub struct Tagger(hmac::Context);
 
 impl Tagger {
-    /// Adds a piece.
+    /// Appends `piece` to the data over which the authentication tag is computed.
     pub fn add(&mut self, piece: &[u8]) {
         self.0.update(piece);
     }
 
-    /// Returns the tag.
+    /// Returns the authentication tag (HMAC-SHA256) of all input so far.
     #[must_use]
     pub fn finish(self) -> [u8; Secret::LEN] {
         self.0.sign().as_ref().try_into().expect("a SHA-256 hash has 32 bytes")
@@ -101,19 +101,21 @@ pub fn is_equal(one: &[u8], other: &[u8]) -> bool {
 pub enum Purpose {
     /// Messages between nodes.
     Members = 1,
-    /// Status requests to network roles, and their replies.
+    /// Status requests to gateways, routers and aggregators, and their replies.
     Roles = 2,
-    /// Requests of one client.
+    /// The key protects the requests of one client.
     Request = 3,
     /// Replies of nodes to one client.
     Answer = 4,
-    /// Refusals of gateways and routers to one client.
+    /// Packets in which a gateway or router tells one client that it has refused a request.
     Refusal = 5,
     /// Messages that the aggregator reads or writes.
     Aggregation = 6,
-    /// FEEDBACK about finished requests.
+    /// The key protects FEEDBACK packets, in which servers report finished requests to a gateway or
+    /// router.
     Feedback = 7,
-    /// FEEDBACK that names the members, or says whether its sender is a worker.
+    /// FEEDBACK packets in which a node tells gateways and routers the members of its group, or
+    /// whether a router may send it requests.
     Announcement = 8,
 }
 
@@ -132,7 +134,7 @@ impl Purpose {
         })
     }
 
-    /// Whether a packet of this type can be under a key of this purpose.
+    /// Whether a key of this purpose may protect a packet of the R2P2 message type `kind`.
     pub(crate) fn covers(self, kind: u8) -> bool {
         use MessageType::{Ack, Drop, Event, Feedback, RaftMessage, Request, Response};
         let kinds: &[MessageType] = match self {
@@ -146,9 +148,9 @@ impl Purpose {
         kinds.iter().any(|covered| *covered as u8 == kind)
     }
 
-    /// Whether the sender of a packet of this type has to prove that the packet is not a recorded
-    /// one. The thread that sends replies and FEEDBACK receives nothing, so it could not. Their
-    /// receivers recognise old ones by their numbers.
+    /// Whether the sender of a packet of type `kind` can be challenged to prove that the packet is
+    /// no replay. The thread that sends replies and FEEDBACK receives nothing, so it could not
+    /// answer. The receivers of those packets recognise old ones by their numbers.
     pub(crate) const fn demands_proof(self, kind: u8) -> bool {
         match self {
             Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
@@ -165,18 +167,20 @@ pub(crate) const NAME_LEN: usize = 12;
 /// cannot change the rights or the expiry of its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyName {
-    /// Number and rights of a client's key; `None` for keys of nodes and network roles.
+    /// Number and rights of a client's key; `None` for keys of nodes, gateways, routers and
+    /// aggregators.
     pub client: Option<ClientKey>,
     /// Kind of packets that the key protects.
     pub purpose: Purpose,
-    /// Number of the secret from which the key is derived.
+    /// Generation, in key rotation, of the secret from which the key is derived.
     pub epoch: u8,
     /// Time at which the key expires, in minutes since the Unix epoch; 0 for never.
     pub expiry: u32,
 }
 
 impl KeyName {
-    /// Name of a key of nodes or network roles.
+    /// Name of a key that nodes, gateways, routers or aggregators share, and that belongs to no
+    /// client.
     pub const fn shared(purpose: Purpose, epoch: u8) -> Self {
         Self { client: None, purpose, epoch, expiry: 0 }
     }
@@ -201,16 +205,16 @@ impl KeyName {
         Some(Self { client, purpose, epoch, expiry: u32::from_be_bytes([e, f, g, h]) })
     }
 
-    /// Number of the client's key; 0 for keys of nodes and network roles.
+    /// Number of the client's key; 0 for keys of nodes, gateways, routers and aggregators.
     pub fn number(&self) -> u32 {
         self.client.map_or(0, |client| client.number)
     }
 }
 
-/// A key with its name: all that its owner needs to seal and to open.
+/// A key with its name: all that its owner needs to encrypt and decrypt packets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Key {
-    /// The name.
+    /// The public description of the key: its client, purpose, epoch and expiry.
     pub name: KeyName,
     pub(crate) root: Secret,
     pub(crate) gate: GateKey,
@@ -238,8 +242,8 @@ impl Key {
     }
 }
 
-/// Secret with which gateways and routers tell packets of clients from those of strangers. It opens
-/// nothing.
+/// Secret with which gateways and routers check that a packet comes from a client with a key. It
+/// cannot decrypt anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gates(GateKey);
 
@@ -282,12 +286,13 @@ impl Source {
         Key { name, root: Secret(self.secret.expand(&[b"key", &name.emit()])), gate: self.gate(&name.emit()) }
     }
 
-    /// Derives only the key for the gate tag, which takes less than a tenth of the time.
+    /// Derives only the key for the gate tag, a short tag that cheaply rejects floods. That takes
+    /// less than a tenth of the time for the whole key.
     pub(crate) fn gate(&self, name: &[u8; NAME_LEN]) -> GateKey {
         self.gates.gate(name)
     }
 
-    /// Returns the secret for gateways and routers.
+    /// Returns the secret with which gateways and routers check packets without decrypting them.
     pub const fn gates(&self) -> Gates {
         self.gates
     }

@@ -14,7 +14,8 @@ use crate::salt::Salt;
 const PREFIX_LEN: usize = 2;
 /// Type of the extension *forwarded*, which gateways and routers add to sealed packets.
 const FORWARDED: u8 = 6;
-/// Length of the extension *forwarded*.
+/// Length in bytes of the header extension *forwarded*, in which a gateway or router states the
+/// address of the original client.
 const FORWARDED_LEN: usize = r2p2::FORWARDED_LEN;
 
 // Offsets in the value of the extension *key*.
@@ -27,36 +28,45 @@ const RECEIVER: usize = TOKEN + 8;
 const GATE: usize = RECEIVER + 4;
 const _: () = assert!(GATE + 4 == SEALED_KEY_LEN);
 
-/// The client has sent the packet to a gateway or router.
+/// Flag in a seal: the client has sent the packet to a gateway or router, which may forward it.
 pub(crate) const FORWARDABLE: u8 = 0x01;
-/// A protector demands a proof from another.
+/// Flag in a seal: the packet is a challenge, with which a receiver asks a sender to prove that it
+/// is active now.
 pub(crate) const CHALLENGE: u8 = 0x02;
-/// A protector returns a challenge, in place of the token.
+/// Flag in a seal: the packet answers a challenge, and has the challenge's value in the token
+/// field.
 pub(crate) const PROOF: u8 = 0x04;
 
-/// Names a salt together with its key. The salt alone is visible on the network, so another client
-/// could use it first.
+/// Identifies a salt (a sender's packet sequence) together with the name of its key. The salt alone
+/// is visible on the network, so another client could use it first.
 pub(crate) type SaltId = (u128, u64);
 
-/// The value of the extension *key* in a sealed packet.
+/// The cryptographic header of an encrypted packet, sent as the value of the header extension
+/// *key*. It holds the key's name, a salt, a nonce, an address token, a hash of the receiver's
+/// address and a short authentication tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Seal([u8; SEALED_KEY_LEN]);
 
-/// The fields of a seal that a protector chooses for each packet.
+/// The fields of an encrypted packet's cryptographic header (its seal) that the sender chooses for
+/// each packet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Options {
     pub(crate) flags: u8,
-    /// A client's address token, the [`fingerprint`] of a node's source address, or a proof.
+    /// A value that validates the sender's address. It is the address token issued to a client, the
+    /// [`fingerprint`] of a node's source address, or the value echoed from a receiver's challenge.
     pub(crate) token: u64,
-    /// The [`receiver`] for which the packet is, or 0 for all.
+    /// Hash of the only destination address that may accept the packet, as computed by
+    /// [`receiver`]; 0 if any address may.
     pub(crate) receiver: u32,
-    /// Gives the header the greatest length, so that a reply of three times the length of the
-    /// packet has room for the members of a group.
+    /// Whether to pad the header to its maximum length. A reply to an unvalidated address may be at
+    /// most three times as long as the packet. With padding, it has room to list the members of a
+    /// group.
     pub(crate) pad: bool,
 }
 
 impl Seal {
-    /// A seal without its gate tag.
+    /// Creates a seal without its gate tag (the short tag that cheaply rejects floods), which is
+    /// added when the packet's length is known.
     pub(crate) fn new(name: KeyName, salt: Salt, (number, random): (u32, u64), options: Options) -> Self {
         let mut value = [0; SEALED_KEY_LEN];
         value[..SALT].copy_from_slice(&name.emit());
@@ -103,8 +113,8 @@ impl Seal {
         Nonce::assume_unique_for_key(self.field(NUMBER))
     }
 
-    /// The gate tag for a packet of `len` bytes. It covers the length, so that a recorded seal on a
-    /// shorter packet gets no challenge.
+    /// The gate tag, a short tag that cheaply rejects floods, for a packet of `len` bytes. It
+    /// covers the length, so that a replayed seal on a shorter packet gets no challenge.
     fn gate_tag(&self, gate: GateKey, len: usize) -> [u8; 4] {
         let mut value = self.0;
         value[GATE..].copy_from_slice(&(len as u32).to_be_bytes());
@@ -126,17 +136,18 @@ impl Seal {
     }
 }
 
-/// Stands for an address in a seal.
+/// Returns the 64-bit hash that represents `address` in a seal.
 pub(crate) fn fingerprint(address: Address) -> u64 {
     GateKey([0; 16]).tag(&address.to_bytes())
 }
 
-/// Stands for the only receiver of a packet. Never 0.
+/// Returns the 32-bit hash with which a seal names `address` as the only receiver of a packet.
+/// Never 0.
 pub(crate) fn receiver(address: Address) -> u32 {
     (fingerprint(address) as u32).max(1)
 }
 
-/// The key of one salt.
+/// The AES-128-GCM key for the packets under one salt, derived from that salt and a long-term key.
 #[derive(Debug)]
 pub(crate) struct Traffic(Box<LessSafeKey>);
 
@@ -147,7 +158,8 @@ impl Traffic {
     }
 }
 
-/// Returns the client that a gateway or router has named in front of the other extensions.
+/// Returns the address of the original client, which a gateway or router puts into the first header
+/// extension when it forwards a packet. `None` if the header does not have that extension.
 pub(crate) fn forwarded(header: &[u8]) -> Option<Address> {
     let [kind, len, client @ .., _hop] = *header.get(HEADER_LEN..)?.first_chunk::<FORWARDED_LEN>()?;
     (kind == FORWARDED && usize::from(len) == FORWARDED_LEN - PREFIX_LEN).then(|| Address::from_bytes(client))
@@ -211,10 +223,11 @@ pub(crate) fn seal(
 pub(crate) struct Sealed {
     pub(crate) seal: Seal,
     pub(crate) name: KeyName,
-    /// Its R2P2 type.
+    /// The R2P2 message type of the packet.
     pub(crate) kind: u8,
     pub(crate) forwarded: Option<Address>,
-    /// Its length as it was sealed, without the extension *forwarded*.
+    /// Length of the packet in bytes as its sender encrypted it, without the header extension
+    /// *forwarded* that a gateway or router adds.
     pub(crate) len: usize,
     pub(crate) header_len: usize,
 }
@@ -243,8 +256,9 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
 }
 
 impl Sealed {
-    /// Whether an owner of the gate key has written this seal. This does not cover the rest of the
-    /// packet.
+    /// Whether the short authentication tag in the packet's seal (its security fields) is valid
+    /// under the key `gate`. If so, a holder of that key has written the seal. This cheap check
+    /// does not cover the rest of the packet.
     pub(crate) fn passes(&self, gate: GateKey) -> bool {
         self.seal.gate_tag(gate, self.len) == self.seal.field(GATE)
     }

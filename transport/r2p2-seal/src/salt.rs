@@ -1,20 +1,24 @@
-//! Salts, and the times within which they count.
+//! Salts, and the time limits on their use. A sending thread derives its encryption keys from a
+//! salt, and numbers its packets under it.
 
 /// Time since the Unix epoch in microseconds.
 pub type WallTime = u64;
 
 pub(crate) const SECOND: WallTime = 1_000_000;
-/// Difference between two clocks that has no effect.
+/// Clock skew between a sender and a receiver that is tolerated without any effect.
 pub(crate) const CLOCK_TOLERANCE: WallTime = SECOND;
-/// Age at which a sender replaces its salt.
+/// Age at which a sender replaces its salt, the value from which it derives its encryption keys.
 pub(crate) const RENEW_AFTER: WallTime = 30 * SECOND;
-/// Age up to which an unknown salt is accepted without a proof.
+/// Age up to which a receiver accepts a new salt without first challenging its sender to rule out a
+/// replay. A salt is the timestamped value from which a sender derives its encryption keys.
 const YOUNG_FOR: WallTime = 35 * SECOND;
-/// Time for which a receiver remembers a salt.
+/// Time for which a receiver remembers a salt, the value from which a sender derives its current
+/// encryption keys.
 pub(crate) const FORGET_AFTER: WallTime = 40 * SECOND;
 const _: () = assert!(RENEW_AFTER + CLOCK_TOLERANCE < YOUNG_FOR && YOUNG_FOR + CLOCK_TOLERANCE < FORGET_AFTER);
 
-/// Salt of one sending thread: 48 bits of time in milliseconds, and 48 random bits.
+/// The value from which one sending thread derives its current encryption keys, and under which it
+/// numbers its packets. It has 48 bits of time in milliseconds, and 48 random bits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Salt(pub(crate) [u8; Self::LEN]);
 
@@ -28,7 +32,7 @@ impl Salt {
         Self(bytes)
     }
 
-    /// Time of its creation, by the clock of the sender.
+    /// Time at which the salt was created, by the clock of the sender.
     pub(crate) fn time(self) -> WallTime {
         let [a, b, c, d, e, f, ..] = self.0;
         u64::from_be_bytes([0, 0, a, b, c, d, e, f]) * 1000
@@ -38,7 +42,8 @@ impl Salt {
         self.time() > now.saturating_add(CLOCK_TOLERANCE)
     }
 
-    /// Whether a sender with a correct clock can be using it.
+    /// Whether the salt is recent enough, and not from the future, so that a sender with a correct
+    /// clock may still be using it.
     pub(crate) fn is_young(self, now: WallTime) -> bool {
         !self.is_from_the_future(now) && now.saturating_sub(self.time()) <= YOUNG_FOR
     }

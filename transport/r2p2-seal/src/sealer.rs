@@ -16,33 +16,38 @@ use crate::salt::{RENEW_AFTER, Salt, WallTime};
 const CHUNK: usize = 64 << 10;
 /// Maximum number of clients whose keys are kept.
 const CLIENTS_MAX: usize = 65_536;
-/// Maximum number of packets under one salt: the limit of AES-GCM in RFC 9001 §6.6.
+/// Maximum number of packets encrypted with the keys derived from one salt: the limit of AES-GCM in
+/// RFC 9001 §6.6.
 pub(crate) const PACKETS_MAX: u32 = 1 << 23;
 
-/// Time and randomness for packets that are sealed together.
+/// The current time and a random part of the nonces, shared by the packets that are encrypted
+/// (sealed) in one batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Batch {
     /// The present time.
     pub now: WallTime,
-    /// A part of the nonces. Draw it last, when the packets and `now` are fixed, and from a source
-    /// that is not in the memory of the process. Two machines that are resumed from one snapshot
-    /// then use equal nonces only for equal packets.
+    /// Random value that becomes a part of these packets' encryption nonces. Draw it last, when the
+    /// packets and `now` are fixed, and from a source outside the memory of the process. Two
+    /// virtual machines that are resumed from one snapshot then use equal nonces only for equal
+    /// packets.
     pub random: u64,
 }
 
-/// A salt and the packets that were sealed under it.
+/// The current salt, from which the encryption keys are derived, and the numbering of the packets
+/// sealed under it.
 #[derive(Debug)]
 struct Sequence {
     salt: Salt,
-    /// A random number plus the number of salts so far, so that no salt recurs, whatever the clock
-    /// says.
+    /// A random number plus the number of salts so far. It goes into each new salt, so that no salt
+    /// recurs, whatever the clock says.
     count: u64,
     since: WallTime,
     next: u32,
-    /// Maximum number of packets under one salt.
+    /// Maximum number of packets that are encrypted under one salt, the value from which the
+    /// encryption keys derive. The sender then takes a new salt.
     packets_max: u32,
-    /// Whether no receiver's clock is known to be behind this one. Otherwise salts have the time 0,
-    /// and every receiver demands a proof.
+    /// Whether new salts carry this clock's time. False once a receiver's clock is known to be
+    /// behind this one. Salts then have the time 0, and every receiver challenges the sender.
     trusts_clock: bool,
     buffer: BytesMut,
 }
@@ -60,7 +65,8 @@ impl Sequence {
         }
     }
 
-    /// Replaces the salt if it is too old or used up. Returns whether it did.
+    /// Replaces the salt from which the sender's packet encryption key is derived, if it is too old
+    /// or has been used for too many packets. Returns whether it did.
     fn renew(&mut self, Batch { now, random }: Batch) -> bool {
         // The clock may have been set back.
         if now.abs_diff(self.since) <= RENEW_AFTER && self.next < self.packets_max {
@@ -97,17 +103,20 @@ impl Sealer {
         Self { key, sequence: Sequence::new(random, packets_max), traffic: None }
     }
 
-    /// Salt and number of the last packet.
+    /// The salt (the id of this thread's packet sequence) and the sequence number of the packet
+    /// that was encrypted last.
     pub(crate) const fn last(&self) -> (Salt, u32) {
         (self.sequence.salt, self.sequence.next.saturating_sub(1))
     }
 
-    /// Gives the next packet a new salt.
+    /// Makes the next packet use a new salt, and so new encryption keys derived from it.
     pub(crate) const fn end_salt(&mut self) {
         self.sequence.next = PACKETS_MAX;
     }
 
-    /// A receiver says that its time is `theirs`. If this clock is ahead, later salts have no time.
+    /// Compares the timestamp in the current salt (the id of this sender's packet sequence) with
+    /// `theirs`, the time that a receiver has reported. If the local clock is ahead, all later
+    /// salts carry the time 0, so that every receiver challenges this sender.
     pub(crate) fn compare_clock(&mut self, theirs: WallTime) {
         if self.sequence.salt.is_from_the_future(theirs) {
             self.sequence.trusts_clock = false;
@@ -123,14 +132,17 @@ impl Sealer {
     }
 }
 
-/// Seals packets for many clients. All share one salt and one count.
+/// Seals packets for many clients, each under that client's key. All clients share one salt and one
+/// sequence of packet numbers.
 #[derive(Debug)]
 pub(crate) struct ClientSealer {
     purpose: Purpose,
-    /// The secrets by epoch.
+    /// The secrets from which the keys of clients are derived, each with its epoch (generation
+    /// number).
     sources: Vec<(u8, Source)>,
     sequence: Sequence,
-    /// Keys of the present salt, by the number of the client's key.
+    /// Cache of the encryption keys derived for each client under the current salt, by the numeric
+    /// id of the client's credential.
     clients: HashMap<u32, (Key, Traffic), RandomState>,
 }
 
@@ -145,7 +157,8 @@ impl ClientSealer {
         Self { purpose, sources, sequence: Sequence::new(random, packets_max), clients: HashMap::with_hasher(hash) }
     }
 
-    /// Returns `None` if the key of the client belongs to no known secret.
+    /// Seals `packet` for the client whose key has the number `client`. Returns `None` if that key
+    /// belongs to no known secret.
     pub(crate) fn seal(&mut self, batch: Batch, client: u32, packet: &[u8], options: Options) -> Option<Bytes> {
         if self.sequence.renew(batch) || self.clients.len() >= CLIENTS_MAX {
             self.clients.clear();

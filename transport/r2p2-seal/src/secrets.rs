@@ -12,37 +12,44 @@ use r2p2::{Address, DigestKey};
 use crate::key::{Gates, Key, KeyName, Purpose, Secret, Source};
 use crate::protector::{Accepted, Aggregation, ProtectorConfig, SocketRole};
 
-/// Secrets with their epochs. The first is in use, and all are accepted.
+/// Secrets, each with its epoch (its generation in key rotation). The first is used for sending,
+/// and all are accepted on receipt.
 pub type Epochs<T = Secret> = Vec<(u8, T)>;
 
 /// A step of the replacement of keys. Between two steps, all nodes have to be restarted with the
 /// new secrets, one after the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rotation {
-    /// Adds new secrets, which are accepted and not used.
+    /// First step of a key rotation: adds new secrets. Nodes accept packets encrypted with them,
+    /// but still send with the old secrets.
     Add,
-    /// Uses the newest secrets, and accepts the old ones.
+    /// The second step of a key rotation: nodes send with the newest secrets, and still accept the
+    /// old ones.
     Use,
-    /// Removes the old secrets. Their owners have no access any more.
+    /// Removes the old secrets. Holders of keys derived from them lose their access.
     Drop,
 }
 
-/// The internal messages in which an aggregator takes part. Both functions get a packet without a
-/// seal.
+/// Predicates that select the messages between nodes in which an aggregator (a process that merges
+/// acknowledgements) takes part. Both functions get an unsealed packet.
 #[derive(Clone, Copy, Debug)]
 pub struct AggregatedMessages {
-    /// Whether an aggregator has to read the message.
+    /// Returns whether the aggregator, which merges the followers' acknowledgements, has to read
+    /// the given message between nodes.
     pub reads: fn(&[u8]) -> bool,
-    /// Whether an aggregator may have written the message.
+    /// Returns whether a message between nodes is of a kind that an aggregator (a process that
+    /// merges acknowledgements) may send.
     pub writes: fn(&[u8]) -> bool,
 }
 
 /// The three secrets from which all keys of a cluster are derived.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterSecrets {
+    /// Secrets for messages between nodes, and for traffic with gateways, routers and aggregators.
     /// Never empty.
     members: Epochs,
-    /// Never empty.
+    /// Secrets from which the keys for client requests and their replies are derived, one for each
+    /// generation of key rotation. Never empty.
     clients: Epochs,
     archive: Secret,
 }
@@ -58,7 +65,8 @@ impl ClusterSecrets {
         (!members.is_empty() && !clients.is_empty()).then_some(Self { members, clients, archive })
     }
 
-    /// Returns the secrets for messages between nodes and for traffic with network roles.
+    /// Returns the secrets for messages between nodes, and for traffic with gateways, routers and
+    /// aggregators.
     pub fn members(&self) -> &[(u8, Secret)] {
         &self.members
     }
@@ -68,16 +76,16 @@ impl ClusterSecrets {
         &self.clients
     }
 
-    /// Returns the secret that is never replaced.
+    /// Returns the archive secret, which key rotation never replaces.
     pub const fn archive(&self) -> &Secret {
         &self.archive
     }
 
-    /// Takes a step of the replacement of keys. `draw` returns a new random secret.
+    /// Performs one step of key rotation. `draw` returns a new random secret.
     ///
     /// # Errors
-    /// The step that is due, if it is another one. A repeated or omitted step would keep the old
-    /// secrets, and the operator would not know.
+    /// Returns the step that is due, if `step` is a different one. A repeated or omitted step would
+    /// keep the old secrets, and the operator would not know.
     pub fn rotate(&mut self, step: Rotation, mut draw: impl FnMut() -> Secret) -> Result<(), Rotation> {
         // 0 is no epoch, and a client's key names only four bits of it.
         let after = |epoch: u8| epoch % 15 + 1;
@@ -106,8 +114,8 @@ impl ClusterSecrets {
         DigestKey::new(std::array::from_fn(|i| secret.bytes()[i]))
     }
 
-    /// Derives the keys of the client with this serial from the secret in use. For `rights` see
-    /// [`ClientKey`], and for `expiry` see [`KeyName`].
+    /// Derives the keys of the client with this serial number from the secret in use. For `rights`
+    /// see [`ClientKey`], and for `expiry` see [`KeyName`].
     pub fn client(&self, serial: u32, rights: u8, expiry: u32) -> ClientKeys {
         let (epoch, secret) = &self.clients[0];
         let (number, source) = (ClientKey::number(*epoch, serial), Source::new(secret));
@@ -140,8 +148,8 @@ impl ClusterSecrets {
         AggregatorKeys { roles: derive(&self.members, ROLES), aggregation: derive(&self.members, AGGREGATION) }
     }
 
-    /// Configures the protector for one thread of a node. `sockets` are the node's sockets, by
-    /// index.
+    /// Adds keys to `blank`, the configuration of the packet protector that encrypts and
+    /// authenticates the packets of one node thread. `sockets` are the node's sockets, by index.
     pub fn protector(
         &self,
         blank: ProtectorConfig,
@@ -174,16 +182,17 @@ impl ClusterSecrets {
 /// The contents of a client's key file.
 #[derive(Clone, Debug)]
 pub struct ClientKeys {
-    /// Key for its requests.
+    /// Key for the client's requests.
     pub request: Key,
     /// Key for the replies of nodes.
     pub answer: Key,
-    /// Key for the refusals of gateways and routers.
+    /// Key that protects the packets with which gateways and routers refuse this client's requests.
     pub refusal: Key,
 }
 
 impl ClientKeys {
-    /// Configures the protector of a client. `frontend` is the gateway or router to which it sends.
+    /// Returns `blank` with this client's keys added, as the configuration for encrypting and
+    /// authenticating its packets. `frontend` is the gateway or router to which the client sends.
     pub fn protector(&self, blank: ProtectorConfig, frontend: Option<Address>) -> ProtectorConfig {
         let accepted = [&self.answer, &self.refusal].map(|key| Accepted::Key(Box::new(key.clone()))).to_vec();
         ProtectorConfig { accepted, requests: Some(self.request.clone()), frontend, ..blank }
@@ -193,18 +202,22 @@ impl ClientKeys {
 /// The contents of the key file of gateways and routers.
 #[derive(Clone, Debug)]
 pub struct GatewayKeys {
-    /// Secrets for the status of network roles.
+    /// Secrets for status requests to gateways, routers and aggregators, and for their replies.
     pub roles: Epochs,
-    /// Secrets for FEEDBACK.
+    /// Secrets for FEEDBACK, the packets in which nodes report finished requests to a gateway or
+    /// router.
     pub feedback: Epochs,
-    /// Secrets for refusals and challenges to clients.
+    /// Secrets that protect the packets in which a gateway or router refuses a client's request, or
+    /// challenges the client to prove itself.
     pub refusals: Epochs,
-    /// Secrets that tell the requests of clients from those of strangers.
+    /// Secrets with which a gateway or router checks that a request comes from a client with a key,
+    /// without decrypting the request.
     pub gates: Epochs<Gates>,
 }
 
 impl GatewayKeys {
-    /// Configures the protector of a gateway or router at this address.
+    /// Returns `blank` with the keys that a gateway or router at `address` needs to authenticate
+    /// and encrypt its packets.
     pub fn protector(&self, blank: ProtectorConfig, address: Address) -> ProtectorConfig {
         let requests = self.gates.iter().map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
         let mut config = role(blank, &self.roles);
@@ -223,14 +236,16 @@ impl GatewayKeys {
 /// The contents of the key file of aggregators.
 #[derive(Clone, Debug)]
 pub struct AggregatorKeys {
-    /// Secrets for the status of network roles.
+    /// Secrets for status requests to gateways, routers and aggregators, and for their replies.
     pub roles: Epochs,
-    /// Secrets for the messages that an aggregator reads or writes.
+    /// Secrets that protect the messages between the nodes and an aggregator, the process that
+    /// combines the followers' acknowledgements.
     pub aggregation: Epochs,
 }
 
 impl AggregatorKeys {
-    /// Configures the protector of an aggregator. `sockets` are its sockets, by index.
+    /// Returns the configuration with which an aggregator encrypts and authenticates its packets:
+    /// `blank`, completed with these keys. `sockets` are the aggregator's sockets, by index.
     pub fn protector(
         &self,
         blank: ProtectorConfig,
@@ -244,8 +259,8 @@ impl AggregatorKeys {
     }
 }
 
-/// Configures the protector of an operator who asks a network role for its status. `roles` are the
-/// secrets of that name in the keys of any role.
+/// Configures the protector of an operator who asks a gateway, router or aggregator for its status.
+/// `roles` is the field `roles` of `GatewayKeys` or `AggregatorKeys`.
 pub fn status_protector(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     ProtectorConfig { accepted: accept(Purpose::Roles, roles), requests: in_use(Purpose::Roles, roles), ..blank }
 }
@@ -256,8 +271,9 @@ const FEEDBACK: &str = "feedback";
 const AGGREGATION: &str = "aggregation";
 const REFUSALS: &str = "refusals";
 
-/// Configures a protector that sends the status of a network role to addresses that have proved
-/// themselves.
+/// Returns `blank` with the keys that a gateway, router or aggregator needs to answer status
+/// requests. It then sends its status only to requesters that have proved their address with a
+/// token.
 fn role(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     let addresses = Some(blank.seed.derive("addresses"));
     ProtectorConfig {

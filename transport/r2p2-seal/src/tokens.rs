@@ -5,15 +5,17 @@ use r2p2::Address;
 use crate::key::{GateKey, Secret};
 use crate::salt::{SECOND, WallTime};
 
-/// Time for which a token is issued. It is valid in the periods before and after too, because nodes
-/// do not begin a period at the same instant.
+/// Length of the period for which an address token is issued. The token is also valid in the
+/// periods before and after, because nodes do not begin a period at the same instant.
 const PERIOD: WallTime = 86_400 * SECOND;
 
-/// Issues and checks tokens.
+/// Issues and checks address tokens, with which a client proves that it receives packets at its
+/// address.
 #[derive(Debug)]
 pub(crate) struct Tokens {
     key: GateKey,
-    /// The last token, with its input. Packets of one client often follow each other.
+    /// Cache of the last token: ((client key number, address, period), token). Packets of one
+    /// client often follow each other.
     last: Option<((u32, Address, u64), u64)>,
 }
 
@@ -22,7 +24,8 @@ impl Tokens {
         Self { key: GateKey(secret.expand(&[b"addresses"])), last: None }
     }
 
-    /// Returns the token for the client with this key and address. Never 0.
+    /// Returns the address token for the client with the key number `client` at `address`. By
+    /// echoing it, the client proves that it receives packets there. Never 0.
     pub(crate) fn issue(&mut self, now: WallTime, client: u32, address: Address) -> u64 {
         // A NAT may choose another port for each node. But on loopback only the port tells users
         // apart.

@@ -1,24 +1,27 @@
-//! The numbers that a sender has used under one salt.
+//! The anti-replay window, which tracks the packet numbers that a sender has used under one salt.
 
 use r2p2::verify;
 
-/// Remembers which of the latest numbers were seen. Older numbers count as seen.
+/// Anti-replay window: remembers which of the latest packet numbers were seen. Older numbers count
+/// as seen.
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
-    /// One bit for each number, at the position number modulo length.
+    /// One bit for each recent packet number, set if it was seen. Its position is the packet number
+    /// modulo the number of bits.
     bits: Box<[u64]>,
-    /// One more than the highest number seen.
+    /// One more than the highest packet number received from the sender.
     next: u64,
 }
 
 impl Window {
-    /// Creates a window of `len` numbers, a power of two from 64 on. No number was seen.
+    /// Creates a window of `len` packet numbers, none of which has been seen. `len` must be a power
+    /// of two, and at least 64.
     pub(crate) fn new(len: u64) -> Self {
         verify!(len.is_power_of_two() && len >= 64, "a window consists of whole words");
         Self { bits: vec![0; (len / 64) as usize].into(), next: 0 }
     }
 
-    /// Counts all numbers up to `number` as seen.
+    /// Marks all packet numbers up to `number` as seen, so that they count as replays.
     pub(crate) fn skip_to(&mut self, number: u64) {
         self.bits.fill(u64::MAX);
         self.next = number.saturating_add(1);
@@ -28,7 +31,8 @@ impl Window {
         self.bits.len() as u64 * 64
     }
 
-    /// Whether the number was not seen.
+    /// Whether the packet with this number has not been received yet. A number older than the
+    /// anti-replay window counts as received.
     pub(crate) fn is_new(&self, number: u64) -> bool {
         if number >= self.next {
             return true;
@@ -37,7 +41,7 @@ impl Window {
         self.next - number <= self.len() && self.bits[(bit / 64) as usize] & 1 << (bit % 64) == 0
     }
 
-    /// Counts a new number as seen.
+    /// Marks a new packet number as seen in the anti-replay window.
     pub(crate) fn insert(&mut self, number: u64) {
         let (len, skipped) = (self.len(), self.next..number);
         if number >= self.next {

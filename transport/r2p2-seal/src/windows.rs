@@ -1,4 +1,5 @@
-//! The salts that a receiver has accepted, with the numbers seen under each.
+//! The salts that a receiver has accepted, each with its anti-replay window. A salt identifies one
+//! sequence of packets from one sending thread.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -10,50 +11,65 @@ use crate::packet::{SaltId, Sealed, Traffic};
 use crate::salt::{CLOCK_TOLERANCE, FORGET_AFTER, Salt, WallTime};
 use crate::window::Window;
 
-/// Maximum number of salts of requests. Each takes about 1.3 KiB. A key gets at most as many as are
-/// free.
+/// Maximum number of remembered salts (packet sequences) of clients. Each takes about 1.3 KiB. One
+/// client key gets a further salt only while it holds fewer salts than there are free slots.
 pub(crate) const CLIENT_SALTS_MAX: usize = if cfg!(test) { 256 } else { 65_536 };
-/// Maximum number of salts of each other purpose. Each takes 9 KiB. The limits are separate, so
-/// that neither clients nor an aggregator can keep members out.
+/// Maximum number of remembered salts (packet sequences) for each key purpose other than client
+/// requests. Each takes 9 KiB. The limits are separate, so that neither clients nor an aggregator
+/// can keep members out.
 const OTHER_SALTS_MAX: usize = 4096;
-/// Maximum number of old salts of packets that need no proof. They may be recorded ones.
+/// Maximum number of remembered salts that were already old when first accepted, and whose sender
+/// need not prove freshness by answering a challenge. A salt identifies one sender's sequence of
+/// packets. Such packets may be replays.
 const OLD_SALTS_MAX: usize = 64;
-/// Numbers remembered for each salt of a client.
+/// Size of the anti-replay window, in packet numbers, for each packet sequence of a client. A
+/// sequence is identified by the salt from which its keys derive.
 const CLIENT_WINDOW: u64 = 4096;
-/// Numbers remembered for each salt of a node. Its packets arrive on several sockets, and those of
-/// one socket may wait in the receive buffer. A node counts its replies to all clients together.
+/// Size of the anti-replay window for each salt of a node, in packet numbers.
+///
+/// It is large because a node's packets arrive on several sockets, and those of one socket may wait
+/// in the receive buffer. A node also numbers its replies to all clients in one sequence.
 pub(crate) const NODE_WINDOW: u64 = 65_536;
 
-/// A salt that was accepted.
+/// The keys and the anti-replay window of an accepted salt, which identifies one packet sequence of
+/// a sender.
 #[derive(Debug)]
 pub(crate) struct Known {
     pub(crate) gate: GateKey,
-    /// `None` in a gateway or router, which cannot open requests.
+    /// The key that decrypts the packets of this sequence, which one salt identifies. `None` in a
+    /// gateway or router, which cannot decrypt requests.
     pub(crate) traffic: Option<Traffic>,
     pub(crate) window: Window,
-    /// Number of the proof, if the salt needed one; else 0.
+    /// Packet number of the sender's response to an anti-replay challenge, or 0 if this packet
+    /// sequence was accepted without a challenge.
     pub(crate) proved_at: u32,
-    /// The address that a member has stated as its source, once a packet has come from there.
+    /// The source address that the sending member states in its packets, once one has really come
+    /// from there. Its multicast packets from any other address are then refused as copies.
     pub(crate) source: Option<Address>,
 }
 
-/// Purpose of a key, and its number if it seals requests. `None` for old salts without a proof.
+/// The quota against which a remembered salt (the id of one sender's packet sequence) counts. It
+/// consists of the purpose of the salt's key, and the key's number if it is a client's, else 0.
+/// `None` for old salts that were accepted without an anti-replay challenge.
 type Owner = Option<(Purpose, u32)>;
 
-/// All accepted salts.
+/// All salts (packet sequences of senders) that a receiver has accepted, each with its keys and
+/// anti-replay window.
 #[derive(Debug)]
 pub(crate) struct Windows {
     known: HashMap<SaltId, Known, RandomState>,
-    /// The same salts in the order of their acceptance, with its time.
+    /// The accepted salts (ids of senders' packet sequences) in `known`, oldest first. Each has the
+    /// time of its acceptance, and the owner against whose limit on salts it counts.
     by_age: VecDeque<(WallTime, SaltId, Salt, Owner)>,
     counts: HashMap<Owner, usize, RandomState>,
-    /// Packets under salts up to this time may have been accepted and forgotten, perhaps by an
-    /// earlier process. It never decreases, so a clock that is set back makes no recorded packet
-    /// new.
+    /// Packet sequences (salts) that began up to this time may have been accepted and then
+    /// forgotten, perhaps by an earlier process. It never decreases, so setting the clock back
+    /// cannot make a replayed packet look new.
     horizon: WallTime,
-    /// When a node has last proved an announcement whose salt shows a wrong clock.
+    /// Last time at which this receiver accepted a node's announcement to gateways and routers
+    /// although its timestamp showed a wrong clock. The node had answered a challenge first.
     wrong_clock_at: Option<WallTime>,
-    /// Limit on the length of each window.
+    /// Limit on the length of each anti-replay window, in packet numbers.
     window_max: u64,
 }
 
@@ -78,23 +94,28 @@ impl Windows {
         self.known.get_mut(id)
     }
 
-    /// Whether no packet under an unknown salt can have been accepted before, or be an old one.
+    /// Whether an unknown `salt`, which identifies a sender's packet sequence, is recent and newer
+    /// than all salts that may have been accepted and forgotten. If so, no packet of that sequence
+    /// can be old or have been accepted before.
     pub(crate) fn is_fresh(&self, now: WallTime, salt: Salt) -> bool {
         salt.time() > self.horizon && salt.is_young(now)
     }
 
-    /// Whether a running node can be sealing FEEDBACK under this salt.
+    /// Whether the timestamp in `salt`, from which a sender derives its keys, is plausible for the
+    /// FEEDBACK of a running node. FEEDBACK packets report finished requests to a gateway or
+    /// router.
     ///
-    /// An announcement shows a wrong clock only when it has an unknown salt. After a step of either
-    /// clock, the known salt may last for as long as this protector remembers it. So FEEDBACK may
-    /// be that old, or that far ahead.
+    /// A node's announcement reveals a wrong clock only when it has an unknown salt. After a jump
+    /// of either clock, a known salt may stay in use for as long as this receiver remembers it. So
+    /// the salt of FEEDBACK may be that old, or that far ahead.
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
         now.abs_diff(salt.time()) <= FORGET_AFTER
             || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
     }
 
-    /// Adds the salt of a packet. With `all_before`, earlier numbers count as seen too. Returns
-    /// `false` if there is no room.
+    /// Starts an anti-replay window for the packet's salt (the id of its sender's packet sequence),
+    /// and counts the packet's number as seen. With `all_before`, all lower packet numbers count as
+    /// seen too. Returns `false` if there is no room for another salt.
     pub(crate) fn insert(
         &mut self,
         now: WallTime,
@@ -137,7 +158,8 @@ impl Windows {
         [self.by_age.len(), self.counts.values().sum()] == [self.known.len(); 2]
     }
 
-    /// Removes the salts that their senders have replaced by now.
+    /// Removes the anti-replay state of each salt (the id of a sender's packet sequence) that is so
+    /// old that its sender has replaced it by now.
     #[inline]
     pub(crate) fn forget(&mut self, now: WallTime) {
         while let Some(&(since, id, salt, owner)) = self.by_age.front()

@@ -49,7 +49,7 @@ r2p2::counters! {
     received_datagrams_lost,
     /// Datagrams that were delivered twice.
     received_datagrams_duplicated,
-    /// Datagrams that were not sent.
+    /// Outgoing datagrams that fault injection has dropped instead of sending them.
     transmitted_datagrams_lost,
     /// Datagrams that were sent twice.
     transmitted_datagrams_duplicated,
@@ -124,7 +124,8 @@ impl<D> Faulty<D> {
         &mut self.sockets[socket.0]
     }
 
-    /// Draws how often a datagram appears.
+    /// Decides at random whether a datagram is lost, passed on once or duplicated. `loss` and
+    /// `duplication` are probabilities.
     fn copies(&mut self, loss: f64, duplication: f64) -> Copies {
         if chance(&mut self.rng, loss) {
             Copies::None
@@ -187,7 +188,7 @@ enum Copies {
     Two,
 }
 
-/// Draws a random number only if `probability` is not 0.
+/// Returns `true` with the given `probability`. Consumes no random number if it is 0.
 fn chance(rng: &mut SmallRng, probability: f64) -> bool {
     probability > 0.0 && rng.random_bool(probability)
 }

@@ -8,10 +8,11 @@ use r2p2::{Instant, Recurring};
 use crate::SocketCounters;
 use crate::socket::Socket;
 
-/// Interval between two looks at the counters.
+/// Interval between two checks of the sockets' counters of dropped datagrams.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Losses of all sockets of a datapath.
+/// Watches the counters of dropped datagrams on all sockets of a datapath, and logs losses that
+/// persist.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     next: Instant,

@@ -24,7 +24,7 @@ use crate::datapath::{
 use crate::losses::Losses;
 use crate::socket::{RECEIVE_ERRORS_MAX, Socket, TRANSMIT_WAIT, is_forbidden};
 
-/// Token of the waker. That of a socket is its number.
+/// The mio token of the waker. The token of a socket is the socket's index.
 const WAKER: Token = Token(usize::MAX);
 
 #[derive(Debug)]
@@ -33,8 +33,8 @@ pub(crate) struct Portable {
     poll: Poll,
     events: Events,
     wake_up: Arc<WakeUp>,
-    /// Whether datagrams may be left since the last event, by socket. mio reports a socket only
-    /// when it changes, and a wait must also end for datagrams that a budget has left behind.
+    /// For each socket, whether it may still hold unread datagrams. mio is edge-triggered, but a
+    /// wait must also end for datagrams that `receive` left unread because of its budget.
     undrained: Vec<bool>,
     /// The sockets that the last wait has found readable.
     readable: Vec<bool>,

@@ -9,10 +9,12 @@ use r2p2_seal::{Batch, Outbound, PacketProtector, WallTime};
 use crate::datapath::{Outgoing, ReceiveBatch, SocketId, TransmitBatch};
 use crate::{Queues, random};
 
-/// Seals and opens all datagrams of a datapath. Without a protector, it changes nothing.
+/// Encrypts the outgoing datagrams of a datapath, and authenticates and decrypts the incoming ones.
+/// Without a protector, it changes nothing.
 ///
-/// [`Queues::receive`] leaves only datagrams of senders with a key, and without their seals. It
-/// also sends what the protector has to say to other protectors.
+/// [`Queues::receive`] leaves only datagrams of senders with a key, and removes their seals
+/// (authentication data). It also sends the protector's own messages, such as challenges and the
+/// responses to them.
 #[derive(Debug)]
 pub struct Protected<D> {
     inner: D,
@@ -36,12 +38,14 @@ impl<D> Protected<D> {
         &mut self.inner
     }
 
-    /// Returns the protector, if there is one.
+    /// Returns the protector that encrypts and authenticates this datapath's packets, if there is
+    /// one.
     pub fn protector(&self) -> Option<&PacketProtector> {
         self.protector.as_deref()
     }
 
-    /// Returns the protector for modification, if there is one.
+    /// Returns mutable access to the protector, which encrypts and authenticates the packets.
+    /// `None` if packets are not protected.
     pub fn protector_mut(&mut self) -> Option<&mut PacketProtector> {
         self.protector.as_deref_mut()
     }
@@ -88,7 +92,7 @@ impl Outbound for Outgoing {
     }
 }
 
-/// Returns the time since the Unix epoch.
+/// Returns the time since the Unix epoch, in microseconds.
 #[inline]
 pub fn wall_time() -> WallTime {
     hovercraft_platform::machine::unix_micros()

@@ -8,7 +8,8 @@ use crate::portable;
 
 type Open = dyn Fn(Setup) -> Result<Box<dyn Datapath>, SetupError> + Send + Sync;
 
-/// The providers that the program has added.
+/// The implementations of UDP I/O (datapaths) that the program has registered in addition to the
+/// built-in ones.
 static REGISTERED: Mutex<Vec<Provider>> = Mutex::new(Vec::new());
 
 /// A kind of [`Datapath`]: its name in a configuration, and a function that opens one.
@@ -27,15 +28,16 @@ pub struct Provider {
 impl Provider {
     /// Name of the [default](Self::default).
     pub const AUTO: &str = "auto";
-    /// Name of the datapath that only Linux has.
+    /// Name of the Linux-specific datapath (the backend for UDP I/O).
     pub const LINUX: &str = "linux";
     /// Name of the datapath that every system has.
     pub const PORTABLE: &str = "portable";
     /// The names that no program can [register](Self::register).
     pub const BUILT_IN: [&str; 3] = [Self::AUTO, Self::LINUX, Self::PORTABLE];
 
-    /// Creates a provider. A process calls `open` once for each node, network role and client, from
-    /// any thread. A node has clients of its own, to join its group and for its metrics.
+    /// Creates a provider. A process calls `open` from any thread, once for each node, gateway,
+    /// router, aggregator and client. A node has clients of its own, to join its group and for its
+    /// metrics.
     pub fn new<D: Datapath + 'static>(
         name: &'static str,
         open: impl Fn(Setup) -> Result<D, SetupError> + Send + Sync + 'static,
@@ -43,8 +45,8 @@ impl Provider {
         Self { name, open: Arc::new(move |setup| Ok(Box::new(open(setup)?))) }
     }
 
-    /// Makes the name valid in all configurations that this process reads from now on. It replaces
-    /// an earlier provider of the same name.
+    /// Registers this provider, so that all configurations that this process reads from now on can
+    /// name it. It replaces an earlier provider of the same name.
     ///
     /// # Panics
     /// If the name is [built in](Self::BUILT_IN).
@@ -71,7 +73,7 @@ impl Provider {
         })
     }
 
-    /// Returns the name, which is never `auto`.
+    /// Returns the name of this datapath (implementation of UDP I/O). It is never `auto`.
     pub fn name(&self) -> &'static str {
         self.name
     }

@@ -1,4 +1,5 @@
-//! The part of a datapath that wrappers change.
+//! The receive and transmit operations of a datapath, which wrappers for encryption and fault
+//! injection intercept.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use crate::datapath::{Datapath, ReceiveBatch, Sender, SocketId, TransmitBatch};
 /// Receives and transmits as a [`Datapath`] does. Encryption and injected faults wrap this, and
 /// leave waiting to the datapath itself.
 pub trait Queues {
-    /// See [`Datapath::receive`]. A wrapper may remove and repeat datagrams of the batch.
+    /// See [`Datapath::receive`]. A wrapper may remove and duplicate datagrams of the batch.
     ///
     /// # Errors
     /// If the socket is no longer usable.
@@ -34,7 +35,8 @@ impl Queues for Box<dyn Datapath> {
     }
 }
 
-/// A sender receives nothing.
+/// Lets a send-only handle act as a datapath's queues. Receiving from it always yields no
+/// datagrams.
 impl Queues for Arc<dyn Sender> {
     fn receive(&mut self, _: SocketId, _: usize, _: &mut ReceiveBatch) -> io::Result<usize> {
         Ok(0)

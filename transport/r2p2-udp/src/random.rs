@@ -1,8 +1,8 @@
 //! Random numbers that do not come from the memory of this process. So they differ on two machines
 //! that are resumed from one snapshot.
 
-/// Returns a number of the processor's generator, which saves a system call, or else of the kernel.
-/// Linux reseeds its generator when the hypervisor reports a resumed snapshot.
+/// Returns a random number from the processor's generator, which saves a system call, or else from
+/// the kernel's. Linux reseeds its generator when the hypervisor reports a resumed snapshot.
 pub(crate) fn draw() -> u64 {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("rdrand") {

@@ -33,8 +33,8 @@ pub struct BufferSizes {
 }
 
 impl BufferSizes {
-    /// Returns a message with the consequence and the remedy if the system granted less than
-    /// requested.
+    /// Returns a warning, with the consequence and the remedy, if the operating system granted
+    /// smaller socket buffers than requested.
     pub fn advice(&self) -> Option<String> {
         let mut limits = Vec::new();
         if self.receive < self.receive_wanted {
@@ -65,9 +65,10 @@ pub(crate) struct Socket {
     is_ipv6: bool,
     options: SocketOptions,
     counters: Counters,
-    /// Datagrams that the system refuses to send.
+    /// Tracks how often the system refuses to send a datagram, so that recurring failures are
+    /// logged.
     refusals: Mutex<Recurring>,
-    /// Source of sent datagrams, if the routes must not choose it.
+    /// Source address of sent datagrams. With `None`, the routing table chooses it.
     source: Mutex<Option<IpAddr>>,
 }
 
@@ -185,7 +186,8 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Adds the increase of the kernel's counter, which wraps at 2^32.
+    /// Updates the count of datagrams that the kernel has dropped on this socket. `drops` is the
+    /// kernel's own running count, which wraps at 2^32.
     #[cfg(any(target_os = "linux", test))]
     pub(crate) fn kernel_drops_are(&self, drops: u32) {
         let _ = self.datagrams_dropped_kernel.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| {

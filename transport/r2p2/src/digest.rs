@@ -5,25 +5,29 @@ use std::hash::Hasher as _;
 
 use siphasher::sip128::SipHasher13;
 
-/// Keyed hash over an operation's name and its body. On the wire: 16 bytes in network order.
+/// Keyed hash over an operation's client id, sequence number and body. On the wire: 16 bytes in
+/// network order.
 ///
-/// It is aligned to 8 bytes. The 16 of `u128` would pad every header, log entry and table that has
-/// a digest.
+/// It is aligned to 8 bytes. The 16-byte alignment of `u128` would pad every header, log entry and
+/// table that has a digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(C, packed(8))]
 pub struct Digest(pub u128);
 
-/// Key of [`digest`]. Messages between clients and servers use the default key.
+/// Key of the hash function [`digest`], which identifies a request. Messages between clients and
+/// servers use the default key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct DigestKey([u8; 16]);
 
-/// Hashes three words and `body` with SipHash-1-3-128.
+/// Computes the keyed hash that identifies a request: SipHash-1-3-128 of three 64-bit words and
+/// `body`.
 ///
-/// The words are in little-endian order: 1, client id and seq for an operation of a session, or
-/// three zeros without a session. So two different operations never hash the same bytes. The first
-/// half of the hash becomes the lower 64 bits.
+/// The words are little-endian. For an operation of a session they are 1, the client id and the
+/// sequence number; without a session they are three zeros. So two different operations never hash
+/// the same bytes. The first half of the hash becomes the lower 64 bits.
 ///
-/// First-unacknowledged is not hashed, because it differs between retransmissions of one operation.
+/// The session's first unacknowledged sequence number is not hashed, because it differs between
+/// retransmissions of one operation.
 pub fn digest(key: &DigestKey, session: Option<(u64, u64)>, body: &[u8]) -> Digest {
     digest_of(key, session.map_or([0, 0, 0], |(client, seq)| [1, client, seq]), body)
 }

@@ -44,8 +44,9 @@ impl Forwarder {
         Some(buffer.split().freeze())
     }
 
-    /// Returns a DROP of the request `rid`, which has the extensions `request`. It has the same
-    /// bytes as [`write_drop_for`](crate::wire::write_drop_for).
+    /// Returns a DROP packet, which tells a client that its request with the id `rid` was refused.
+    /// `request` is that request's header extensions. The bytes are the same as from
+    /// [`write_drop_for`](crate::wire::write_drop_for).
     pub fn write_drop(&mut self, rid: u16, request: &Extensions) -> Bytes {
         let header = Header {
             kind: MessageType::Drop,

@@ -58,8 +58,9 @@ impl MessageHead {
     /// Returns the head with the digest of `body`, if the message has extensions and needs several
     /// packets of `packet_max` bytes (protocol.md §3.2).
     ///
-    /// Two replies to one request may have the same name and other bytes. The digest keeps a client
-    /// from joining their packets. A client that has sent no extensions cannot read one.
+    /// Two replies to one request may have the same identifying header fields but different bodies.
+    /// The digest keeps a client from mixing their packets. A client that has sent no extensions
+    /// cannot read a digest.
     #[inline]
     #[must_use]
     pub fn with_digest(mut self, body: &[u8], packet_max: usize) -> Self {
@@ -111,8 +112,9 @@ pub fn write_packets(
     write_chosen_packets(head, body, packet_max, 0..u16::MAX, emit).map(drop)
 }
 
-/// Writes the packets of a message whose numbers are among the ascending `chosen`, and returns the
-/// number of all its packets. The other arguments and the errors are those of [`write_packets`].
+/// Writes only those packets of a message whose numbers are in `chosen`, which must be ascending.
+/// Returns the total number of packets in the message. The other arguments and the errors are those
+/// of [`write_packets`].
 #[inline]
 pub(crate) fn write_chosen_packets(
     head: &MessageHead,
@@ -217,7 +219,8 @@ impl<'a> Cut<'a> {
         emit(packet.into());
     }
 
-    /// Writes the packets with these numbers, which are at least 1 and below `packets`.
+    /// Writes the packets whose numbers are in `orders`. Each number must be at least 1 and below
+    /// `packets`.
     fn write_later(&self, orders: impl Iterator<Item = u16> + Clone, emit: &mut dyn FnMut(Bytes)) {
         let mut header = Header {
             kind: self.head.kind,

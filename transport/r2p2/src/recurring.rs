@@ -25,11 +25,13 @@ const OVER_AFTER: Duration = Duration::from_secs(30);
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Recurring {
-    /// Value of the counter of occurrences, if the failure is noticed by one.
+    /// Last value passed to `observe`, for a failure that is detected by a rising counter.
     count: u64,
-    /// Time of the last occurrence, and of the last separate one.
+    /// Time of the last occurrence of the failure, and of the last one that counted as separate (at
+    /// least `APART` after the previous separate one).
     last: Option<(Instant, Instant)>,
-    /// Number of separate occurrences since the failure began.
+    /// Number of times that the failure has occurred since it began. An occurrence counts only if
+    /// it is at least `APART` after the last counted one.
     times: u32,
 }
 
@@ -50,7 +52,8 @@ impl Recurring {
         is_separate && self.times == TIMES_MIN
     }
 
-    /// Like [`occurs`](Self::occurs), for a failure that a counter counts. Call it regularly.
+    /// Like [`occurs`](Self::occurs), for a failure that shows as an increase of the counter
+    /// `count`. Call it regularly.
     pub fn observe(&mut self, now: Instant, count: u64) -> bool {
         let is_new = count > self.count;
         self.count = count;

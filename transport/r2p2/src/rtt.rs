@@ -4,26 +4,29 @@ use std::time::Duration;
 
 /// Estimator of the retransmission timeout.
 ///
-/// The timeout is the smoothed round trip plus a margin, between `min` and `max`. The margin is four
-/// times the variation, and at least a quarter of the round trip, because a steady path has none.
-/// Only exchanges with a single copy give a sample, because a reply does not tell which copy it
-/// belongs to (Karn's algorithm). A round trip longer than the timeout would therefore never be
-/// measured. To prevent that, each timeout doubles the lower bound for later requests until the
-/// next sample.
+/// The timeout is the smoothed round trip plus a margin, between `min` and `max`. The margin is
+/// four times the variation, and at least a quarter of the round trip, because a steady path has no
+/// variation.
+///
+/// Only requests that were sent once give a sample, because a reply does not tell which
+/// transmission it belongs to (Karn's algorithm). A round trip longer than the timeout would
+/// therefore never be measured. To prevent that, each timeout doubles the lower bound for later
+/// requests until the next sample.
 #[derive(Debug)]
 pub struct RttEstimator {
     min: Duration,
     max: Duration,
     measured: Option<Measured>,
-    /// The timeout that follows from the round trips. Each request needs it, and samples are fewer.
+    /// The timeout computed from the measured round trips. It is cached, because each request needs
+    /// it and samples are less frequent.
     estimate: Duration,
     floor: Duration,
 }
 
-/// Longest round trip that counts, in nanoseconds. No sum with it overflows.
+/// Cap on a round-trip sample, in nanoseconds. It keeps the estimator's sums from overflowing.
 const NANOS_MAX: u128 = 1 << 60;
 
-/// Times in nanoseconds.
+/// The smoothed round-trip time and its variation, in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     smoothed: u64,
@@ -63,12 +66,13 @@ impl RttEstimator {
         self.floor = self.floor.max(self.doubled(waited));
     }
 
-    /// Returns how long to wait for the reply to the first copy of a request sent now.
+    /// Returns how long to wait for the reply to a new request before its first retransmission.
     pub fn timeout(&self) -> Duration {
         self.estimate.max(self.floor).clamp(self.min, self.max)
     }
 
-    /// Returns the wait that follows a wait of `waited` without a reply.
+    /// Returns the next timeout after a timeout of `waited` has expired: twice as long, up to the
+    /// maximum.
     pub fn doubled(&self, waited: Duration) -> Duration {
         waited.saturating_mul(2).min(self.max)
     }

@@ -2,26 +2,32 @@
 
 use std::collections::BTreeMap;
 
-/// Ratio between what one key may hold and what it has to leave free.
+/// When clients compete for a limited resource, those with the same key (credential) may together
+/// hold at most this multiple of the amount that stays free.
 const HELD_PER_FREE: usize = 7;
 
-/// The amounts of a resource by the number of the client's key; 0 stands for all clients without
-/// one.
+/// Tracks how much of a limited resource each client key (the credential of a client) holds. Key
+/// number 0 stands for all clients without a key.
 ///
-/// While only one key was seen, it can use everything, and the accounts cost one comparison.
+/// While only one key has been seen, it can use everything, and the accounting costs one
+/// comparison.
 #[derive(Clone, Debug, Default)]
 pub struct Shares {
-    /// The first key that was seen, and its amount.
+    /// The first client credential (key number) that was seen, and the amount of the resource that
+    /// it holds.
     first: Option<(u32, usize)>,
-    /// The amounts of the other keys, if they are not 0.
+    /// Amount of the resource held by each client key (credential) other than the one in `first`.
+    /// Keys that hold nothing have no entry.
     others: BTreeMap<u32, usize>,
-    /// Their sum.
+    /// Total amount of the resource that all client keys except the first one hold: the sum of the
+    /// values in `others`.
     of_others: usize,
     is_contended: bool,
 }
 
 impl Shares {
-    /// Notes that `key` takes an amount.
+    /// Adds `amount` to the share of the limited resource that clients with the credential number
+    /// `key` hold.
     #[inline]
     pub fn add(&mut self, key: u32, amount: usize) {
         match self.first.get_or_insert((key, 0)) {
@@ -30,7 +36,8 @@ impl Shares {
         }
     }
 
-    /// Notes that `key` returns an amount that it has taken.
+    /// Records that the client credential `key` releases `amount` of the limited resource, which it
+    /// has taken earlier.
     #[inline]
     pub fn remove(&mut self, key: u32, amount: usize) {
         match &mut self.first {
@@ -39,7 +46,8 @@ impl Shares {
         }
     }
 
-    /// Notes that an amount which `key` has taken becomes another one.
+    /// Notes that an amount of the limited resource held by the client credential `key` changes
+    /// from `before` to `after`.
     #[inline]
     pub fn change(&mut self, key: u32, before: usize, after: usize) {
         match &mut self.first {
@@ -67,17 +75,17 @@ impl Shares {
         }
     }
 
-    /// Returns the sum of all amounts.
+    /// Returns the amount of the limited resource that all clients hold together.
     #[inline]
     pub fn total(&self) -> usize {
         self.first.map_or(0, |(_, held)| held) + self.of_others
     }
 
-    /// Returns whether `key` may take an amount if all keys together have `limit`.
+    /// Returns whether `key` may take `amount` more of a resource whose total capacity is `limit`.
     ///
-    /// Once a second key has asked, each may hold seven times what stays free. So a modest key
-    /// always finds room, and greedy ones end up with equal amounts. This is the dynamic threshold
-    /// of Choudhury and Hahne (1998).
+    /// Once a second key has asked, each may hold seven times what stays free. So a key with a
+    /// small demand always finds room, and greedy ones end up with equal amounts. This is the
+    /// dynamic threshold of Choudhury and Hahne (1998).
     #[inline]
     pub fn admits(&mut self, key: u32, amount: usize, limit: usize) -> bool {
         self.is_contended |= self.first.is_some_and(|(first, _)| first != key);
@@ -85,8 +93,9 @@ impl Shares {
         !self.is_contended || self.held(key) <= free.saturating_mul(HELD_PER_FREE)
     }
 
-    /// Returns whether `key` holds at least the average of the keys that hold anything. That
-    /// depends on the amounts alone, not on their history.
+    /// Returns whether the client key `key` holds at least the average amount of the shared
+    /// resource, among the keys that hold any. That depends on the current amounts alone, not on
+    /// their history.
     pub fn is_heavy(&self, key: u32) -> bool {
         let keys = self.others.len() + usize::from(self.first.is_some_and(|(_, held)| held > 0));
         self.held(key).saturating_mul(keys) >= self.total()

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub struct Instant(u64);
 
 impl Instant {
-    /// The zero that the caller chose.
+    /// The origin of the time scale, an arbitrary moment that the caller chooses.
     pub const ZERO: Self = Self(0);
     /// The largest value, which means "no deadline".
     pub const FAR_FUTURE: Self = Self(u64::MAX);

@@ -19,7 +19,8 @@ pub fn switch_on() {
     IS_ON.set(true);
 }
 
-/// Returns whether this thread evaluates the assertions.
+/// Returns whether this thread evaluates the assertions of the macro `verify!`, which can be
+/// switched at run time.
 #[inline]
 pub fn is_on() -> bool {
     // A deliberate mistake proves that a checker can fail, so no assertion may find it first.

@@ -7,22 +7,25 @@ use history::linearizability::kv::{KeyOp, Op, Ret};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Percentages of the kinds of operations. The remaining operations read registers.
+/// Percentage of each kind of operation in a random test load. The remaining operations read
+/// registers, the keys that the load uses for plain values and not as counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shares {
-    /// Increments of counters.
+    /// Percentage of operations that increment a counter.
     pub incr: u32,
-    /// Reads of counters.
+    /// Percentage of the operations that read a counter.
     pub count: u32,
-    /// Sets of registers.
+    /// Percentage of operations that write a new value to a register (a key that is not a counter).
     pub set: u32,
     /// Compare-and-sets of registers; the expected value is the one that the client saw last.
     pub cas: u32,
-    /// Deletions of registers.
+    /// Percentage of the operations that delete a register (a key that the workload reads and
+    /// overwrites).
     pub del: u32,
 }
 
-/// Values of the registers, as last seen by a client.
+/// The value that a test client last saw for each register, a key that it uses for plain values and
+/// not as a counter.
 #[derive(Clone, Debug)]
 pub(super) struct Seen {
     values: BTreeMap<Bytes, Option<Bytes>>,
@@ -30,13 +33,14 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// Creates an empty memory. It is cleared when it holds `registers_max` registers, because keys
-    /// come and go.
+    /// Creates an empty cache of the values that a test client has seen, by key. The cache is
+    /// cleared when it holds `registers_max` keys, because the workload keeps replacing its keys.
     pub(super) fn new(registers_max: usize) -> Self {
         Self { values: BTreeMap::new(), registers_max }
     }
 
-    /// Records the reply to an operation.
+    /// Records the value that the key of `op` has after that operation, if the reply `ret` reveals
+    /// that value.
     pub(super) fn remember(&mut self, op: &Op, ret: &Ret) {
         let Op::Key { key, op } = op else { return };
         let value = match (op, ret) {

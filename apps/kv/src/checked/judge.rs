@@ -26,25 +26,26 @@ pub struct Findings {
     pub acknowledged_writes: u64,
     /// Operations of unknown outcome.
     pub unknown: u64,
-    /// Number of keys.
+    /// Number of distinct keys in the checked history.
     pub keys: u64,
     /// Acknowledged increments.
     pub increments: u64,
     /// Acknowledged increments that are missing from the counters.
     pub lost: i128,
-    /// Increments in the counters beyond those that clients sent.
+    /// Increments that the counters contain beyond all that clients sent, which shows duplicate
+    /// execution.
     pub doubled: i128,
     /// Number of keys whose history is not linearizable.
     pub not_linearizable: u64,
     /// Violations, at most one per key.
     pub violations: Vec<Finding>,
-    /// Keys whose check exceeded its budget.
+    /// Keys for which the linearizability check exceeded its search budget without a verdict.
     pub undecided: Vec<Finding>,
     /// Final value of each key, except where an operation of unknown outcome could still change it.
     pub settled: BTreeMap<Bytes, Option<Bytes>>,
 }
 
-/// A finding about one key.
+/// A violation or an undecided check for one key, with the history of that key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
     /// The key, and what is wrong with it.

@@ -27,39 +27,42 @@ const REGISTERS_PER_COUNTER: usize = 2;
 /// Number of operations on a [short-lived key](Mix::short_lived_keys).
 const SHORT_LIFE: u64 = 2;
 
-/// The operations of a [`Load`].
+/// Parameters that determine the operations of a [`Load`].
 ///
-/// They use a fixed number of registers and counters. Each of those gets a new key from time to
-/// time, because the check of a short history decides quickly.
+/// The operations use a fixed number of registers and counters. Each register and counter gets a
+/// new key from time to time, because a short history is quick to check for linearizability.
 #[derive(Clone, Debug)]
 pub struct Mix {
     /// Start of every key. Loads with different prefixes can be checked separately.
     pub prefix: String,
     /// Seed of the clients' random choices.
     pub seed: u64,
-    /// Shares of the kinds of operations.
+    /// Percentage of the generated operations for each kind, such as increment, set or delete.
     pub shares: Shares,
     /// Number of registers. There are half as many counters.
     pub registers: usize,
     /// Number of operations after which a register or counter gets a new key.
     pub operations_per_key: u64,
-    /// Number of keys with only two operations, with which each register and counter begins.
+    /// Number of short-lived keys that each register and counter uses at the start. A short-lived
+    /// key is replaced after only two operations.
     pub short_lived_keys: u64,
     /// Percentage of the written values that are padded by 1 to 6 kB, mostly beyond one packet.
     pub long_value_percent: u32,
 }
 
-/// The load of all clients.
+/// A key-value workload that all clients share, and whose history is checked for linearizability.
 #[derive(Debug)]
 pub struct Load {
     mix: Mix,
-    /// Operations on each register, over all keys that it has had.
+    /// For each register (a value that the workload reads and overwrites), the number of operations
+    /// on it so far. A register moves on to new keys over time, and the count covers all of them.
     registers: Vec<AtomicU64>,
-    /// Operations on each counter, over all keys that it has had.
+    /// Number of operations on each counter of the workload. A counter moves to a new key from time
+    /// to time, and the number covers all its keys.
     counters: Vec<AtomicU64>,
 }
 
-/// One client.
+/// One client of a `Load`, which draws random operations and remembers the values that it has seen.
 struct Client<'a> {
     load: &'a Load,
     id: u64,
@@ -88,7 +91,8 @@ impl Load {
         })
     }
 
-    /// The current key of a random register or counter.
+    /// Picks a random register, or a random counter if `counter` is set, and returns its current
+    /// key in the store. Each moves to a new key after a number of uses.
     fn key(&self, rng: &mut SmallRng, counter: bool) -> Bytes {
         let slots: &[AtomicU64] = if counter { &self.counters } else { &self.registers };
         let slot = rng.random_range(0..slots.len());
@@ -181,7 +185,7 @@ pub fn keys(history: &KvHistory) -> BTreeSet<&Bytes> {
     keys.collect()
 }
 
-/// Returns a request that reads each key.
+/// Returns one encoded `Get` request for each key.
 pub fn reads_of<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
     keys.into_iter().map(|key| wire::encode(&Op::get(key.clone()))).collect()
 }

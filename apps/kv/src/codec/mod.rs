@@ -41,7 +41,7 @@ pub enum Request<B = Bytes> {
     },
     /// Deletes the value of a key.
     Del {
-        /// The key.
+        /// The key to delete.
         key: B,
     },
     /// Sets the value of a key if it has the expected one (compare and swap).
@@ -67,7 +67,7 @@ pub enum Request<B = Bytes> {
         start: B,
         /// First key after the range; `None` for an open end.
         end: Option<B>,
-        /// Maximum number of pairs, at least 1.
+        /// Maximum number of key-value pairs that the scan returns; at least 1.
         limit: u64,
     },
     /// Makes the client receive every later [`Change`] of the keys with this prefix, until its
@@ -97,7 +97,7 @@ pub enum Response {
     Deleted(bool),
     /// Reply to `Cas`: the value was replaced.
     Swapped,
-    /// Reply to `Cas`: the value was not the expected one, but this.
+    /// Reply to `Cas`: the key did not have the expected value. Contains the actual value, if any.
     Mismatch(Option<Bytes>),
     /// Reply to `Incr`: the sum.
     Number(i64),
@@ -105,21 +105,21 @@ pub enum Response {
     Page(Page),
     /// Reply to `Watch`.
     Watching,
-    /// Reply to `Quota`.
+    /// Reply to `Quota`: the store's size limit, and how much of it is used.
     Usage {
         /// Number of bytes that count against the quota.
         used: u64,
         /// The quota in bytes.
         quota: u64,
     },
-    /// Reply to a request that was rejected: nothing was changed, for this reason.
+    /// Reply to a rejected request, with the reason. The store is unchanged.
     Error(String),
 }
 
-/// A change of the store, as a client that watches it learns it.
+/// A change of the store, as reported to the clients that watch the key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// A key has got a value, which may be the same as before.
+    /// A key was set. The new value may equal the old value.
     Set {
         /// The key.
         key: Bytes,
@@ -196,7 +196,7 @@ impl Request {
         matches!(self, Self::Get { .. } | Self::Scan { .. } | Self::Quota { bytes: None })
     }
 
-    /// Whether the bytes decode to a read. Only a scan has to be decoded for that.
+    /// Whether `bytes` is a valid encoding of a read request. Only a scan needs full decoding.
     pub(super) fn is_valid_read(bytes: &[u8]) -> bool {
         match *bytes {
             [GET, a, b, c, d, ref key @ ..] => {
@@ -303,7 +303,8 @@ impl Response {
         collect(|to| self.write(to))
     }
 
-    /// Like [`write`](Self::write) for [`Value`](Self::Value), with a borrowed value.
+    /// Encodes a [`Value`](Self::Value) response as [`write`](Self::write) does, but from a
+    /// borrowed value.
     pub(super) fn write_value(value: Option<&[u8]>, to: impl FnMut(&[u8])) {
         Encoder(to).u8(VALUE).option(value);
     }
@@ -395,21 +396,24 @@ impl Change {
 }
 
 impl Page {
-    /// Encoded length of an empty last page.
+    /// Encoded length in bytes of a page of scan results that has no pairs and no key for a next
+    /// page.
     pub(super) const EMPTY_LEN: usize = 1 + 1 + 4;
 
-    /// Bytes that a pair adds to the page.
+    /// Bytes that a key-value pair adds to an encoded page of scan results.
     pub(super) fn pair_len(key: &[u8], value: &[u8]) -> usize {
         8 + key.len() + value.len()
     }
 
-    /// Bytes that the field `next` adds to the page.
+    /// Returns the encoded length in bytes of `key` as the field `next` of a scan's reply, which
+    /// tells where the next page starts.
     pub(super) fn next_len(key: &[u8]) -> usize {
         4 + key.len()
     }
 }
 
-/// Returns the pieces that `write` gives, in one allocation of their exact length.
+/// Concatenates the pieces that `write` produces. Calls `write` twice, so that one allocation of
+/// the exact length suffices.
 pub(super) fn collect(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
     let mut len = 0;
     write(&mut |piece| len += piece.len());
@@ -418,7 +422,7 @@ pub(super) fn collect(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
     bytes.into()
 }
 
-/// A message that is being encoded. Each method passes one field to the function.
+/// A message that is being encoded. Each method passes one field to the wrapped function `F`.
 struct Encoder<F>(F);
 
 impl<F: FnMut(&[u8])> Encoder<F> {
@@ -437,7 +441,7 @@ impl<F: FnMut(&[u8])> Encoder<F> {
         self
     }
 
-    /// Appends bytes, after their length.
+    /// Appends `part`, prefixed with its length as a `u32`.
     fn part(mut self, part: &[u8]) -> Self {
         self.0(&(part.len() as u32).to_be_bytes());
         self.0(part);

@@ -1,7 +1,8 @@
 //! [`Connection`]: the state of one client, and the execution of its commands.
 //!
-//! A connection answers the commands that concern only itself. It turns all others into parts for
-//! the cluster, one at a time, and keeps them in its queue until the replies arrive.
+//! A connection itself answers the commands that concern only its own state. It sends all other
+//! commands to the cluster in *parts*: batches of consecutive commands, one batch at a time. The
+//! commands stay in its queue until their replies arrive.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -23,15 +24,19 @@ use crate::request::{BURST_MAX, DATABASES, Job, Mode, Part, Route, Watched, come
 use crate::resp::{Command, Parser, Pipeline, read, write};
 use crate::table::{Kind, is_keyword};
 
-/// Bytes of unsent output at which commands wait, and at which a subscriber is closed.
+/// Bytes of unsent output at which a connection pauses its commands, and at which a subscriber is
+/// disconnected.
 const OUTPUT_MAX: usize = 32 << 20;
-/// Time without progress after which a client with full output counts as one that does not read.
+/// Time without write progress after which a client with a full output buffer is assumed not to
+/// read its replies.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Number of commands that the first part of a connection may have.
+/// Maximum number of commands in the first part (batch of commands) that a connection sends to the
+/// cluster.
 const WINDOW_START: usize = 16;
-/// Maximum number of commands in one part.
+/// Maximum number of commands in one part (the batch that a connection sends to the cluster).
 const WINDOW_MAX: usize = 256;
-/// Bytes of replies that one part should have. The server holds them all in memory at once.
+/// Target size in bytes of the replies to one batch of a connection's commands. The Redis server
+/// holds all these replies in memory at once.
 const WINDOW_BYTES: usize = 256 << 10;
 /// Maximum length of a command before `AUTH` in bytes.
 const UNAUTHENTICATED_LEN_MAX: usize = 16 << 10;
@@ -66,25 +71,27 @@ impl Context<'_> {
 pub(super) enum Served {
     /// The connection waits for its socket or for the cluster, or is closing.
     Waiting,
-    /// The connection has more to do, and lets the others go first.
+    /// The connection has more work, but lets the other connections run first.
     Yielded,
     /// The output is full. The caller has to serve the connection again after [`STALL_TIMEOUT`].
     Stalled,
-    /// This part has to go to the cluster, through the link of this user.
+    /// The caller must send the part (a batch of commands) to the cluster. The `usize` is the index
+    /// of the user whose link carries it.
     Send(usize, Part),
     /// `CLIENT INFO`, `LIST` or `KILL`. The caller has to [`answer`](Connection::answer) it.
     AboutClients(Command),
-    /// `SYNC`. The caller has to send an export, with the rights of this user.
+    /// The client has sent `SYNC`. The caller must send it an RDB file, using the rights of the
+    /// user with this index.
     Export(usize),
 }
 
-/// The next step for the first command of a connection.
+/// The action to take for the first command in a connection's queue.
 enum Step {
     Reply(Vec<u8>),
     Send(Job),
     AboutClients,
     Export(usize),
-    /// The command has been answered, or will be.
+    /// No action is needed: the command has already been answered, or will be answered later.
     Nothing,
 }
 
@@ -94,24 +101,27 @@ impl Step {
     }
 }
 
-/// A step, or an error for the client.
+/// The result of dispatching a command: the next action, or an error message for the client.
 type Handled = Result<Step, String>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Idle,
-    /// The first commands of the queue wait for the cluster.
+    /// The first commands in the connection's queue were passed on for execution by the cluster,
+    /// and await their replies.
     InFlight,
-    /// The first command waits in the replicated queue.
+    /// The first command is a blocking command, such as `BLPOP`, and waits in the service's
+    /// replicated queue of blocked clients.
     Blocked,
 }
 
 /// The last progress of a connection whose output is full.
 #[derive(Clone, Copy, Debug)]
 struct Stall {
-    /// The value of [`Stream::progress`], and since when it has had it.
+    /// The last value of [`Stream::progress`], a byte counter that shows whether a slow client is
+    /// still reading, and the time when that value was first seen.
     sent: (u64, Instant),
-    /// When the connection has last read ahead.
+    /// When the stall began, or when the connection last read further input during the stall.
     read_at: Instant,
 }
 
@@ -141,31 +151,35 @@ pub(super) struct Connection {
     stall: Option<Stall>,
     parser: Parser,
     queue: VecDeque<Input>,
-    /// Bytes that have entered the queue since it was empty.
+    /// Bytes of commands that have entered `queue` since it was last empty.
     queued: usize,
-    /// Number of commands that the next part may have.
+    /// Maximum number of commands in the next part (the batch that is sent to the cluster).
     window: usize,
-    /// Whether reads and writes need parts of their own, because the user may only read.
+    /// Whether reads and writes must be sent in separate batches, because the user has only read
+    /// permission.
     separates_writes: bool,
-    /// Bytes of the replies to the last part.
+    /// Bytes of the replies to the last batch of commands, as an estimate for the next batch.
     output_len: usize,
     phase: Phase,
     /// Whether the connection ends when its output is sent.
     is_closing: bool,
-    /// Whether the client has sent `REPLCONF rdb-only 1`, and so expects no commands behind a file.
+    /// Whether the client has sent `REPLCONF rdb-only 1`, and so expects no replication stream
+    /// after the RDB file.
     wants_only_rdb: bool,
     /// Position of the user in [`Users`]; `None` before `AUTH`.
     user: Option<usize>,
     /// The user to which `RESET` returns.
     initial_user: Option<usize>,
-    /// Whether the client has given the password of the sentinel, or has asked an open one.
+    /// Whether the client has authenticated with the sentinel password, or has used the sentinel's
+    /// commands or channels.
     is_sentinel_client: bool,
     /// Whether the client has asked the sentinel for the address of the master.
     has_asked: bool,
-    /// Whether the client has done something that it would not do with a sentinel.
+    /// Whether the client has acted as a data client, by doing something that a client of Redis
+    /// Sentinel would not do.
     uses_data: bool,
     listening: Listening,
-    /// The commands that [`count`](Self::count) has yet to add.
+    /// The answered commands that [`count`](Self::count) has not yet added to the statistics.
     answered: Vec<Answered>,
     mode: Mode,
     replying: Replying,
@@ -246,7 +260,8 @@ impl Connection {
         self.phase != Phase::Idle
     }
 
-    /// Whether the first command waits in the replicated queue, as `BLPOP` does.
+    /// Whether the first command is blocked, like `BLPOP`, in the service's replicated queue of
+    /// blocked clients.
     pub(super) fn is_blocked(&self) -> bool {
         self.phase == Phase::Blocked
     }
@@ -259,7 +274,8 @@ impl Connection {
         Usage { host: self.host, is_user: self.uses_data, is_listener: self.has_asked && !self.listening.is_empty() }
     }
 
-    /// Whether the client takes this port for that of a sentinel. Master and sentinel share it.
+    /// Whether the client treats this port as the port of a Redis Sentinel. The front end serves as
+    /// master and as sentinel on one port.
     fn expects_sentinel(&self) -> bool {
         self.is_sentinel_client && !self.uses_data
     }
@@ -269,7 +285,8 @@ impl Connection {
         sentinel::Client { at, host: self.host, resp3, has_asked: self.has_asked }
     }
 
-    /// Whether only commands about subscriptions are allowed.
+    /// Whether the connection is in RESP2 subscriber mode, which allows only subscription commands,
+    /// `PING`, `QUIT` and `RESET`.
     fn only_listens(&self) -> bool {
         (self.is_subscribed() || !self.listening.is_empty()) && !self.mode.resp3
     }
@@ -306,7 +323,8 @@ impl Connection {
         self.stream.note(event);
     }
 
-    /// Takes the result of a read or write that was made for many sockets at once.
+    /// Applies the result of a read or write that was batched with those of other sockets into one
+    /// system call.
     pub(super) fn transferred(&mut self, transferred: Transferred<'_>) {
         self.stream.transferred(transferred);
     }
@@ -358,12 +376,14 @@ impl Connection {
         yield_if(has_read)
     }
 
-    /// Decides what to do while the output is full. Returns `None` if the next command has to run.
+    /// Decides what to do while the output buffer is full. Returns `None` if the next command must
+    /// run anyway.
     ///
-    /// Commands wait for a client that reads. One that does not read may be waiting for this server: to
-    /// send the rest of its pipeline, or for the effect of a command. Redis reads and executes without a
-    /// limit. Here the input comes first, because it is shorter than its replies. Both end at the limit on
-    /// the memory of all connections.
+    /// Commands pause as long as the client reads its replies. A client that does not read may be
+    /// waiting for this server: to send the rest of its pipeline, or for the effect of a command.
+    /// Redis reads and executes without a limit. This front end first buffers more input, which is
+    /// shorter than its replies, and only then executes. The memory limit for all connections
+    /// bounds both.
     fn await_reader(&mut self, now: Instant, scratch: &mut [u8]) -> Option<Served> {
         self.stream.flush();
         if self.stream.output().len() < OUTPUT_MAX {
@@ -381,7 +401,7 @@ impl Connection {
         (now < stall.read_at + STALL_TIMEOUT).then_some(if has_read { Served::Yielded } else { Served::Stalled })
     }
 
-    /// Reads input that has to wait. Returns whether there was any.
+    /// Reads input into the buffer without executing it. Returns whether any bytes arrived.
     fn read_ahead(&mut self, scratch: &mut [u8]) -> bool {
         let len = self.stream.input().len();
         // At the end of the input, later reads find it again.
@@ -464,7 +484,8 @@ impl Connection {
         }
     }
 
-    /// Executes the commands of `redis-cli --rdb`. Those of a real replica stay refused.
+    /// Handles the `REPLCONF` and `SYNC` commands that `redis-cli --rdb` sends. Returns `None` for
+    /// any other command, so a real Redis replica is still refused.
     fn negotiate_export(&mut self, command: &Command) -> Option<Step> {
         let user = self.user.filter(|_| !self.transaction.is_open() && !self.is_subscribed())?;
         match command.name {
@@ -504,7 +525,8 @@ impl Connection {
         Served::Send(user, Part { connection: self.id, mode, job, output_len: self.output_len })
     }
 
-    /// Whether clients of a sentinel send the command, so that it needs no user and no cluster.
+    /// Whether the front end answers the command as Redis Sentinel would, which needs neither an
+    /// authenticated user nor the cluster.
     fn is_for_sentinel(&self, command: &Command) -> bool {
         match command.name {
             "sentinel" | "client|setinfo" | "client|setname" => true,
@@ -526,7 +548,8 @@ impl Connection {
         self.user.is_some() || self.is_sentinel_client || users.is_sentinel_open()
     }
 
-    /// The error for a command that needs the cluster, while the front end does not reach it.
+    /// Returns the error to reply with if `command` needs the cluster, and this Redis front end
+    /// currently cannot reach the cluster.
     fn refusal<'a>(&self, command: &Command, context: &Context<'a>) -> Option<&'a str> {
         let is_local = || command.kind == Kind::Connection && !matches!(command.name, "exec" | "role" | "watch");
         context.probe.refusal().filter(|_| self.user.is_some() && !is_local() && !self.is_for_sentinel(command))
@@ -562,7 +585,8 @@ impl Connection {
         }
     }
 
-    /// Returns the waiting commands that can share a part with the first.
+    /// Returns `first` and the following queued commands that can be sent to the cluster in the
+    /// same batch.
     fn gather(&self, first: &Command, context: &Context<'_>) -> Pipeline {
         let is_alone =
             |command: &Command| comes_alone(command) || command.kind == Kind::Connection || command.is_amended();
@@ -590,7 +614,8 @@ impl Connection {
         Pipeline::Many(commands)
     }
 
-    /// Executes a command that concerns connections, and no data.
+    /// Executes a command that concerns only connections and accesses no data, such as `AUTH` or
+    /// `SELECT`.
     fn execute(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
         let arguments: Vec<_> = command.arguments().skip(1 + usize::from(command.name.contains('|'))).collect();
         match (command.name, &arguments[..]) {
@@ -719,7 +744,8 @@ impl Connection {
         Ok(write::map(&fields, resp3))
     }
 
-    /// Ends the first `count` commands of the queue with this output.
+    /// Removes the first `count` commands from the queue, and writes `output` to the client as
+    /// their replies.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
         // Most output has no error, and needs no parsing. An error is a line that begins with `-`.
         // The search for that byte alone is faster, so it comes first.
@@ -743,19 +769,22 @@ impl Connection {
         }
     }
 
-    /// Ends the first command with an error of the front end.
+    /// Answers the first queued command with an error from the front end, and counts the command as
+    /// rejected.
     fn reject(&mut self, error: &str) {
         self.answer(1, &write::error(error));
         self.answered.last_mut().into_iter().for_each(|last| last.is_rejected = true);
     }
 
-    /// Adds the commands and bytes since the last call to a tally.
+    /// Adds the commands that this connection has answered, and the bytes that it has transferred,
+    /// since the last call to the statistics in `tally`.
     pub(super) fn count(&mut self, tally: &mut Tally) {
         self.answered.drain(..).for_each(|answered| tally.add_command(answered));
         tally.add_traffic(self.stream.take_traffic());
     }
 
-    /// Tells a client that listens to the sentinel of the changes that concern it.
+    /// Sends Sentinel events to the client, if it subscribes to them. `changes` lists the front
+    /// ends that have appeared or disappeared.
     pub(super) fn announce(&mut self, sentinel: &Sentinel, changes: &Changes) {
         if self.listening.is_empty() {
             return;
@@ -765,8 +794,8 @@ impl Connection {
         }
     }
 
-    /// Ends the part in flight. `output` answers its first `answered` commands, and the others are
-    /// sent again.
+    /// Completes the part (batch of commands) in flight. `output` has the replies to its first
+    /// `answered` commands; the remaining commands are sent again.
     pub(super) fn complete(&mut self, answered: usize, output: &[u8]) {
         self.phase = Phase::Idle;
         // A part that found no room gets a request of its own.
@@ -807,7 +836,8 @@ impl Connection {
         is_mixed && !std::mem::replace(&mut self.separates_writes, true)
     }
 
-    /// Adapts the window to the length of the last replies.
+    /// Adapts the number of commands per batch to the size of the last replies: `output_len` bytes
+    /// for `answered` commands.
     fn adapt(&mut self, answered: usize, output_len: usize) {
         self.window =
             (answered * WINDOW_BYTES / output_len.max(1)).clamp(1, (2 * answered).clamp(WINDOW_START, WINDOW_MAX));
@@ -821,13 +851,14 @@ impl Connection {
         }
     }
 
-    /// Notes that the reply to the first read is too long for one burst, and has to come in
-    /// messages.
+    /// Notes that the reply to the first queued read is too long for one burst of packets. The
+    /// service has to send it as messages to the session instead.
     pub(super) fn expect_long_reply(&mut self) {
         self.mode.route = Route::Messages;
     }
 
-    /// Notes that the command in flight waits in the replicated queue.
+    /// Notes that the command in flight is blocked, like `BLPOP`, in the service's replicated queue
+    /// of blocked clients.
     pub(super) fn block(&mut self) {
         self.phase = Phase::Blocked;
     }
@@ -890,7 +921,8 @@ impl Connection {
         )
     }
 
-    /// Panics if the connection waits without a command or a user, or has left its bounds.
+    /// Panics if the connection waits without a command or a user, or if its batch size, queue
+    /// length or database number is out of range.
     pub(super) fn check(&self) {
         assert!(!self.is_waiting() || (self.user.is_some() && self.first_command().is_some()));
         assert!((1..=WINDOW_MAX).contains(&self.window) && self.queue.len() <= WINDOW_MAX);
@@ -899,7 +931,7 @@ impl Connection {
     }
 }
 
-/// Turns the arguments of `CLIENT UNBLOCK` into a job.
+/// Parses the arguments of `CLIENT UNBLOCK` into a job that the front end sends to the cluster.
 fn unblock(arguments: &[&[u8]]) -> Handled {
     let with_error = match arguments[1..] {
         [] => false,

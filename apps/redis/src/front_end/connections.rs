@@ -24,16 +24,17 @@ use crate::table::is_keyword;
 
 /// Maximum number of connections, as in Redis.
 pub(super) const CONNECTIONS_MAX: usize = 10_000;
-/// Memory for the buffers of all connections in bytes. Beyond it the largest connection is closed,
-/// and those without `AUTH` come first.
+/// Memory limit for the buffers of all connections, in bytes. Above it, the largest connection is
+/// closed. Unauthenticated connections are closed first.
 const MEMORY_MAX: usize = 256 << 20;
 
 #[derive(Debug)]
 struct Entry {
     connection: Connection,
-    /// Whether the connection is in the queue of those that may have work.
+    /// Whether the connection is in `Connections::ready`, the queue of connections that may have
+    /// work.
     is_ready: bool,
-    /// The connection's share of the sum of memory, in bytes.
+    /// Bytes that this connection contributes to `Connections::memory`.
     memory: usize,
 }
 
@@ -42,14 +43,16 @@ pub(super) struct Connections {
     by_id: BTreeMap<u64, Box<Entry>>,
     /// Ids of the connections that may have work, and of some that were closed since.
     ready: VecDeque<u64>,
-    /// Ids of the connections whose output is full, and when they are served again.
+    /// Ids of the connections whose output buffer is full, and the time at which they are all
+    /// served again.
     stalled: (BTreeSet<u64>, Instant),
-    /// Whether a connection has a [`Usage`] that the sentinel's listing lacks.
+    /// Whether a connection has a [`Usage`] that is missing from the list of client hosts that this
+    /// front end publishes to the other front ends.
     has_unlisted: bool,
     /// Closed connections that [`take_closed`](Self::take_closed) has yet to return.
     closed: VecDeque<Connection>,
-    /// The connections, with their users, that [`take_export`](Self::take_export) has yet to
-    /// return.
+    /// Pending `SYNC` requests, as (connection id, user index), that
+    /// [`take_export`](Self::take_export) has not yet returned.
     exports: Vec<(u64, usize)>,
     count_max: usize,
     /// Sum of the memory of all connections in bytes.
@@ -66,8 +69,8 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    /// Creates room for `count_max` connections to a front end that listens on `address`. With a
-    /// certificate they use TLS.
+    /// Creates an empty set of at most `count_max` connections, for a front end that listens on
+    /// `address`. With a `certificate`, the connections use TLS.
     pub(super) fn new(count_max: usize, address: SocketAddr, certificate: Option<Certificate>) -> Self {
         Self {
             by_id: BTreeMap::new(),
@@ -94,7 +97,7 @@ impl Connections {
     /// Adds a connection that starts as `user`, and registers its socket with its id as the token.
     /// If there is a `refusal` or no room, the client gets an error instead.
     ///
-    /// At the limit, a connection that has not authenticated makes room.
+    /// At the connection limit, an unauthenticated connection is closed to make room.
     pub(super) fn admit(
         &mut self,
         mut socket: TcpStream,
@@ -159,13 +162,14 @@ impl Connections {
         Some(result)
     }
 
-    /// Changes all connections.
+    /// Calls `change` on every client connection.
     pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut Connection)) {
         let ids: Vec<_> = self.by_id.keys().copied().collect();
         ids.into_iter().for_each(|id| _ = self.change(id, &mut change));
     }
 
-    /// Queues the connections whose output is full, if that is due.
+    /// Queues the stalled connections, whose output buffer is full, to be served again once their
+    /// timer has expired.
     pub(super) fn wake_stalled(&mut self, now: Instant) {
         if now >= self.stalled.1 {
             let (ids, _) = std::mem::replace(&mut self.stalled, (BTreeSet::new(), now + STALL_TIMEOUT));
@@ -173,7 +177,8 @@ impl Connections {
         }
     }
 
-    /// When [`wake_stalled`](Self::wake_stalled) has something to do.
+    /// Returns when [`wake_stalled`](Self::wake_stalled) must next serve the connections whose
+    /// output buffer is full. It is the far future if there are none.
     pub(super) fn due(&self) -> Instant {
         if self.stalled.0.is_empty() { Instant::FAR_FUTURE } else { self.stalled.1 }
     }
@@ -182,7 +187,9 @@ impl Connections {
         self.has_unlisted
     }
 
-    /// The usage of all connections, for the sentinel's listing.
+    /// Returns each connection's client host, and whether it accesses data or listens for Sentinel
+    /// events. This front end publishes those hosts to the other front ends. Clears the flag
+    /// `has_unlisted`.
     pub(super) fn take_usage(&mut self) -> impl Iterator<Item = Usage> {
         self.has_unlisted = false;
         self.iter().map(Connection::usage)
@@ -208,8 +215,8 @@ impl Connections {
         }
     }
 
-    /// Serves the next connection in the queue. Returns the part that it sends to the cluster, with
-    /// the position of its user.
+    /// Serves the next connection in the queue. If that connection has a part (batch of commands)
+    /// for the cluster, returns the index of its user and the part.
     pub(super) fn serve_next(&mut self, context: &mut Context<'_>) -> Option<(usize, Part)> {
         let id = self.ready.pop_front()?;
         let (served, is_unlisted) = self.update(id, |entry, scratch| {
@@ -232,7 +239,8 @@ impl Connections {
         None
     }
 
-    /// Returns a connection that has sent `SYNC`, and its user. The caller has to answer it.
+    /// Returns the id and the user index of a connection that has sent `SYNC`. The caller must
+    /// answer that command.
     pub(super) fn take_export(&mut self) -> Option<(u64, usize)> {
         self.exports.pop()
     }
@@ -244,8 +252,8 @@ impl Connections {
         }
     }
 
-    /// Returns the connections of a user that may be waiting for a message of the service. The part
-    /// in flight of an `unaffected` connection cannot cause one.
+    /// Returns the ids of the connections of `user` that may be waiting for a message from the
+    /// service. `unaffected` lists the connections whose pending commands cannot cause a message.
     pub(super) fn awaiting_messages(&self, user: usize, unaffected: &BTreeSet<u64>) -> Vec<u64> {
         let awaits = |it: &Connection| (it.is_waiting() && !unaffected.contains(&it.id())) || it.is_subscribed();
         self.iter().filter(|it| it.user() == Some(user) && awaits(it)).map(Connection::id).collect()
@@ -335,8 +343,9 @@ impl Connections {
         Ok(found.into_iter().map(Connection::id).filter(|id| !skips_me || *id != me.id()).collect())
     }
 
-    /// Replaces the values that a server does not know, if `reply` answers `INFO` or `CONFIG GET`
-    /// of the connection `id`, or a transaction with one of them.
+    /// Rewrites a Redis server's reply to `INFO` or `CONFIG GET`, also inside a transaction, with
+    /// the values that only the front end knows. Returns `None` if the reply for connection `id`
+    /// needs no change.
     pub(super) fn amend(&self, id: u64, reply: &[u8], probe: &Probe) -> Option<Vec<u8>> {
         let asker = &self.by_id.get(&id)?.connection;
         let first = asker.first_command()?;

@@ -1,8 +1,8 @@
 //! [`Exports`]: the RDB files for `redis-cli --rdb`.
 //!
 //! A thread takes each [`Export`] with the key of the connection's user, and writes the reply to
-//! `SYNC` into a pipe. The event loop moves bytes from there to the connection while that has room.
-//! So a slow client blocks only the thread, and the file is never in memory.
+//! `SYNC` into a pipe. The event loop moves bytes from the pipe to the connection while its output
+//! buffer has room. So a slow client blocks only the thread, and the file is never in memory.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::OwnedFd;
@@ -18,9 +18,11 @@ use super::connections::Connections;
 use crate::moving::{Directory, Export};
 use crate::resp::write;
 
-/// Maximum number of exports of one user at a time. Each needs a thread, and room in `TMPDIR`.
+/// Maximum number of RDB files that are exported for one Redis user at a time (`redis-cli --rdb`).
+/// Each export needs a thread, and room in `TMPDIR`.
 const EXPORTS_MAX: usize = 2;
-/// Bytes of unsent output at which an export waits.
+/// Bytes of unsent output on a connection at which the transfer of an RDB file to that client
+/// pauses.
 const OUTPUT_MAX: usize = 256 << 10;
 /// Bytes of one read from a pipe.
 const STEP_LEN: usize = 64 << 10;
@@ -31,10 +33,12 @@ const STEPS_MAX: usize = 8;
 struct Running {
     connection: u64,
     user: usize,
-    /// `None` when the connection needs no more bytes.
+    /// The pipe from which the export thread's output is read. `None` once the connection needs no
+    /// more bytes.
     pipe: Option<Receiver>,
     thread: JoinHandle<()>,
-    /// The event loop owns it, because the end of the process would not unwind the thread.
+    /// Temporary directory of the export, removed on drop. The event loop owns it, because the
+    /// export thread would not be unwound when the process exits.
     _directory: Directory,
 }
 
@@ -42,7 +46,8 @@ struct Running {
 pub(super) struct Exports(Vec<Running>);
 
 impl Exports {
-    /// Begins to answer the `SYNC` of a connection. New bytes cause an event with this token.
+    /// Starts a thread that answers the `SYNC` of a connection with an RDB file. New output of the
+    /// thread causes a poll event with `token`.
     pub(super) fn begin(
         &mut self,
         (connection, user): (u64, usize),
@@ -81,8 +86,8 @@ impl Exports {
     }
 }
 
-/// Returns whether more bytes follow. An event of the pipe or the socket then comes when they can
-/// move.
+/// Moves bytes of an export from `pipe` to `connection`. Returns whether more bytes follow. If so,
+/// a poll event of the pipe or the socket signals when to call again.
 fn pass_on(
     pipe: &mut Receiver,
     connection: &mut Connection,

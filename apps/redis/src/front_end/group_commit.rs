@@ -1,48 +1,58 @@
-//! Decides when a link sends the parts that wait.
+//! Decides when a link (a session with the cluster) sends its waiting parts. A part is a batch of
+//! commands from one connection.
 //!
-//! An entry wakes three threads on every node, which costs as much as dozens of commands. So parts
-//! wait for the requests in flight, and briefly for the next commands of the clients that these
-//! answer. Up to [`FEW_PARTS`] connections never wait. Many connections form two groups that take
-//! turns.
+//! A log entry wakes three threads on every node, which costs as much as dozens of commands. So
+//! parts wait for the requests in flight, and then briefly for the next commands of the clients
+//! that were just answered. With up to [`FEW_PARTS`] connections, parts never wait. Many
+//! connections form two groups that alternate.
 //!
-//! Writers do so too if the cluster answers sooner than they all send their next commands. The
-//! clients of one group then work while the cluster works for the other. With a distant cluster or
-//! a slow disk, this would halve the throughput. Reads stay together, so that they can be shared
-//! among the nodes.
+//! Writers also form two groups if the cluster replies faster than they all send their next
+//! commands. The clients of one group then work while the cluster works for the other group. With a
+//! distant cluster or a slow disk, this would halve the throughput. Reads stay together, so that
+//! they can be spread over the nodes.
 
 use std::time::Duration;
 
 use hovercraft::Instant;
 
-/// Longest wait for the request in flight, for each active connection.
+/// Time per active connection for which commands may be held back while a request is in flight.
 const INTERVAL_PER_PART: Duration = Duration::from_micros(80);
-/// Upper bound on each wait, however many connections are active.
+/// Upper bound on the time for which commands are held back, however many connections are active.
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
-/// Time that clients get for each next command. One thread of a client may serve many connections.
+/// Time that the front end allows a client to send its next command after a reply, while it gathers
+/// commands into one request. The times of all answered connections add up, because one client
+/// thread may serve many connections.
 const TURNAROUND: Duration = Duration::from_micros(20);
-/// Time without a command after which a slower group counts as complete.
+/// Time without a new command after which the front end stops waiting for slow clients, and sends
+/// the commands that it has.
 const GAP: Duration = Duration::from_micros(100);
-/// Length of a pause for each command that is expected, and the bounds of their sum.
+/// Time that the front end sleeps per command that it still expects from clients. `PAUSE_MIN` and
+/// `PAUSE_MAX` bound the total.
 const PAUSE_PER_PART: Duration = Duration::from_micros(5);
 const PAUSE_MIN: Duration = Duration::from_micros(25);
 const PAUSE_MAX: Duration = Duration::from_micros(250);
-/// Number of connections up to which running in parallel gains more than sharing an entry.
+/// Number of active connections up to which commands are sent at once. With so few connections,
+/// parallel requests gain more than sharing a log entry.
 const FEW_PARTS: usize = 4;
-/// Number of waiting commands that are worth an entry of their own.
+/// Number of waiting commands that justifies a separate log entry, without waiting for more.
 const ENOUGH_COMMANDS: usize = 64;
-/// Bytes of waiting commands that are worth an entry of their own.
+/// Bytes of waiting commands that justify a separate log entry, without waiting for more.
 const ENOUGH_BYTES: usize = 64 << 10;
-/// Share of the active connections that forms one of two groups. It is less than half, so that a
-/// group does not wait for its last clients.
+/// Percentage of the active connections whose commands are sent to the cluster together, when
+/// connections take turns in two groups. It is less than half, so that a group does not wait for
+/// its slowest clients.
 const GROUP_PERCENT: usize = 45;
-/// Number of parts after which the speeds of clients and cluster are compared.
+/// Number of parts (batches of commands from one connection) per speed measurement. Each
+/// measurement compares the clients' speed with the cluster's, to decide whether connections send
+/// all together or in two alternating groups.
 const SAMPLE_PARTS: usize = 256;
 
-/// An amount of work.
+/// The size of a set of parts (batches of commands from one connection each), counted in parts,
+/// commands and bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Load {
     pub(super) parts: usize,
-    /// Number of parts that only read.
+    /// Number of parts (batches of commands) that contain only reads.
     pub(super) reads: usize,
     pub(super) commands: usize,
     pub(super) bytes: usize,
@@ -66,21 +76,22 @@ impl std::ops::SubAssign for Load {
     }
 }
 
-/// Why parts wait, and until when at most.
+/// A decision to hold the waiting commands back, until `until` at the latest.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
     pub(super) until: Instant,
-    /// Time for which clients should not wake the front end, if the parts wait for clients. As with
-    /// the interrupts of a network card, a wake-up for each command would cost more than the
-    /// command.
+    /// Time for which the front end sleeps without being woken by clients. `None` if it waits for
+    /// the cluster rather than for clients. As with the interrupts of a network card, a wake-up for
+    /// each command would cost more than the command.
     pub(super) pause: Option<Duration>,
 }
 
-/// Measurements for the choice between one group and two.
+/// Measurements that decide whether the connections send in one group or in two alternating groups.
 #[derive(Debug, Default)]
 struct Sample {
     parts: usize,
-    /// Time that clients have needed to send these parts.
+    /// Total time that the Redis clients took to send their next commands, summed over the `parts`
+    /// (batches of one connection's commands) in this sample.
     turnaround: Duration,
     /// The shortest time that the cluster has needed for a reply.
     round_trip: Option<Duration>,
@@ -91,14 +102,16 @@ pub(super) struct GroupCommit {
     waiting: Load,
     in_flight: Load,
     last_sent: Option<Instant>,
-    /// Number of answered parts that no new part has followed.
+    /// Number of connections that got their replies and are expected to send their next commands
+    /// soon.
     expected: usize,
-    /// Earliest and latest end of the wait for the `expected` parts. Both are set when the replies
+    /// Earliest and latest time until which a group commit waits for further commands from the
+    /// `expected` connections, which have just been answered. Both times are set once their replies
     /// have been written.
     expected_until: Option<(Instant, Instant)>,
-    /// Whether a part has come in this turn.
+    /// Whether a part (batch of commands) was queued in this iteration of the event loop.
     has_news: bool,
-    /// When the last part or answer came.
+    /// When the last commands of a client, or the last reply of the cluster, arrived.
     last_input: Instant,
     sample: Sample,
     has_two_groups: bool,
@@ -112,7 +125,7 @@ impl GroupCommit {
         self.expected = self.expected.saturating_sub(load.parts);
     }
 
-    /// Notes that a part has left the queue without being sent.
+    /// Notes that a part (batch of commands) of size `load` has left the queue without being sent.
     pub(super) fn withdrawn(&mut self, load: Load) {
         self.waiting -= load;
     }
@@ -140,7 +153,8 @@ impl GroupCommit {
         (self.expected, self.expected_until) = (self.expected + load.parts, None);
     }
 
-    /// Returns whether the parts should go on waiting. Call this at the end of every turn.
+    /// Decides whether to keep holding the waiting commands back; `None` means that they may be
+    /// sent now. Call this at the end of every iteration of the event loop.
     pub(super) fn hold(&mut self, now: Instant) -> Option<Hold> {
         let Self { waiting, in_flight, expected, .. } = *self;
         let span = |each: Duration, parts: usize| (each * parts as u32).min(INTERVAL_MAX);
@@ -172,7 +186,9 @@ impl GroupCommit {
         Some(hold)
     }
 
-    /// Notes that parts have come, and chooses the number of groups when the sample is complete.
+    /// Records how long clients took to send new commands after their replies. Once there are
+    /// enough measurements, decides whether the commands of all connections go to the cluster
+    /// together, or in two alternating groups.
     fn measure(&mut self, now: Instant, active: usize) {
         self.sample.turnaround += now.since(std::mem::replace(&mut self.last_input, now)).min(INTERVAL_MAX);
         if self.sample.parts >= SAMPLE_PARTS {

@@ -6,7 +6,8 @@ use std::fmt::Write as _;
 use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 use crate::resp::read;
 
-/// Counters that every server keeps for about the same events. Times count in microseconds.
+/// `INFO` counters that every Redis server keeps for roughly the same events. The service stores
+/// the CPU times in microseconds.
 const READINGS: [&str; 7] = [
     "expired_keys",
     "lazyfreed_objects",
@@ -17,7 +18,8 @@ const READINGS: [&str; 7] = [
     "used_cpu_user_children",
 ];
 
-/// Other fields that the service supplies.
+/// `INFO` counters that report the replicated service's totals instead of the values of one Redis
+/// server. `READINGS` lists further such counters.
 const TOTALS: [&str; 14] = [
     "evicted_clients",
     "evicted_keys",
@@ -39,7 +41,7 @@ fn is_time(name: &str) -> bool {
     name.starts_with("used_cpu")
 }
 
-/// Returns the counters in a server's reply that the service follows.
+/// Extracts the `READINGS` counters from a Redis server's reply to `INFO`.
 pub(super) fn readings(info: &[u8]) -> Counts {
     let mut readings = Counts::default();
     for name in READINGS {
@@ -54,8 +56,9 @@ pub(super) fn commands(totals: &Counts) -> u64 {
     totals.with_prefix(CALLS).fold(0, |sum, (_, calls)| sum.saturating_add(calls))
 }
 
-/// Replaces fields by the `totals` of the service, or by the values that `own` returns for the
-/// front end. Other counters are left out, because they would fall with the next server.
+/// Rewrites the `INFO` text of a Redis server. Fields get the `totals` of the service, or the front
+/// end's values that `own` returns. Other counters are omitted, because they could decrease when
+/// another server replies.
 pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u64>) -> String {
     let (mut amended, mut section) = (String::new(), "");
     for line in text.lines() {
@@ -83,7 +86,8 @@ pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u6
     amended
 }
 
-/// The lines of a section that has one for each command or kind of error.
+/// Returns the `INFO` lines of the section `Commandstats` (one per command) or `Errorstats` (one
+/// per kind of error). Empty for other sections.
 fn rows(section: &str, totals: &Counts) -> String {
     let command = |name| {
         let [calls, rejected, failed] = [CALLS, REJECTED, FAILED].map(|prefix| totals.get(&format!("{prefix}{name}")));

@@ -22,43 +22,50 @@ use crate::resp::write;
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
 const SESSION_EXPIRY: Duration = Duration::from_secs(4);
-/// Time without any reply after which a link that reaches no leader gives its parts up.
+/// Time without any reply after which a link that reaches no leader gives up on its pending
+/// commands.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The id that [`Job::Collect`] has in place of a connection's.
+/// Placeholder connection id for [`Job::Collect`], which belongs to no connection.
 pub(super) const COLLECT: u64 = u64::MAX;
-/// Time after which a request without a reply has an unknown outcome. A server may be silent for
-/// so long.
+/// Time after which a request without a reply has an unknown outcome. A Redis server may
+/// legitimately be silent for this long.
 const GIVE_UP: Duration = Duration::from_secs(300);
-/// Limit on the commands in flight. The last part may exceed it.
+/// Limit on the number of commands that a link has in flight. The last batch of commands may exceed
+/// it.
 const COMMANDS_MAX: usize = 16_384;
-/// Limit on the bytes in flight. The last part may exceed it.
+/// Limit on the bytes that a link has in flight. The last batch of commands may exceed it.
 const BYTES_MAX: usize = 1 << 20;
-/// Bytes up to which parts share a request.
+/// Maximum size in bytes of a request that combines the commands of several connections.
 const SHARED_LEN_MAX: usize = 32 << 10;
-/// Number of parts that are worth a read of their own. One node executes all parts of a read.
+/// Number of read-only parts (batches of commands) that justifies a separate read request. One node
+/// executes all parts of a read request.
 const READ_PARTS_MIN: usize = 16;
 
 pub(super) const UNKNOWN: &str =
     "ERR the outcome is unknown: a reply of the cluster is missing; read the state before you repeat a write";
 
-/// The parts of a request: the id of each connection, and the number of replies that it expects.
+/// The parts of a request, one per connection, as (connection id, number of expected replies).
 pub(super) type Parts = Vec<(u64, usize)>;
 
-/// Something that a [`Link`] has learned, and that concerns connections.
+/// An outcome or message that a [`Link`] has received from the cluster, and that the front end must
+/// pass to connections.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum News {
-    /// Encoded notices of the service, from a reply or from the messages of one entry.
+    /// Encoded notices (the service's output for a front end), taken from a reply or from the
+    /// messages of one log entry.
     Notices(Bytes),
-    /// The parts had no effect. Each of their commands gets this error as its reply.
+    /// The commands of `parts` were not executed. Each command gets the error `reply`.
     Refused { parts: Parts, reply: Vec<u8> },
-    /// The parts had no effect, and are to be sent again.
+    /// The commands of these connections were not executed, and must be sent again.
     Repeat(Parts),
-    /// The service may not have learnt that these connections have ended or were reset. [`COLLECT`]
-    /// may be among them.
+    /// The service may not have learnt that the connections with these ids have ended or were
+    /// reset. The list may include [`COLLECT`], a placeholder id that belongs to no connection.
     LeavesLost(Vec<u64>),
-    /// The parts may or may not have been executed. Their connections end with this error.
+    /// The commands of `parts` may or may not have been executed. Their connections are closed with
+    /// `error`.
     Unknown { parts: Parts, error: String },
-    /// Messages of the service are missing. The connections that await any end with this error.
+    /// Messages from the service were lost. Every connection that waits for a message is closed
+    /// with `error`.
     MessagesLost { error: String },
 }
 
@@ -67,12 +74,13 @@ pub(super) enum News {
 struct Sent {
     is_write: bool,
     parts: Parts,
-    /// The connections whose part tells the service that they have ended or were reset.
+    /// Ids of the connections that this request reports to the service as closed or reset.
     leaves: Vec<u64>,
     load: Load,
-    /// Estimated bytes of the replies.
+    /// Estimated total size of the replies to the commands in this request, in bytes.
     output_len: usize,
-    /// A long write, and the offset of its next piece.
+    /// For a long write that is sent in pieces: the whole encoded request, and the offset of the
+    /// next piece.
     upload: Option<(Bytes, usize)>,
 }
 
@@ -83,15 +91,19 @@ pub(super) struct Link {
     origin: Origin,
     client: PipelinedClient,
     options: ClientOptions,
-    /// Parts that wait for room; at most one for each connection.
+    /// Parts (batches of commands) that have not been sent yet; at most one per connection.
     waiting: VecDeque<Part>,
     in_flight: BTreeMap<Ticket, Sent>,
-    /// Since when parts have waited without any request ending.
+    /// Since when commands have been pending without any request completing. `None` if the link is
+    /// not stalled.
     stalled_since: Option<Instant>,
     group: GroupCommit,
-    /// Why the last [`flush`](Self::flush) has left the waiting parts unsent.
+    /// The decision of the last [`flush`](Self::flush) to delay the waiting Redis commands, so that
+    /// more of them share one request to the cluster (group commit). `None` if it did not delay
+    /// them.
     hold: Option<Hold>,
-    /// The pieces of an entry's notices so far. `None` if the first one was missed.
+    /// Reassembly buffer for the service's output of one log entry, which may span several
+    /// messages. `None` until a first piece arrives, and so also if that piece was missed.
     pieces: Option<Vec<u8>>,
 }
 
@@ -156,13 +168,14 @@ impl Link {
         self.client.poll_after()
     }
 
-    /// When [`flush`](Self::flush) is due, if it holds parts back for a group commit.
+    /// When [`flush`](Self::flush) must be called again, if it is holding commands back for a group
+    /// commit.
     pub(super) fn held_until(&self) -> Option<Instant> {
         self.hold.map(|hold| hold.until)
     }
 
-    /// Sleeps for at most `timeout`, if parts are held back for the next commands of clients. Only
-    /// the cluster ends that sleep early. Returns whether it has slept.
+    /// Sleeps for at most `timeout`, if the group commit is waiting for further commands from
+    /// clients. Only a packet from the cluster ends the sleep early. Returns whether it has slept.
     pub(super) fn pause(&self, timeout: Duration) -> bool {
         let Some(pause) = self.hold.and_then(|hold| hold.pause) else { return false };
         let limit = libc::timespec { tv_sec: 0, tv_nsec: pause.min(timeout).subsec_nanos() as _ };
@@ -179,11 +192,12 @@ impl Link {
         self.client.last_error() != LastError::NoReply
     }
 
-    /// Gives up all parts if none was answered for [`TIMEOUT`], and no leader is within reach.
-    /// Returns the refusal of the parts that were not sent. The next [`receive`](Self::receive)
-    /// ends the others.
+    /// Gives up on all pending commands if none was answered for [`TIMEOUT`] and no leader is
+    /// reachable. Returns the refusal for the commands that were not sent. The next
+    /// [`receive`](Self::receive) reports the outcome of the commands in flight.
     ///
-    /// If there is a leader, its server only pauses, and parts wait for [`GIVE_UP`].
+    /// If there is a leader, its Redis server is only paused, and commands wait for up to
+    /// [`GIVE_UP`].
     pub(super) fn give_up_if_lost(&mut self, now: Instant) -> Option<News> {
         let is_needed = |part: &Part| !part.job.is_housekeeping();
         if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
@@ -213,36 +227,44 @@ impl Link {
         self.waiting.push_back(part);
     }
 
-    /// Tells the service that a connection has ended, ahead of all waiting parts. With [`COLLECT`]
-    /// it answers a wake-up.
+    /// Tells the service that a connection has closed, ahead of all waiting commands.
+    ///
+    /// If `connection` is the placeholder [`COLLECT`], it instead queues a `Job::Collect`. That job
+    /// answers the service's notice that elements are available for this front end's blocked
+    /// clients.
     pub(super) fn leave(&mut self, connection: u64) {
         let job = if connection == COLLECT { Job::Collect } else { Job::Leave };
         self.queue(Part { connection, mode: Mode::default(), job, output_len: 0 });
         self.waiting.rotate_right(usize::from(connection != COLLECT));
     }
 
-    /// Whether the service may still take an ended connection for a waiter. No later request may
-    /// overtake that news, because it could give an element to the connection.
+    /// Whether a request in flight reports a closed connection that the service may still treat as
+    /// blocked. No later request may overtake that report, because it could hand an element to the
+    /// closed connection.
     fn is_leaving(&self) -> bool {
         self.in_flight.values().flat_map(|sent| &sent.leaves).any(|connection| *connection != COLLECT)
     }
 
-    /// Drops the part of a connection if it has not been sent. Returns whether it has done so.
+    /// Drops the queued commands of a connection, if they have not been sent yet. Returns whether
+    /// it dropped any.
     pub(super) fn withdraw(&mut self, connection: u64) -> bool {
         let at = self.waiting.iter().position(|part| part.connection == connection);
         at.and_then(|at| self.waiting.remove(at)).inspect(|part| self.group.withdrawn(load(part))).is_some()
     }
 
-    /// The connections whose part cannot have caused a message: it is a read, or has not been sent.
+    /// Returns the ids of the connections whose pending commands are reads, or have not been sent
+    /// to the cluster yet. Such commands cannot have made the service push a message to this front
+    /// end.
     pub(super) fn without_messages(&self) -> BTreeSet<u64> {
         let reads = self.in_flight.values().filter(|sent| !sent.is_write).flat_map(|sent| &sent.parts);
         reads.map(|(id, _)| *id).chain(self.waiting.iter().map(|part| part.connection)).collect()
     }
 
-    /// Sends the waiting parts, the oldest first, until the client is held back.
+    /// Sends the waiting parts (batches of commands), oldest first, until the cluster client
+    /// applies backpressure.
     ///
-    /// The others wait here and not in the client. So they can share requests with later parts, and
-    /// be withdrawn. Their connections are not read meanwhile.
+    /// The remaining parts wait here rather than in the client, so that they can share requests
+    /// with later parts, or be withdrawn. Their connections are not read meanwhile.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         self.hold = self.group.hold(now);
         let has_to_wait = || self.client.is_held_back() || self.is_session_in_doubt() || self.is_leaving();
@@ -293,8 +315,9 @@ impl Link {
         self.client.flush()
     }
 
-    /// Whether a keep-alive has yet to show that the session has outlived a pause. For a request
-    /// the client would open another one, which ends all waits and subscriptions.
+    /// Whether the session may have expired during a pause, and no keep-alive has confirmed it yet.
+    /// A request would then make the client open a new session, which ends all blocked commands and
+    /// subscriptions.
     fn is_session_in_doubt(&self) -> bool {
         let soon = self.client.now() + SESSION_EXPIRY / 4;
         self.client.session_until().is_some_and(|until| (until..until + GIVE_UP).contains(&soon))
@@ -356,7 +379,8 @@ impl Link {
         Ok(news)
     }
 
-    /// Translates the outcome of a request for the connections that have parts in it.
+    /// Translates the outcome of a request to the cluster into the result for the Redis connections
+    /// whose commands the request carried.
     fn conclude(&self, Sent { is_write, parts, .. }: Sent, outcome: Outcome) -> News {
         let error = match outcome {
             Outcome::Ok(reply) if reply.starts_with(MAGIC) => return News::Notices(reply.slice(MAGIC.len()..)),
@@ -383,7 +407,9 @@ impl Link {
         News::Refused { parts, reply: write::error(format!("ERR {error}")) }
     }
 
-    /// Returns the request that has ended, or sends its next piece.
+    /// Handles the outcome of a request to the cluster, and returns what was noted about the
+    /// request when it was sent. If the request was a piece of a long write, sends the next piece
+    /// instead and returns `None`.
     fn complete(&mut self, ticket: Ticket, outcome: &Outcome, now: Instant) -> io::Result<Option<Sent>> {
         let mut sent = self.in_flight.remove(&ticket).unwrap_or_default();
         self.stalled_since = None;
@@ -394,7 +420,8 @@ impl Link {
         Ok(Some(sent))
     }
 
-    /// Adds a message. Returns the notices of an entry when they are complete.
+    /// Appends a message from the service to the reassembly buffer. Returns the encoded notices of
+    /// one log entry once their last piece has arrived.
     fn assemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (flags, piece) = message.split_first()?;
         if flags & FIRST != 0 {
@@ -404,7 +431,8 @@ impl Link {
         self.pieces.take_if(|_| flags & LAST != 0)
     }
 
-    /// Panics if a connection has two parts waiting, or the group commit has miscounted the load.
+    /// Panics if a connection has two batches of commands waiting, or if the group commit has
+    /// miscounted the load.
     pub(super) fn check(&self) {
         let mut connections = BTreeSet::new();
         assert!(self.waiting.iter().all(|part| part.job.is_housekeeping() || connections.insert(part.connection)));

@@ -20,7 +20,8 @@ const DENIED: &str = "DENIED this front end acts with the key of its user; to se
 pub(super) struct Listener {
     socket: TcpListener,
     address: SocketAddr,
-    /// Whether only this user and root on this machine are served.
+    /// Whether only local clients are served that run as root or as the same operating system user
+    /// as the front end.
     is_private: bool,
     /// Whether a connection may be waiting. The kernel reports that only once.
     is_readable: bool,
@@ -54,8 +55,8 @@ impl Listener {
         self.address
     }
 
-    /// Identifies this process to the service. Also returns a hash of its machine and its network
-    /// namespace. Without `/proc`, no other process has the same.
+    /// Returns the `Origin` that identifies this process to the service, and a hash of its machine
+    /// and network namespace. Without `/proc`, the hash is unique to this process.
     pub(super) fn origin(&self) -> (Origin, u64) {
         let started = r2p2_udp::wall_time();
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| started.to_string());
@@ -64,8 +65,8 @@ impl Listener {
         (Origin { place: hash(&format!("{machine} {}", self.address)), started }, hash(&machine))
     }
 
-    /// Where clients find this port. If it is open on all addresses, that is the address from which
-    /// packets go to the `nodes`.
+    /// Returns the address at which clients can reach this port, and which clients can. If the port
+    /// listens on all addresses, this is the source address of packets to the `nodes`.
     pub(super) fn reach(&self, nodes: impl Iterator<Item = Address>) -> Reach {
         let ip = self.address.ip().to_canonical();
         let source = |node: Address| {
@@ -103,7 +104,8 @@ impl Listener {
         accepted.ok()
     }
 
-    /// Returns the error for a client that a private front end must not serve.
+    /// Returns the error reply for a new connection that must be refused, or `None` to serve it. A
+    /// private front end serves only connections of its own operating-system user on this machine.
     pub(super) fn refusal(&mut self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
         if !self.is_private || socket.local_addr().is_ok_and(|local| is_own_connection(local, peer)) {
             return None;

@@ -1,22 +1,24 @@
-//! [`Listening`]: the channels and patterns of the sentinel to which one connection listens. They are
-//! not those of the cluster, so they need no user and no majority.
+//! [`Listening`]: the Sentinel channels and patterns to which one connection subscribes. They are
+//! separate from the cluster's channels, so they need neither an authenticated user nor a majority
+//! of nodes.
 
 use crate::resp::{Blob, Command, write};
 
 /// Maximum number of channels and patterns of one connection, and their maximum length in bytes.
 const NAMES_MAX: usize = 64;
 const NAME_LEN_MAX: usize = 64;
-/// First words of the channels of Redis Sentinel, behind their `+` or `-`.
+/// Name prefixes of the channels of Redis Sentinel, without the leading `+` or `-`.
 const EVENTS: [&str; 10] =
     ["switch-master", "sdown", "odown", "slave", "replica", "sentinel", "failover", "reboot", "convert-to", "promoted"];
 
-/// Each name, and whether it is a pattern.
+/// The Sentinel subscriptions of one connection, each as (whether it is a pattern, name).
 #[derive(Debug, Default)]
 pub(super) struct Listening(Vec<(bool, Blob)>);
 
 impl Listening {
-    /// Whether [`execute`](Self::execute) is responsible for the command. If the connection
-    /// `has_only_sentinel`, no name can be one of the cluster.
+    /// Whether [`execute`](Self::execute) handles this command as a Sentinel subscription.
+    /// `has_only_sentinel` means that the connection may use only the sentinel, so no name can
+    /// refer to a channel of the cluster.
     pub(super) fn takes(&self, command: &Command, has_only_sentinel: bool) -> bool {
         fn without_sign(name: &[u8]) -> Option<&[u8]> {
             ["+", "-", "[-+]", "[+-]"].iter().find_map(|sign| name.strip_prefix(sign.as_bytes()))
@@ -67,7 +69,8 @@ impl Listening {
         self.0.iter().any(|(is_pattern, name)| *is_pattern && matches(name, channel.as_bytes()))
     }
 
-    /// The RESP arrays by which the connection gets a message on this channel.
+    /// Encodes a message on `channel` as one RESP array for each matching subscription of the
+    /// connection.
     pub(super) fn messages(&self, channel: &str, message: &str) -> Vec<Vec<u8>> {
         let (channel, message) = (channel.as_bytes(), message.as_bytes());
         let encode = |(is_pattern, name): &(bool, Blob)| match is_pattern {

@@ -64,7 +64,8 @@ use transfers::SOCKETS_MAX;
 use users::Users;
 pub use users::{password, read_password};
 
-/// Maximum number of connections accepted in one turn, so that a flood of them starves no client.
+/// Maximum number of connections accepted in one iteration of the event loop, so that a flood of
+/// connections starves no client.
 const ACCEPTS_MAX: usize = 256;
 
 const LISTENER: Token = Token(usize::MAX);
@@ -76,7 +77,8 @@ const STOP: Token = Token(usize::MAX - 2);
 pub struct Options {
     /// TCP address for clients.
     pub listen: SocketAddr,
-    /// How to reach the cluster, and the key for the front end's own work.
+    /// How the front end reaches the cluster, and the key with which it authenticates the requests
+    /// that it sends on its own behalf.
     pub client: ClientOptions,
     /// Names for `AUTH`, each with the key file for its requests. Without any, the user `default`
     /// acts with the front end's own key.
@@ -88,13 +90,15 @@ pub struct Options {
     pub sentinel_password: Option<PathBuf>,
     /// The name by which clients of Redis Sentinel ask for the master.
     pub master_name: String,
-    /// The host and port that those clients are told. By default, those to which they connect.
+    /// The host and port that Sentinel clients are given as the master's address. By default, the
+    /// address to which they have connected.
     pub announce: Option<(String, u16)>,
     /// The PEM files of a certificate chain and its private key. With them, clients need TLS.
     pub tls: Option<(PathBuf, PathBuf)>,
     /// Whether users with the right of operators may use `DEBUG`.
     pub allows_debugging: bool,
-    /// Whether only this user and root on this machine are served.
+    /// Whether only local clients are served that run as root or as the same operating system user
+    /// as the front end.
     pub is_private: bool,
     /// Bytes of a server's memory above which commands that add data are refused.
     pub memory_max: Option<u64>,
@@ -105,7 +109,7 @@ pub struct Options {
 pub struct FrontEnd {
     poll: Poll,
     clock: Clock,
-    /// When the present turn of the event loop began.
+    /// When the current iteration of the event loop began.
     now: Instant,
     /// Maximum length of a command or a transaction in bytes.
     len_max: usize,
@@ -113,7 +117,8 @@ pub struct FrontEnd {
     connections: Connections,
     exports: Exports,
     users: Users,
-    /// The link of each user, at that user's position in `users`. The last is the probe's.
+    /// One link (session with the cluster) per user, at that user's index in `users`. An additional
+    /// last link serves the probe, which polls the state of the service.
     links: Vec<Link>,
     scripts: Scripts,
     probe: Probe,
@@ -387,7 +392,8 @@ impl FrontEnd {
         }
     }
 
-    /// Ends the part in flight of a connection: `output` answers its first `answered` commands.
+    /// Completes the batch of commands that connection `id` has in flight. `output` has the replies
+    /// to its first `answered` commands.
     fn complete(&mut self, id: u64, answered: usize, output: &[u8]) {
         if id == OWN {
             return self.answer_probe(output);
@@ -404,8 +410,8 @@ impl FrontEnd {
         });
     }
 
-    /// Passes a reply to the probe. If the cluster is lost, closes all connections, so that their
-    /// clients look for another front end.
+    /// Passes a reply to the probe, which polls the state of the service. If the cluster has become
+    /// unreachable, closes all connections, so that their clients look for another front end.
     fn answer_probe(&mut self, reply: &[u8]) {
         let is_cut_off = self.own_link().is_cut_off();
         if self.probe.answered(reply, is_cut_off, self.now) {
@@ -426,14 +432,16 @@ impl FrontEnd {
         self.change(id, |connection| connection.fail(error));
     }
 
-    /// Answers each `SCRIPT KILL` that waits for the part of this connection.
+    /// Answers each `SCRIPT KILL` that waits for the script of connection `id`. `output` is the
+    /// reply with which that script has ended.
     fn end_script(&mut self, id: u64, output: &[u8]) {
         if let Some((killers, reply)) = self.scripts.end(id, output) {
             killers.into_iter().for_each(|killer| self.complete(killer, 1, &reply));
         }
     }
 
-    /// Changes a connection, which is then served in this turn. Returns whether it exists.
+    /// Applies `change` to a connection, and queues it to be served in this iteration of the event
+    /// loop. Returns whether the connection exists.
     fn change(&mut self, id: u64, change: impl FnOnce(&mut Connection)) -> bool {
         let exists = self.connections.change(id, change).is_some();
         self.release_closed();
@@ -453,7 +461,7 @@ impl FrontEnd {
         }
     }
 
-    /// Panics if a part violates one of its invariants.
+    /// Panics if a component of the front end violates one of its invariants.
     fn check(&self) {
         self.connections.check();
         self.users.check();

@@ -1,11 +1,13 @@
-//! [`Probe`]: the front end's own work with the cluster, and what it learns from it.
+//! [`Probe`]: polls the state of the service for the front end, and reports the front end's
+//! statistics.
 //!
-//! The probe works in rounds. A round reads `INFO` from one server, which also brings the
-//! [`Status`] of the service, and shows whether a majority is within reach. If there is news, the
-//! round ends with a [`Report`], whose reply has the counters of the service and the other front ends.
+//! The probe works in rounds. A round reads `INFO` from one Redis server, which also brings the
+//! [`Status`] of the service and shows whether a majority is reachable. If anything has changed,
+//! the round ends with a [`Report`]. The reply to the report has the service's counters and the
+//! list of other front ends.
 //!
-//! A client's `INFO` waits for a whole round. So its counters include all that this front end has
-//! answered before, and are never lower than those that any front end has shown.
+//! A client's `INFO` waits for a whole round. So its counters include all commands that this front
+//! end has answered before, and are never lower than the values that any front end has shown.
 
 use std::time::Duration;
 
@@ -19,11 +21,13 @@ use crate::notice::Status;
 use crate::request::{Job, Mode, OWN, Part};
 use crate::resp::{Command, Pipeline, read, write};
 
-/// Time between two rounds.
+/// Default time between two rounds of the probe. Each round reads `INFO` from one Redis server.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Time between two rounds if there is a memory limit, or news for the other front ends.
+/// Shortened time between two polls of the service's state by this Redis front end. It applies if a
+/// memory limit is set, or if the other front ends need an update.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Least time between two reports for which no client waits.
+/// Minimum time between two statistics reports to the service, unless a client is waiting for a
+/// report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -31,23 +35,26 @@ enum Phase {
     #[default]
     Idle,
     Reading,
-    /// The reading has come, and the round may end with this report.
+    /// The Redis server's reply to `INFO` has arrived. The front end may end this polling round by
+    /// sending this statistics report to the cluster.
     Read(Box<Report>),
     Reporting,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Probe {
-    /// The operator's limit on a server's memory in bytes. A client can only set a lower one.
+    /// The operator's limit on a Redis server's memory, in bytes. A client can only set a lower
+    /// limit.
     memory_max: Option<u64>,
     phase: Phase,
     due: Instant,
-    /// When the last round has ended.
+    /// Time at which the front end's last poll of the service's state has ended.
     ended: Instant,
-    /// When the last report was sent; `None` before the first.
+    /// When this front end last reported its statistics to the service; `None` before the first
+    /// report.
     reported: Option<Instant>,
-    /// The `INFO` commands of clients, with their users: those for the next round, those for the
-    /// present one, and those whose round has ended.
+    /// Clients' `INFO` commands, each with its user index, in three stages: waiting for the next
+    /// round, waiting for the current round, and released.
     askers: [Vec<(usize, Part)>; 3],
     has_result: bool,
     version: Option<String>,
@@ -55,10 +62,11 @@ pub(super) struct Probe {
     refusal: Option<String>,
     used_memory: u64,
     status: Status,
-    /// The number of the node that answers the present reading.
+    /// Number that identifies the node whose Redis server answered the probe's current `INFO`.
     node: u64,
     totals: Counts,
-    /// An earlier time and the number of commands then, and the commands per second since.
+    /// State for the command rate: (time of the last sample, total commands at that time, commands
+    /// per second since the sample before).
     rate: (Instant, u64, u64),
 }
 
@@ -76,27 +84,33 @@ impl Probe {
         }
     }
 
-    /// Makes the next round begin soon.
+    /// Makes the front end's next periodic poll of the service's state begin as soon as the minimum
+    /// interval allows.
     pub(super) fn hurry(&mut self) {
         self.due = self.due.min(self.ended + INTERVAL_MIN);
     }
 
-    /// Whether the next [`ask`](Self::ask) may report the sentinel's listing.
+    /// Whether the next [`ask`](Self::ask) may send this front end's statistics to the service.
+    /// That report also has its listing, which tells the other front ends how clients reach it.
     pub(super) fn may_report(&self) -> bool {
         matches!(self.phase, Phase::Read(_))
     }
 
-    /// Keeps the `INFO` of a client until a whole round has passed.
+    /// Holds back a client's `INFO` command until the probe has completed a whole round, so that
+    /// the counters are current.
     pub(super) fn hold(&mut self, user: usize, part: Part) {
         self.askers[0].push((user, part));
     }
 
-    /// Returns the parts whose round has ended, with their users.
+    /// Takes the clients' `INFO` commands that were held back until a round of polling the cluster
+    /// had refreshed the statistics. Each comes with the index of its Redis user.
     pub(super) fn take_released(&mut self) -> Vec<(usize, Part)> {
         std::mem::take(&mut self.askers[2])
     }
 
-    /// Returns the part to send, if one is due. No other is due until it is answered.
+    /// Returns the next request of the periodic status poll, if one is due: an `INFO` command, or a
+    /// report of this process's statistics to the service. No further request is due until this one
+    /// is answered.
     pub(super) fn ask(&mut self, now: Instant, tally: &mut Tally, sentinel: &Sentinel) -> Option<Part> {
         let job = match std::mem::take(&mut self.phase) {
             Phase::Idle if now >= self.due || !self.askers[0].is_empty() => {
@@ -124,8 +138,9 @@ impl Probe {
         Some(Part { connection: OWN, mode: Mode::default(), job, output_len: 0 })
     }
 
-    /// Takes the reply to the part of [`ask`](Self::ask), which may be an error. `is_cut_off` tells
-    /// whether the link knows why nothing gets through. Returns whether the cluster is newly lost.
+    /// Handles the reply to the request from [`ask`](Self::ask), which may be an error.
+    /// `is_cut_off` says that the link reaches no leader or that its key is refused. Returns
+    /// whether the cluster has just become unreachable.
     pub(super) fn answered(&mut self, reply: &[u8], is_cut_off: bool, now: Instant) -> bool {
         let is_reading = matches!(self.phase, Phase::Reading);
         if let Some(version) = read::field(reply, "redis_version").filter(|_| is_reading) {
@@ -163,7 +178,8 @@ impl Probe {
         self.due = now + if self.memory_max().is_some() && self.refusal.is_none() { INTERVAL_MIN } else { INTERVAL };
     }
 
-    /// Adopts the state of the service.
+    /// Records the `status` that the replicated service has reported, unless the known one has a
+    /// higher log index. `is_own` says that it answers the front end's own poll.
     pub(super) fn note_status(&mut self, status: Status, is_own: bool) {
         // The reply to a client's `CONFIG SET` can overtake a reading, and the reverse. A cluster
         // that has started again has lower indices, so the second such reading counts.
@@ -189,7 +205,8 @@ impl Probe {
         self.totals = totals;
     }
 
-    /// Whether the first round has ended, so that new connections can be served or refused.
+    /// Whether the front end's first poll of the service's state has ended, so that new connections
+    /// can be served or refused.
     pub(super) fn has_result(&self) -> bool {
         self.has_result
     }
@@ -199,7 +216,8 @@ impl Probe {
         self.version.as_deref()
     }
 
-    /// The error for commands, while the cluster is out of reach.
+    /// The error with which the front end answers Redis commands while it cannot reach the cluster;
+    /// `None` otherwise.
     pub(super) fn refusal(&self) -> Option<&str> {
         self.refusal.as_deref()
     }
@@ -208,7 +226,8 @@ impl Probe {
         self.status
     }
 
-    /// The counters of the service at the last report.
+    /// The replicated service's `INFO` counters, as it returned them in reply to this front end's
+    /// last statistics report.
     pub(super) fn totals(&self) -> &Counts {
         &self.totals
     }
@@ -223,12 +242,14 @@ impl Probe {
         self.memory_max.into_iter().chain(Some(self.status.memory_max).filter(|bytes| *bytes > 0)).min()
     }
 
-    /// Whether the server that answered last used more memory than the limit.
+    /// Whether the Redis server that answered the latest status poll used more memory than its
+    /// limit.
     pub(super) fn is_out_of_memory(&self) -> bool {
         self.memory_max().is_some_and(|limit| self.used_memory > limit)
     }
 
-    /// Panics if a client's `INFO` belongs to a round although none is under way.
+    /// Checks an invariant: panics if a client's `INFO` command waits for the current poll of the
+    /// service although no poll is in progress.
     pub(super) fn check(&self) {
         assert!(!matches!(self.phase, Phase::Idle) || self.askers[1].is_empty());
     }

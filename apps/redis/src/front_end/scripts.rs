@@ -1,8 +1,8 @@
-//! Scripts in flight, for `BUSY` and `SCRIPT KILL`.
+//! Tracks the scripts in flight, for `BUSY` and `SCRIPT KILL`.
 //!
-//! No client can stop a script, because the replicas would stop at different points. They kill it
-//! themselves after a fixed amount of work. `SCRIPT KILL` waits for the end, and reports how it
-//! came.
+//! No client can stop a script, because the replicas would stop at different points. Instead, the
+//! replicas kill a script after a fixed amount of work. `SCRIPT KILL` waits for the script to end,
+//! and reports whether it was killed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +18,8 @@ const KILLED: &[u8] = b"Script killed by user";
 
 #[derive(Debug, Default)]
 pub(super) struct Scripts {
-    /// Time after which other commands get `BUSY`. By default they wait, as during a failover.
+    /// Running time of a script after which other commands get `BUSY`. With `None`, the default,
+    /// they wait as they do during a failover.
     threshold: Option<Duration>,
     by_connection: BTreeMap<u64, Script>,
 }
@@ -70,15 +71,16 @@ impl Scripts {
         oldest.map(|script| script.killers.push(killer)).ok_or(NOT_BUSY)
     }
 
-    /// Notes that the part of a connection has ended with this output. If it had a script, returns
-    /// the connections that wait for its end, and their reply.
+    /// Notes that the commands in flight of `connection` have ended with `output`. If other
+    /// connections wait to kill a script among those commands, returns their ids and their reply.
     pub(super) fn end(&mut self, connection: u64, output: &[u8]) -> Option<(Vec<u64>, Vec<u8>)> {
         let killers = self.by_connection.remove(&connection).filter(|script| !script.killers.is_empty())?.killers;
         let was_killed = output.windows(KILLED.len()).any(|text| text == KILLED);
         Some((killers, if was_killed { write::OK.into() } else { write::error(NOT_BUSY) }))
     }
 
-    /// Panics if a connection waits for two things at once: for two scripts, or also for its own.
+    /// Panics if a connection waits for two scripts at once, counting a script that it has sent
+    /// itself.
     pub(super) fn check(&self) {
         let mut waiting: BTreeSet<_> = self.by_connection.keys().collect();
         assert!(self.by_connection.values().flat_map(|script| &script.killers).all(|killer| waiting.insert(killer)));

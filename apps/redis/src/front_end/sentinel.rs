@@ -1,15 +1,15 @@
-//! [`Sentinel`]: the replies by which client libraries find a front end that works.
+//! [`Sentinel`]: emulates Redis Sentinel, so that client libraries find a working front end.
 //!
-//! Every front end accepts writes. So each one names itself as the master while it reaches the
-//! cluster, and nothing otherwise. A client then asks the next address in its list, at once and without
-//! waiting for the cluster to notice a death.
+//! Every front end accepts writes. So each front end names itself as the master while it reaches
+//! the cluster, and names no master otherwise. A client then tries the next address in its list at
+//! once, without waiting for the cluster to detect a failure.
 //!
 //! Front ends with the same key exchange their [`Listing`]s through the log, and list each other as
 //! sentinels. A listing also says which hosts use that front end, which decides two things:
 //!
-//! - A client that asks again on one connection is told the front end that its host already uses.
+//! - A client that asks again on one connection is given the front end that its host already uses.
 //!   Redisson asks a random sentinel every second, and would otherwise move each time.
-//! - When a front end has gone, `+switch-master` goes only to the clients that may have used it.
+//! - When a front end disappears, `+switch-master` goes only to the clients that may have used it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -30,10 +30,12 @@ type Address = [String; 2];
 #[derive(Debug)]
 pub(super) struct Sentinel {
     own: Listing,
-    /// The host and port that clients are told. By default, those to which they have connected.
+    /// The host and port that clients are given for this front end. With `None`, they get the
+    /// address to which they have connected.
     announced: Option<(String, u16)>,
     peers: Vec<Listing>,
-    /// The log index of the last change that `peers` contain. `None` while the cluster lacks `own`.
+    /// Log index of the last change to the list of front ends that `peers` reflects. `None` while
+    /// the cluster does not have this front end's current entry in that list, `own`.
     listed_at: Option<u64>,
 }
 
@@ -44,7 +46,7 @@ pub(super) struct Client {
     pub(super) at: SocketAddr,
     pub(super) host: Host,
     pub(super) resp3: bool,
-    /// Whether it has asked for the address of the master before.
+    /// Whether the client has already asked for the master's address on this connection.
     pub(super) has_asked: bool,
 }
 
@@ -53,7 +55,8 @@ pub(super) struct Client {
 pub(super) struct Cluster {
     /// Whether the front end reaches a majority of the nodes.
     pub(super) is_serving: bool,
-    /// Number of nodes, which take the place of sentinels in a quorum.
+    /// Number of nodes in the cluster. The quorum that is reported to clients counts nodes instead
+    /// of sentinels.
     pub(super) nodes: usize,
 }
 
@@ -61,13 +64,15 @@ pub(super) struct Cluster {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Usage {
     pub(super) host: Host,
-    /// Whether it belongs into [`Listing::users`].
+    /// Whether the connection reads or writes Redis data, as opposed to only using Sentinel
+    /// commands. Its client's host then belongs in [`Listing::users`].
     pub(super) is_user: bool,
-    /// Whether it belongs into [`Listing::listeners`].
+    /// Whether the connection has asked for the master and subscribes to Sentinel events, so that
+    /// its host belongs in [`Listing::listeners`].
     pub(super) is_listener: bool,
 }
 
-/// The other front ends that have come or gone.
+/// The other front ends that have appeared or disappeared.
 #[derive(Debug)]
 pub(super) struct Changes {
     came: Vec<Listing>,
@@ -81,21 +86,25 @@ impl Changes {
 }
 
 impl Sentinel {
-    /// Creates the sentinel of a front end that listens on `port` of a machine.
+    /// Creates the Redis Sentinel emulation for a front end (the proxy to which Redis clients
+    /// connect) that listens on `port` of `machine`.
     pub(super) fn new(master: String, announced: Option<(String, u16)>, machine: u64, port: u16) -> Self {
         let port = announced.as_ref().map_or(port, |(_, port)| *port);
         let own = Listing { master, machine, port, ..Listing::default() };
         Self { own, announced, peers: Vec::new(), listed_at: None }
     }
 
-    /// The host of a client with this address. Each machine has a loopback network of its own.
+    /// Returns the hash that identifies the host of a client at `ip`. A loopback address stands for
+    /// this machine, because every machine has its own loopback network.
     pub(super) fn host(&self, ip: IpAddr) -> Host {
         let name =
             if ip.to_canonical().is_loopback() { self.own.machine.to_string() } else { ip.to_canonical().to_string() };
         digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
     }
 
-    /// Renews the listing of this front end. `reach` counts unless it announces an address.
+    /// Rebuilds the listing (address and client hosts) that this front end publishes to the other
+    /// front ends. `reach` says where clients can reach it, and is ignored if an announced address
+    /// is configured.
     pub(super) fn refresh(&mut self, reach: Reach, connections: impl Iterator<Item = Usage>) {
         let reach = self.announced.as_ref().map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
         let mut own = Listing { reach, users: BTreeSet::new(), listeners: BTreeSet::new(), ..self.own.clone() };
@@ -112,18 +121,23 @@ impl Sentinel {
         &self.own
     }
 
-    /// Whether the listing already covers a connection.
+    /// Whether the client hosts that this front end publishes to other front ends already include
+    /// the connection's host. Checks `users` if the connection uses the data, and `listeners` if it
+    /// subscribes to changes of the master.
     pub(super) fn covers(&self, Usage { host, is_user, is_listener }: Usage) -> bool {
         (!is_user || may_contain(&self.own.users, host)) && (!is_listener || may_contain(&self.own.listeners, host))
     }
 
-    /// Whether the cluster has this listing, and this sentinel those that changed last at that log index.
+    /// Whether this front end and the cluster agree on the list of front ends from which Sentinel
+    /// queries are answered. The cluster must have this front end's current entry, and this front
+    /// end the list as of its last change, at log index `changed_at`.
     pub(super) fn is_current(&self, changed_at: u64) -> bool {
         self.listed_at == Some(changed_at)
     }
 
-    /// Takes the reply to a report with this listing. A front end that has started again at its
-    /// address has neither gone nor come.
+    /// Replaces the list of the other front ends (the proxies to which Redis clients connect) with
+    /// `peers`, as received from the service. Returns which front ends have appeared or
+    /// disappeared. One that has restarted at the same address counts as neither.
     pub(super) fn adopt(&mut self, peers: Vec<Listing>, changed_at: u64) -> Changes {
         let lacking_in = |all: &[Listing], other: &[Listing]| {
             let is_in_other = |one: &Listing| other.iter().any(|it| (&it.reach, it.port) == (&one.reach, one.port));
@@ -134,10 +148,11 @@ impl Sentinel {
         changes
     }
 
-    /// Returns the channels and messages for a client that listens. `by_pattern` says that it hears
-    /// [`SWITCH`] through a pattern.
+    /// Returns the Sentinel events for a subscribed client, as (channel, message). `by_pattern`
+    /// says that the client subscribes to [`SWITCH`] through a pattern.
     ///
-    /// Libraries listen on other connections than those for data, so the host has to stand for them.
+    /// Libraries use separate connections for events and for data. So the client's host is used to
+    /// tell which front end the client has used.
     pub(super) fn events(&self, changes: &Changes, client: Client, by_pattern: bool) -> Vec<(&'static str, String)> {
         let (name, master) = (&self.own.master, self.usual_master(client).join(" "));
         let has_other = self.peers.iter().chain([&self.own]).any(|it| it.users.contains(&client.host));
@@ -184,7 +199,8 @@ impl Sentinel {
         others.split_off(1)
     }
 
-    /// The front end that the host of a client uses, or else this one.
+    /// Returns the address of the front end that the client's host already uses, or else the
+    /// address of this front end.
     fn usual_master(&self, client: Client) -> Address {
         let is_used = |it: &&Listing| it.users.contains(&client.host) && !self.own.users.contains(&client.host);
         let used = self.peers.iter().filter(is_used).find_map(|peer| self.address_of(peer, client));
@@ -226,7 +242,8 @@ impl Sentinel {
         })
     }
 
-    /// Number of other sentinels. A sentinel also counts the dead, and clients may insist on that number.
+    /// Number of other sentinels to report: at least the number of nodes minus one. A real sentinel
+    /// also counts dead sentinels, and clients may insist on that number.
     fn other_count(&self, client: Client, cluster: Cluster) -> usize {
         self.others(client).len().max(cluster.nodes.saturating_sub(1))
     }
@@ -280,7 +297,7 @@ fn may_contain(hosts: &BTreeSet<Host>, host: Host) -> bool {
     hosts.len() == HOSTS_MAX || hosts.contains(&host)
 }
 
-/// Forty hexadecimal digits that depend on an address.
+/// Returns the run id for an address: a hash of the address as 40 hexadecimal digits.
 fn id(address: &Address) -> String {
     let id = digest_of(&DigestKey::default(), [0; 3], address.join(":").as_bytes()).0;
     format!("{id:040x}")

@@ -19,7 +19,7 @@ pub(super) const KEPT_MAX: usize = 2048;
 pub(super) enum Transferred<'a> {
     /// These bytes were read. `is_short` if they did not fill the buffer.
     Read { bytes: &'a [u8], is_short: bool },
-    /// So many bytes of the output were written.
+    /// This number of output bytes was written.
     Written(usize),
 }
 
@@ -27,14 +27,15 @@ pub(super) enum Transferred<'a> {
 pub(super) struct Stream {
     socket: TcpStream,
     tls: Option<Session>,
-    /// Whether the session of TLS has ended, so that no further input counts.
+    /// Whether the TLS session has ended, so that further input is ignored.
     has_tls_ended: bool,
     input: BytesMut,
     /// The bytes for the socket. With TLS they are already encrypted.
     output: BytesMut,
     /// Bytes of input and of output since [`take_traffic`](Self::take_traffic).
     traffic: [usize; 2],
-    /// The value of [`progress`](Self::progress).
+    /// A byte counter that grows whenever the socket accepts only part of the buffered output. It
+    /// shows whether a slow client is still reading; see [`progress`](Self::progress).
     sent: u64,
     /// Whether `input` has exceeded [`KEPT_MAX`]. Its capacity cannot tell, because that omits the
     /// bytes that were consumed.
@@ -132,12 +133,13 @@ impl Stream {
         &mut self.input
     }
 
-    /// The bytes that the socket has yet to take.
+    /// The output bytes that have not yet been written to the socket.
     pub(super) fn output(&self) -> &[u8] {
         &self.output
     }
 
-    /// A number that grows whenever the socket takes a part of the output, and leaves a rest.
+    /// A byte counter that grows whenever the socket accepts only part of the buffered output. It
+    /// shows whether a slow client is still reading.
     pub(super) fn progress(&self) -> u64 {
         self.sent
     }
@@ -170,7 +172,7 @@ impl Stream {
         self.input.capacity() + self.output.capacity()
     }
 
-    /// Frees the memory of long commands that have left the input.
+    /// Shrinks the input buffer after long commands have been consumed from it.
     pub(super) fn shrink_input(&mut self) {
         if std::mem::replace(&mut self.is_input_large, self.input.len() > KEPT_MAX) {
             self.input = BytesMut::from(&self.input[..]);

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 
-/// A command that has got its reply.
+/// A command that has been answered, recorded for the statistics.
 #[derive(Debug)]
 pub(super) struct Answered {
-    /// Its name; empty if it is unknown.
+    /// Name of the command; empty if the command is unknown.
     pub(super) name: &'static str,
     /// The first word of the reply, if that is an error.
     pub(super) error: Option<String>,
@@ -17,7 +17,8 @@ pub(super) struct Answered {
 
 #[derive(Debug, Default)]
 pub(super) struct Tally {
-    /// These change with every command, so they need no allocated name.
+    /// Number of calls per command name. These counts change with every command, so they use static
+    /// names to avoid allocations.
     calls: BTreeMap<&'static str, u64>,
     traffic: [usize; 2],
     others: Counts,

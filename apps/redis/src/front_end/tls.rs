@@ -22,7 +22,7 @@ mod implementation {
             hovercraft::tls::Tls::load(chain, key, &[]).map(Self).map_err(io::Error::other)
         }
 
-        /// Begins a session with the present certificate.
+        /// Begins the server side of a TLS session with the current certificate.
         pub(in crate::front_end) fn accept(&mut self) -> io::Result<Session> {
             let mut connection = ServerConnection::new(self.0.present().config()).map_err(io::Error::other)?;
             // The stream limits its output, which each call takes out of the session.
@@ -35,8 +35,9 @@ mod implementation {
     pub(in crate::front_end) struct Session(Box<ServerConnection>);
 
     impl Session {
-        /// Decrypts bytes of the socket into `input`. The session's own answers go to `output`.
-        /// Returns false if the client has ended the session or has broken the protocol.
+        /// Decrypts `bytes` from the socket into `input`. TLS protocol messages for the client go
+        /// to `output`. Returns false if the client has ended the session or has violated the
+        /// protocol.
         pub(in crate::front_end) fn open(
             &mut self,
             mut bytes: &[u8],
@@ -65,7 +66,8 @@ mod implementation {
             self.drain(output);
         }
 
-        /// Appends the record that tells the client that no reply was cut off.
+        /// Appends the TLS `close_notify` alert, which tells the client that no reply was
+        /// truncated.
         pub(in crate::front_end) fn end(&mut self, output: &mut BytesMut) {
             self.0.send_close_notify();
             self.drain(output);
@@ -77,7 +79,7 @@ mod implementation {
     }
 }
 
-/// Without the feature, neither type has a value.
+/// Stubs for builds without the feature `tls`. `Certificate` and `Session` are uninhabited.
 #[cfg(not(feature = "tls"))]
 mod implementation {
     use std::io;

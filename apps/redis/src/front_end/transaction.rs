@@ -1,4 +1,5 @@
-//! [`Transaction`]: the state of `WATCH` and `MULTI`. `EXEC` sends all of it as one part.
+//! [`Transaction`]: the state of `WATCH` and `MULTI`. `EXEC` sends the whole transaction to the
+//! cluster as one job.
 
 use crate::request::{Job, Watched};
 use crate::resp::{Blob, Command};
@@ -38,7 +39,7 @@ impl Transaction {
         Ok(None)
     }
 
-    /// Adds a command behind `MULTI`. An error also makes `EXEC` abort.
+    /// Queues a command that follows `MULTI`. An error also makes `EXEC` abort.
     pub(super) fn enqueue(&mut self, command: &Command, len_max: usize) -> Result<(), String> {
         let reserved = if command.is_transactional() {
             self.reserve(command.bytes.len() + 4, len_max)
@@ -59,17 +60,17 @@ impl Transaction {
         Ok(())
     }
 
-    /// Makes `EXEC` abort, if `MULTI` has come.
+    /// Makes the next `EXEC` abort. Does nothing outside of `MULTI`.
     pub(super) fn fail(&mut self) {
         self.has_failed = self.is_open();
     }
 
-    /// Adds a key as the cluster has found it for `WATCH`.
+    /// Adds a watched key, with the state that the cluster reported for it in the reply to `WATCH`.
     pub(super) fn watch(&mut self, key: Watched) {
         self.watched.push(key);
     }
 
-    /// Whether `MULTI` has come, and no `EXEC` or `DISCARD` has ended it.
+    /// Whether the connection is between `MULTI` and `EXEC` or `DISCARD`.
     pub(super) fn is_open(&self) -> bool {
         self.commands.is_some()
     }
@@ -89,7 +90,8 @@ impl Transaction {
         self.len
     }
 
-    /// Panics if the transaction has failed without `MULTI`, or is longer than it has reserved.
+    /// Checks the invariants. Panics if the transaction is marked as failed outside `MULTI`, or if
+    /// its queued commands exceed its recorded length in bytes.
     pub(super) fn check(&self) {
         assert!(self.is_open() || !self.has_failed);
         assert!(self.commands().iter().map(|command| command.bytes.len()).sum::<usize>() <= self.len);

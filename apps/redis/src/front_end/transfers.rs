@@ -1,19 +1,20 @@
-//! Reads and writes many sockets with one system call. Entering the kernel costs a third of a short
-//! read.
+//! Reads and writes many sockets with one system call. Entering the kernel accounts for a third of
+//! the cost of a short read.
 //!
-//! On a non-blocking socket, `io_submit` completes at once. Unlike `io_uring`, containers permit
-//! it. This is only a shortcut: a connection that is served later repeats whatever has failed or
-//! was left out.
+//! On a non-blocking socket, `io_submit` completes at once. Unlike `io_uring`, it is permitted in
+//! containers. This is only an optimization: when a connection is served later, it retries any read
+//! or write that failed or was skipped.
 
 use std::io::{Error, ErrorKind};
 
 use super::stream::{KEPT_MAX, Stream, Transferred};
 
-/// Bounds on the number of sockets in one call. Fewer are not worth the second call for the
-/// results.
+/// Minimum number of sockets in one `io_submit`; `SOCKETS_MAX` is the maximum. Fewer sockets do not
+/// justify the second system call, which fetches the results.
 const SOCKETS_MIN: usize = 6;
 pub(super) const SOCKETS_MAX: usize = 64;
-/// Bytes of one read. With a power of two, all would compete for the same cache lines.
+/// Size in bytes of the read buffer for one socket. It is not a power of two, so that the buffers
+/// do not compete for the same cache lines.
 const SLOT_LEN: usize = (16 << 10) + 64;
 
 const READ: u16 = 0;
@@ -47,13 +48,14 @@ struct Completion {
 pub(super) struct Transfers {
     context: libc::c_ulong,
     slots: Vec<u8>,
-    /// The connection and the operation for each slot in use.
+    /// The connection id and the read or write operation for each slot in use.
     operations: Vec<(u64, Operation)>,
     completions: Vec<Completion>,
 }
 
 impl Transfers {
-    /// Returns `None` if the system does not offer the calls.
+    /// Sets up a Linux AIO context. Returns `None` if the system does not offer the AIO system
+    /// calls.
     pub(super) fn new() -> Option<Self> {
         let mut context: libc::c_ulong = 0;
         // SAFETY: the call writes only this number.
@@ -71,9 +73,9 @@ impl Transfers {
         )
     }
 
-    /// Sends the output of the first [`SOCKETS_MAX`] of these distinct streams, or reads their next
-    /// commands. Each comes with the id of its connection, and with whether that has executed all
-    /// commands so far. The caller has to pass the [`results`](Self::results) to the streams.
+    /// Writes the output, or reads the next commands, of the first [`SOCKETS_MAX`] streams, which
+    /// must be distinct. Each item is (connection id, stream, whether the connection has executed
+    /// all its commands). The caller must pass the [`results`](Self::results) to the streams.
     pub(super) fn run<'a>(&mut self, streams: impl Iterator<Item = (u64, &'a Stream, bool)>) {
         self.operations.clear();
         self.completions.clear();

@@ -10,7 +10,7 @@ use hovercraft_runtime::keys::{KeySource, KeyWatch};
 use hovercraft_runtime::trusted;
 use r2p2_seal::{Secret, is_equal};
 
-/// Least time between two looks at the file of a password.
+/// Minimum time between two checks for changes in the file that a password comes from.
 const KEY_LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Returns the password for `AUTH` that belongs to a key file. It reveals nothing about the key.
@@ -24,7 +24,7 @@ pub fn password(key_file: &Path) -> io::Result<String> {
     Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// A password, which follows the file that it comes from.
+/// A password that is reloaded when its source file changes.
 #[derive(Debug)]
 struct Password {
     text: String,
@@ -89,18 +89,19 @@ pub fn read_password(file: &Path) -> io::Result<String> {
 #[derive(Debug)]
 struct User {
     name: String,
-    /// `None` if the user acts with the front end's own key.
+    /// File with the key that authenticates this user's commands to the cluster. `None` if the user
+    /// acts with the front end's own key.
     key_file: Option<PathBuf>,
     password: Option<Password>,
 }
 
-/// The users of a front end. Other parts refer to a user by its position.
+/// The users of a front end. Other components refer to a user by its index.
 ///
 /// Either each user has a password, or the only user is `default` and needs none.
 #[derive(Debug)]
 pub(super) struct Users {
     users: Vec<User>,
-    /// The password that permits only the questions to a sentinel. Without one, anyone may ask.
+    /// The password that permits only Sentinel queries. With `None`, anyone may send these queries.
     sentinel: Option<Password>,
 }
 
@@ -167,7 +168,7 @@ impl Users {
         passwords.flatten().for_each(|password| password.follow(now));
     }
 
-    /// Panics if a user without a password stands beside another user.
+    /// Panics if there are several users and any of them has no password.
     pub(super) fn check(&self) {
         assert!(self.users.len() == 1 || self.users.iter().all(|user| user.password.is_some()));
     }

@@ -1,7 +1,8 @@
 //! [`Export`]: the data of a cluster as an RDB file.
 //!
-//! The RDB files of replicas differ, so all bytes must come from one node. An export therefore is a
-//! backup, from which it takes the RDB file. The nodes demand the operator's right for that.
+//! The RDB files of replicas differ, so all bytes must come from one node. An export therefore
+//! takes a backup, and extracts the RDB file from it. The nodes require the operator's right for a
+//! backup.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -80,7 +81,7 @@ impl Read for Export {
 /// The bytes that the service has written into a snapshot. `hovercraft_core::applier::Frozen`
 /// defines the format around them: a head, sections, and blocks.
 struct ServicePart<R> {
-    /// The snapshot, limited to the rest of the present block.
+    /// Reader of the snapshot, limited to the rest of the current block.
     block: io::Take<R>,
     has_ended: bool,
 }

@@ -1,15 +1,16 @@
-//! [`Follower`]: a replica of a running Redis, whose data is the cluster.
+//! [`Follower`]: acts as a replica of a running Redis (the source), and stores the data in the
+//! cluster.
 //!
-//! The follower passes the replication stream on without parsing it. It acknowledges bytes to the
-//! source only when the cluster has executed them. The cluster keeps the position, so any later
-//! importer can continue from there.
+//! The follower forwards the replication stream without parsing it. It acknowledges bytes to the
+//! source only when the cluster has executed them. The cluster stores the stream position, so any
+//! later importer can continue from there.
 //!
 //! A second connection samples the time and the offset of the source. The samples give the lag, and
-//! they advance the clock of the copy.
+//! they advance the clock of the cluster's copy.
 //!
-//! After a failover, the old master does not know that it lacks writes. So an importer finishes only
-//! if none of the source's replicas has become a master. It also never replaces its copy by the data
-//! of another history, such as that of a master that has started again empty.
+//! After a failover, the old master does not know that it lacks writes. So an importer finishes
+//! only if none of the source's replicas has become a master. It also never replaces its copy with
+//! data of another replication id, such as that of a master that has restarted empty.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,9 +22,10 @@ use super::source::{Connection, Source, TICK};
 use super::step::{Position, Step};
 use crate::resp::{Blob, write};
 
-/// Time between two attempts to continue.
+/// Time between two attempts to resume after the source or the cluster became unavailable.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Maximum number of samples that the cluster has not reached. A further one replaces the newest.
+/// Maximum number of sampled replication offsets of the source Redis that the cluster's copy has
+/// not reached yet. At the limit, a new sample replaces the newest sample.
 const SAMPLES_MAX: usize = 4096;
 /// Maximum number of the source's replicas that are remembered.
 const REPLICAS_MAX: usize = 64;
@@ -37,7 +39,7 @@ pub(super) struct Follower<'a> {
     /// Whether source and cluster have both answered. Before that, a failure is not retried,
     /// because an address may be wrong.
     has_begun: bool,
-    /// Whether the user has asked for the end.
+    /// Whether the user has asked to finish the import.
     is_finishing: bool,
     /// Addresses of all replicas that the source has had.
     replicas: BTreeSet<String>,
@@ -48,7 +50,8 @@ impl<'a> Follower<'a> {
         Self { importer, source, observer, has_begun: false, is_finishing: false, replicas: BTreeSet::new() }
     }
 
-    /// Follows until an interrupt. Returns when the cluster has all that the source had then.
+    /// Follows the source until the user interrupts. Returns once the cluster has all writes that
+    /// the source had at the interrupt.
     pub(super) fn run(mut self) -> Result<(), Error> {
         loop {
             match self.synchronize().and_then(|(link, position)| self.stream(link, position)) {
@@ -65,7 +68,9 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// The first interrupt finishes a copy. Any other ends the importer at once.
+    /// Handles a pending interrupt from the user. The first interrupt starts to finish the import,
+    /// if the cluster has a copy of the source. Any other interrupt fails with
+    /// `Error::Interrupted`.
     fn note_interrupt(&mut self) -> Result<(), Error> {
         if self.observer.take_interrupt()
             && (!self.importer.has_copy() || std::mem::replace(&mut self.is_finishing, true))
@@ -80,7 +85,8 @@ impl<'a> Follower<'a> {
         self.note_interrupt()
     }
 
-    /// Returns the end of the source's stream, and notes its replicas.
+    /// Returns the current end position of the source's replication stream, and records the
+    /// addresses of the source's replicas.
     fn sample(&mut self, connection: &mut Connection) -> Result<Position, Error> {
         let sample = connection.sample(&mut || self.idle())?;
         let new: Vec<_> = connection.replicas().difference(&self.replicas).cloned().collect();
@@ -88,7 +94,7 @@ impl<'a> Follower<'a> {
         Ok(sample)
     }
 
-    /// Fails if a former replica of the source has become a master. One that is out of reach counts
+    /// Fails if a former replica of the source has become a master. An unreachable replica counts
     /// as dead.
     fn expect_no_failover(&mut self, present: &BTreeSet<String>) -> Result<(), Error> {
         for address in &self.replicas - present {
@@ -108,7 +114,9 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Returns a connection on which the stream follows, and the position of the cluster in it.
+    /// Performs the `PSYNC` handshake with the source, and imports its RDB file if necessary.
+    /// Returns the connection that carries the replication stream, and the cluster's position in
+    /// that stream.
     fn synchronize(&mut self) -> Result<(Connection, Position), Error> {
         let mut link = Connection::open(self.source, &mut || self.idle())?;
         let before = self.sample(&mut link)?;
@@ -167,7 +175,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Passes the stream to the cluster, until that has reached a sample from after an interrupt.
+    /// Forwards the source's replication stream to the cluster. After an interrupt from the user,
+    /// samples the source's offset and returns once the cluster has reached it.
     fn stream(&mut self, mut link: Connection, mut position: Position) -> Result<(), Error> {
         let mut probe = Connection::open(self.source, &mut || self.idle())?;
         // The samples that the cluster has not reached, each with the time at which it was taken.

@@ -20,49 +20,51 @@ use crate::resp::Blob;
 
 /// Time after which the nodes discard the upload of a silent importer.
 const SESSION_EXPIRY: Duration = Duration::from_secs(10);
-/// Time for which a step waits while no leader is within reach.
+/// Maximum time for which a step of the import waits for its reply while the cluster has no
+/// reachable leader.
 const LOST_MAX: Duration = Duration::from_secs(30);
-/// Time for which a step waits otherwise. Redis needs minutes to load a large file.
+/// Time limit for a step of the import while a leader is reachable. Redis needs minutes to load a
+/// large file.
 const GIVE_UP: Duration = Duration::from_secs(3600);
-/// Longest time between two calls of the closure of a waiting step.
+/// Maximum time between two calls of the `waiting` callback while a step waits for its reply.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The present activity of an [`Importer`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Progress {
-    /// The source has yet to begin with its RDB file.
+    /// The Redis server from which the data is imported has not begun to send its RDB file yet.
     Waiting,
     /// The RDB file is on its way to the nodes.
     Uploading {
-        /// Bytes that the nodes have.
+        /// Bytes of the RDB file that were uploaded to the nodes so far.
         sent: u64,
         /// Length of the file in bytes, if it is known.
         len: Option<u64>,
     },
-    /// One node loads the file on trial.
+    /// One node loads the RDB file as a test, to check that the file is valid.
     Checking,
-    /// All nodes load the file.
+    /// All nodes load the imported RDB file.
     Loading {
-        /// Number of keys in the file, including expired ones.
+        /// Number of keys in the imported RDB file, including expired ones.
         keys: u64,
     },
-    /// The cluster follows the source.
+    /// The cluster applies the replication stream of the source Redis.
     Following {
         /// Bytes of the source's replication stream that the cluster lacks.
         bytes: u64,
-        /// Time since the importer has first seen the source ahead of the cluster's position.
+        /// Time since the importer first saw the source ahead of the cluster's current position.
         delay: Duration,
     },
     /// The importer has lost the source or the cluster for this reason, and tries again.
     Retrying(String),
 }
 
-/// The user of an [`Importer`].
+/// Receives the progress of an [`Importer`], and passes the user's interrupts to it.
 pub trait Observer {
-    /// Receives the present activity, up to thousands of times per second.
+    /// Receives the current stage and progress of the import, up to thousands of times per second.
     fn report(&mut self, progress: Progress);
 
-    /// Returns whether the user has asked for the end since the last call.
+    /// Returns whether the user has asked to stop the import since the last call.
     fn take_interrupt(&mut self) -> bool;
 }
 
@@ -72,18 +74,19 @@ pub enum Error {
     /// The source or the cluster is out of reach, or busy. Another attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// The source or the cluster has refused, or the data is unfit.
+    /// The source or the cluster has refused the import, or the data is invalid.
     #[error("{0}")]
     Failed(String),
-    /// The [`Observer`] has asked for the end.
+    /// The [`Observer`] has asked to stop the import.
     #[error("the import was interrupted")]
     Interrupted,
 }
 
-/// Brings data into a cluster. The nodes demand the operator's right.
+/// Imports Redis data into a cluster. The importer's key must permit operator commands.
 ///
-/// Dropping it discards an upload, and clients may write again. The copy of a followed source
-/// stays, read-only, until [`finish`](Self::finish) or [`abort`](Self::abort).
+/// Dropping the importer discards an unfinished upload, and clients may write again. Data
+/// replicated from a running Redis stays in the cluster, read-only, until [`finish`](Self::finish)
+/// or [`abort`](Self::abort).
 #[derive(Debug)]
 pub struct Importer {
     client: PipelinedClient,
@@ -134,7 +137,8 @@ impl Importer {
         }
     }
 
-    /// Reads the next piece, and keeps the session alive while a pipe has no bytes.
+    /// Reads the next piece of the file to import. Keeps the session with the cluster alive while
+    /// it waits for input, as it may if the file is a pipe.
     fn read_piece(&mut self, mut file: &File, observer: &mut dyn Observer) -> Result<Vec<u8>, Error> {
         let (mut piece, mut len) = (vec![0; self.piece_len], 0);
         while len < piece.len() {
@@ -167,10 +171,11 @@ impl Importer {
         self.finish()
     }
 
-    /// Keeps the copy of a source as it is, and lets clients write.
+    /// Ends the import from a running Redis: keeps the copied data as it is, and lets clients
+    /// write.
     ///
     /// # Errors
-    /// The cluster has no such copy, or does not answer.
+    /// The cluster has no copy of a running Redis, or does not reply.
     pub fn finish(&mut self) -> Result<(), Error> {
         self.step(Step::Finish).map(drop)
     }
@@ -183,12 +188,12 @@ impl Importer {
         self.step(Step::Abort).map(drop)
     }
 
-    /// Whether the cluster had the read-only copy of a source when it last answered.
+    /// Whether the cluster held a read-only copy of a running Redis, according to its last reply.
     pub fn has_copy(&self) -> bool {
         self.has_copy
     }
 
-    /// Maximum number of bytes of data in one step.
+    /// Maximum number of bytes of imported data in one request to the cluster.
     pub(super) fn piece_len(&self) -> usize {
         self.piece_len
     }
@@ -235,7 +240,8 @@ impl Importer {
         self.step_while(Step::Load(position), waiting).map(|_| keys)
     }
 
-    /// Executes a step, and returns the position of the cluster's copy.
+    /// Executes one step of the import. Returns the position in the source's replication stream
+    /// that the cluster has reached, or `None` if it has no copy of a source.
     pub(super) fn step(&mut self, step: Step) -> Result<Option<Position>, Error> {
         self.step_while(step, &mut || {})
     }

@@ -15,7 +15,8 @@ use crate::resp::{read, write};
 
 /// Longest wait in one read.
 pub(super) const TICK: Duration = Duration::from_millis(100);
-/// Time after which a source that owes a reply counts as lost, as with `repl-timeout`.
+/// Time without input after which the source Redis counts as lost, if data is expected from it.
+/// This corresponds to `repl-timeout`.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Time limit for a connection to be accepted, and for a write.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +34,8 @@ pub struct Source {
     pub password: Option<Vec<u8>>,
 }
 
-/// Runs after each read that has found nothing. Its error ends the wait.
+/// Callback that runs after each socket read that has returned no data. An error from it aborts the
+/// wait.
 pub(super) type Idle<'a> = &'a mut dyn FnMut() -> Result<(), Error>;
 
 pub(super) struct Connection {
@@ -42,7 +44,7 @@ pub(super) struct Connection {
     /// Bytes that were read and not yet taken.
     input: Vec<u8>,
     clock: Clock,
-    /// When the source has last sent anything, or owed nothing.
+    /// When the source last sent data, or when no data was last expected from it.
     heard_at: Instant,
     /// Addresses of the source's replicas at the last sample.
     replicas: BTreeSet<String>,
@@ -84,7 +86,8 @@ impl Connection {
         })
     }
 
-    /// Returns the end of the source's replication stream.
+    /// Asks the Redis server that is being imported for its time and the current end offset of its
+    /// replication stream.
     pub(super) fn sample(&mut self, idle: Idle<'_>) -> Result<Position, Error> {
         // The time comes first, so every command behind the offset is later.
         self.ask(&[b"TIME"], idle)?;
@@ -126,7 +129,7 @@ impl Connection {
         Ok(self.take(len))
     }
 
-    /// Returns the next line. Skips the empty lines with which a busy master shows that it lives.
+    /// Returns the next line. Skips the empty lines that a busy master sends as keep-alives.
     pub(super) fn line(&mut self, idle: Idle<'_>) -> Result<String, Error> {
         loop {
             self.await_input(|input| input.contains(&b'\n') || input.len() > REPLY_MAX, idle)?;
@@ -162,7 +165,7 @@ impl Connection {
         std::mem::replace(&mut self.input, rest)
     }
 
-    /// Notes that the source has owed nothing until now.
+    /// Restarts the silence timeout, because no data was expected from the source until now.
     pub(super) fn exempt_silence(&mut self) {
         self.heard_at = self.clock.now();
     }

@@ -11,7 +11,7 @@ use super::parser::Parser;
 use super::{read, write};
 use crate::table::{DRAWS_MAX, Kind, Spec, TOO_MANY_DRAWS, is_keyword};
 
-/// An encoded command whose name and number of arguments are in the table.
+/// A RESP-encoded command whose name and number of arguments match the table of commands.
 #[derive(Clone, Debug)]
 pub(crate) struct Command {
     pub(crate) bytes: Bytes,
@@ -20,7 +20,8 @@ pub(crate) struct Command {
 }
 
 impl Command {
-    /// Looks up an array of strings in the table. The error is the message for the client.
+    /// Creates a command from a RESP array of strings, by looking it up in the table of commands.
+    /// The error is the message for the client.
     pub(crate) fn new(bytes: Bytes) -> Result<Self, String> {
         let mut command = Self { bytes, name: "", kind: Kind::Read };
         let show = |word: &[u8]| String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned();
@@ -58,18 +59,20 @@ impl Command {
         Ok(command)
     }
 
-    /// Checks bytes that no [`Parser`] has seen.
+    /// Creates a command from bytes that no [`Parser`] has validated yet. Returns `None` unless
+    /// they are exactly one valid command.
     pub(crate) fn parse(bytes: Bytes) -> Option<Self> {
         let is_whole = Parser::default().array(&bytes, usize::MAX) == Ok(Some(bytes.len()));
         is_whole.then(|| Self::new(bytes).ok()).flatten()
     }
 
-    /// Returns a copy that does not keep the buffer in which the command has arrived.
+    /// Returns a copy with its own memory, which does not keep the receive buffer alive.
     pub(crate) fn detached(&self) -> Self {
         Self { bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
     }
 
-    /// Creates a command of this program.
+    /// Creates a command that this program itself issues. Panics if the table of commands does not
+    /// accept it.
     pub(crate) fn of(arguments: &[&[u8]]) -> Self {
         Self::new(write::array(arguments).into()).expect("the command is in the table")
     }
@@ -94,13 +97,15 @@ impl Command {
         self.arguments().skip(from).any(|argument| is_keyword(argument, keyword))
     }
 
-    /// Whether the front end replaces values in the reply, which a server does not know.
+    /// Whether the front end rewrites the reply to this command with values that the Redis server
+    /// does not know.
     pub(crate) fn is_amended(&self) -> bool {
         matches!(self.name, "info" | "config|get")
     }
 
-    /// Whether the server may put a line break of the client into the error for this command. Commands
-    /// on data never do. Those about Lua code do, and those about the server are not worth the risk.
+    /// Whether the server's error for this command may echo a line break from the client's
+    /// arguments. Data commands never do that, but commands with Lua code do. Commands about the
+    /// server are included as a precaution.
     pub(crate) fn may_split_error(&self) -> bool {
         match self.kind {
             Kind::Script | Kind::Process => true,
@@ -119,7 +124,7 @@ impl Command {
         matches!(self.kind, Kind::Write | Kind::Grow | Kind::Script | Kind::Blocking) || !self.writes()
     }
 
-    /// Whether a request with this command has to be a write.
+    /// Whether a request that contains this command must be classified as a write.
     pub(crate) fn writes(&self) -> bool {
         !self.kind.is_read() && !matches!(self.name, "select" | "unwatch")
     }
@@ -129,7 +134,7 @@ fn is_fraction(number: &[u8]) -> bool {
     str::from_utf8(number).is_ok_and(|number| number.parse().is_ok_and(|number: f64| (0.0..1.0).contains(&number)))
 }
 
-/// Bytes that serde copies in one piece.
+/// A byte string that serde copies in one piece, rather than byte by byte.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(crate) struct Blob(pub(crate) Vec<u8>);
 

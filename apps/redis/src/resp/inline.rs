@@ -1,9 +1,9 @@
 //! Inline commands: words in one line, as a person types them.
 
-/// Whether a line begins a connection that a web page can open: HTTP, TLS or TURN.
+/// Whether `line` starts a protocol that a web page can make a browser send: HTTP, TLS or TURN.
 ///
-/// The page chooses later bytes, which could be commands. It also chooses the method, so that even
-/// the first line can be one: `SET /key HTTP/1.1`.
+/// The page controls the later bytes, which could be Redis commands. It also chooses the HTTP
+/// method, so even the first line can be a command: `SET /key HTTP/1.1`.
 pub(super) fn is_of_browser(line: &[u8]) -> bool {
     let mut words = line.trim_ascii().splitn(3, |byte| *byte == b' ').skip(1);
     let is_http = words.next().is_some_and(|path| path.starts_with(b"/"))
@@ -26,7 +26,7 @@ pub(super) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(words)
 }
 
-/// Appends the text up to the closing quote to `word`, and returns the bytes behind that quote.
+/// Appends the text up to the closing quote to `word`, and returns the bytes after that quote.
 fn quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
     loop {

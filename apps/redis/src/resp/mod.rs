@@ -1,4 +1,5 @@
-//! RESP, the protocol of Redis. Commands and replies stay encoded on their whole way.
+//! RESP, the protocol of Redis. Commands and replies stay encoded all the way between client and
+//! server.
 
 mod command;
 mod inline;

@@ -8,11 +8,12 @@ use super::{inline, read, write};
 /// Maximum length of a line in bytes.
 const LINE_MAX: usize = 64 << 10;
 
-/// Redis skips the two bytes of a line end unseen. Valkey checks them, and would close the
-/// connection that all clients of a node share.
+/// Error for a line that does not end in CRLF. Redis skips these two bytes unchecked. Valkey checks
+/// them, and would close the connection that all clients of a node share.
 const BAD_LINE_END: &str = "invalid CRLF in request";
 
-/// Progress in an incomplete command. With it, input that arrives in pieces is examined only once.
+/// Incremental parser of commands. It remembers its progress in an incomplete command, so input
+/// that arrives in pieces is examined only once.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub(crate) struct Parser {
     examined: usize,

@@ -6,7 +6,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::command::Command;
 
-/// Commands in order. Most clients send one at a time, which needs no allocation.
+/// A sequence of commands. Most clients send one command at a time, and that case needs no
+/// allocation.
 #[derive(Debug)]
 pub(crate) enum Pipeline {
     One(Command),

@@ -9,7 +9,8 @@ pub(crate) fn number(text: &[u8]) -> Option<i64> {
     str::from_utf8(text).ok().filter(|_| is_canonical)?.parse().ok()
 }
 
-/// Splits off the first line of a value. Returns its number, and the bytes behind the line.
+/// Splits off the first line of a RESP value. Returns the count or length in that line, and the
+/// bytes after the line.
 #[inline]
 pub(crate) fn header(value: &[u8]) -> Option<(i64, &[u8])> {
     // Nearly all counts and lengths have one or two digits.
@@ -27,7 +28,7 @@ fn any_header(value: &[u8]) -> Option<(i64, &[u8])> {
     Some((number(value.get(1..end)?)?, value.get(end + 2..)?))
 }
 
-/// Splits off a string. Returns its contents, and the bytes behind it.
+/// Splits off a RESP bulk string. Returns its contents, and the bytes after it.
 #[inline]
 pub(crate) fn string(value: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = header(value)?;
@@ -35,7 +36,7 @@ pub(crate) fn string(value: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((string, rest.get(2..)?))
 }
 
-/// Returns the strings of an array, which is the end of `value`.
+/// Iterates over the strings of the RESP array in `value`. Nothing may follow the array.
 #[inline]
 pub(crate) fn strings(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = header(value).unwrap_or_default().1;
@@ -55,11 +56,11 @@ pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
     str::from_utf8(info).ok()?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// Appends one reply to a buffer. Discards it and returns false if it is longer than `len_max`
-/// bytes.
+/// Reads one RESP reply from `from`, and appends it to `reply`. Discards the reply and returns
+/// false if it is longer than `len_max` bytes.
 ///
 /// # Errors
-/// Those of `from`, and `InvalidData` if the reply is malformed or incomplete.
+/// Any error of `from`, and `InvalidData` if the reply is malformed or incomplete.
 pub(crate) fn reply(from: &mut impl BufRead, reply: &mut Vec<u8>, len_max: usize) -> io::Result<bool> {
     let malformed = || Err(io::ErrorKind::InvalidData.into());
     let (before, mut fits, mut missing) = (reply.len(), true, 1_usize);

@@ -19,7 +19,7 @@ pub(crate) fn bulk(string: &[u8]) -> Vec<u8> {
     [format!("${}\r\n", string.len()).as_bytes(), string, b"\r\n"].concat()
 }
 
-/// Encodes a text for people.
+/// Encodes human-readable text: as a verbatim string in RESP3, and as a bulk string in RESP2.
 pub(crate) fn verbatim(text: &str, resp3: bool) -> Vec<u8> {
     if resp3 { format!("={}\r\ntxt:{text}\r\n", text.len() + 4).into_bytes() } else { bulk(text.as_bytes()) }
 }

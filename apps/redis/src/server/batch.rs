@@ -1,4 +1,4 @@
-//! Commands that the server executes at one time of day, and their replies.
+//! Batches of commands that the Redis server executes with one fixed clock time, and their replies.
 
 use std::io::{self, BufRead as _, Read, Write as _};
 use std::ops::Range;
@@ -11,25 +11,32 @@ use crate::request::Mode;
 use crate::resp::{Command, Parser, read, write};
 use crate::table::Kind;
 
-/// Bytes of earlier replies above which a write that lacked room gets another attempt.
+/// Threshold in bytes for a write whose reply does not fit into the space for its batch's replies.
+/// If the earlier replies of the batch exceed it, the write is retried in a later log entry.
+/// Otherwise it is refused.
 const CROWDED: usize = 1 << 20;
 
-/// A reply of at most so many bytes is always kept.
+/// Length in bytes up to which a reply is always kept, however little room the batch has left.
 const SHORT: usize = 1024;
 
-/// The commands before a [mark](super::marks), which has no position itself.
+/// A run of commands that ends at a [mark](super::marks), an `ECHO` that delimits their replies.
+/// The mark itself has no position in the batch.
 #[derive(Clone, Copy, Debug)]
 struct Segment {
-    /// Position from which on the commands are those of a client; `end` if none is.
+    /// Position in the batch of the first command in this run of commands that comes from a Redis
+    /// client, not from the service itself. It equals `end` if there is none.
     client_start: usize,
-    /// Position of the first command behind the mark.
+    /// Position in the batch of the first Redis command after this run of commands, and after the
+    /// `ECHO` that delimits their replies.
     end: usize,
-    /// Whether the last command is `EXEC`, and an inner mark follows each command of its transaction.
+    /// Whether the segment ends with `EXEC`, and each command of that transaction is followed by an
+    /// inner mark (an `ECHO` that delimits its reply).
     has_inner_marks: bool,
 }
 
-/// Commands with everything that their execution depends on. A batch begins and ends in database 0
-/// and RESP2, so a server can execute the writes again without the reads.
+/// Commands for the Redis server, with everything that their execution depends on. A batch begins
+/// and ends in database 0 and RESP2, so a server can replay the write batches without the read
+/// batches.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(super) bytes: Vec<u8>,
@@ -37,10 +44,12 @@ pub(crate) struct Batch {
     pub(super) micros: u64,
     /// Number of commands, which is also the position of the next reply.
     pub(crate) len: usize,
-    /// Position from which on commands are left for another entry.
+    /// Position of the first command that is deferred to a later log entry; `usize::MAX` if none is
+    /// deferred.
     cut: usize,
     segments: Vec<Segment>,
-    /// `None` if a transaction may have selected another database.
+    /// The database that is selected after the commands so far. `None` if a transaction may have
+    /// selected another database.
     db: Option<u8>,
     resp3: bool,
     is_out_of_memory: bool,
@@ -70,7 +79,8 @@ impl Batch {
         self.len - 1
     }
 
-    /// Ends the commands of a connection, so that their replies cannot be mistaken for later ones.
+    /// Appends a mark (an `ECHO` of a secret) after the commands of a connection, so that their
+    /// replies cannot be mistaken for later replies.
     pub(crate) fn mark(&mut self) {
         self.end_segment(self.len, false);
     }
@@ -94,8 +104,8 @@ impl Batch {
         }
     }
 
-    /// Makes the server treat scripts as at its memory limit, or ends that. Its real use of memory
-    /// differs between replicas, so the limit is either one byte or none.
+    /// Sets whether the server treats scripts as if its memory limit were reached. Real memory use
+    /// differs between replicas, so `maxmemory` is set to either one byte or unlimited.
     fn limit_memory(&mut self, is_reached: bool) {
         if std::mem::replace(&mut self.is_out_of_memory, is_reached) != is_reached {
             self.push(&[b"config", b"set", b"maxmemory", if is_reached { b"1" } else { b"0" }]);
@@ -139,7 +149,8 @@ impl Batch {
         at
     }
 
-    /// Completes the batch. The commands behind its last mark have no bytes of a client.
+    /// Appends the commands that end the batch. No command after the last mark (the delimiter of
+    /// replies) contains bytes from a client.
     pub(super) fn finish(mut self) -> Self {
         self.mark();
         self.speak(false);
@@ -155,7 +166,8 @@ impl Batch {
         all.filter(|command| command != OUTER.command()).collect()
     }
 
-    /// Replaces `all` commands from a position on by the command `refusal`.
+    /// Replaces the commands from position `from` on with the command `refusal`. `all` has the
+    /// batch's current commands, as `split` returns them.
     fn refuse_from(&mut self, from: usize, mut all: Vec<Bytes>, refusal: &[u8]) {
         // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
         let resets = [write::array(&[b"hello", b"2"]), write::array(&[b"config", b"set", b"maxmemory", b"0"])];
@@ -170,8 +182,9 @@ impl Batch {
         self.bytes = all.concat();
     }
 
-    /// Removes the client's commands from a segment that crashes the server, and leaves all behind them
-    /// for another entry. Returns false if the segment has only commands of the service.
+    /// Handles a segment (a run of commands in this batch) that crashes the Redis server. Replaces
+    /// the client's commands in it with errors, and defers all later commands to another log entry.
+    /// Returns false if the segment has only the service's own commands.
     pub(super) fn refuse_crashing(&mut self, segment: usize) -> bool {
         let crashing = self.segments.get(segment).filter(|it| it.client_start < it.end && it.end < self.cut);
         let Some(&Segment { client_start, end, .. }) = crashing else { return false };
@@ -180,8 +193,9 @@ impl Batch {
         true
     }
 
-    /// Removes the first write or transaction whose reply did not fit, and all commands behind it.
-    /// So no batch is undone twice. Returns whether there was such a write.
+    /// Removes the first write or transaction whose reply exceeded the space for replies, and all
+    /// commands after it. Returns whether there was such a write. The caller then undoes the batch
+    /// and executes it again; removing the later commands avoids a second undo.
     pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;
@@ -227,17 +241,20 @@ impl Batch {
     }
 }
 
-/// The replies to a batch. One that did not fit is replaced by an error.
+/// The replies to a batch. A reply that did not fit into the size limit is replaced by an error.
 #[derive(Debug)]
 pub(crate) struct Replies {
-    /// All replies, and then a string with the encoded events.
+    /// All RESP replies to the batch, followed by one string that encodes the events that the Redis
+    /// server has reported, such as a script's write.
     pub(super) bytes: Vec<u8>,
-    /// Offset of each of these.
+    /// Start offset in `bytes` of each reply, and finally of the events.
     starts: Vec<usize>,
-    /// Positions of the replies that did not fit, in ascending order.
+    /// Positions within the batch of the replies that were dropped because they exceeded the size
+    /// limit, in ascending order.
     dropped: Vec<usize>,
     cut: usize,
-    /// Bytes that further replies may have.
+    /// Number of bytes that further replies to this batch of Redis commands may still take before
+    /// they exceed the size limit.
     room: usize,
 }
 
@@ -292,7 +309,7 @@ impl Replies {
         self.cut != usize::MAX
     }
 
-    /// Omits the commands that are left for another entry.
+    /// Returns `positions` without the commands that are deferred to a later log entry.
     pub(crate) fn answered(&self, positions: Range<usize>) -> Range<usize> {
         positions.start..self.cut.clamp(positions.start, positions.end)
     }
@@ -305,7 +322,8 @@ impl Replies {
         &self.bytes[self.starts[positions.start]..self.starts[positions.end]]
     }
 
-    /// Length of a reply in bytes, unless it did not fit.
+    /// Length in bytes of the reply at position `at`. `None` if the reply was dropped because it
+    /// did not fit.
     pub(crate) fn len_of(&self, at: usize) -> Option<usize> {
         self.dropped.binary_search(&at).is_err().then(|| self.get(at).len())
     }

@@ -1,4 +1,4 @@
-//! A server as a child of its node: how it starts, and why it has ended.
+//! The Redis server as a child process of its node: how it is started, and why it has ended.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -22,27 +22,31 @@ use super::sandbox;
 
 const MODULE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/module.so"));
 
-/// The variables that a server inherits. Others may hold secrets of the node.
+/// The environment variables that the Redis server inherits. Other variables may hold secrets of
+/// the node.
 const INHERITED: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "HOME", "TMPDIR", "TZ"];
 
-/// Bytes of an RDB file for which the start of a server may take another second.
+/// Assumed loading speed for an RDB file, in bytes per second. It extends the timeout for the start
+/// of a server.
 const LOADED_PER_SECOND: u64 = 1 << 20;
 
-/// Time between the end of a server's connection and the end of its process, at most.
+/// Maximum time to wait for a server process to exit after its connection has closed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Everything that the processes of one node share. Dropping it removes the files.
+/// The program, files and settings that all Redis server processes of one node share. Dropping it
+/// removes the files.
 #[derive(Debug)]
 pub(super) struct Installation {
     program: PathBuf,
     directory: Directory,
-    /// Contains the directories of RDB files, whose writers can outlive their server.
+    /// Parent of the directories for RDB files. The processes that write these files can outlive
+    /// their server.
     dumps: PathBuf,
     /// The module is a file in memory, because the temporary directory may forbid execution.
     module: File,
     filter: Vec<u8>,
     seed: u128,
-    /// Flavour and version of the first process.
+    /// Flavour and version of the first server process that this node started, such as `Redis 7.0`.
     engine: OnceLock<String>,
 }
 
@@ -86,8 +90,8 @@ impl Installation {
         self.engine.get().map_or("", String::as_str)
     }
 
-    /// Checks that a new process has the version of the first. A package manager can replace the
-    /// program while the node runs.
+    /// Checks that a new server process has the same flavour and version as the first process. A
+    /// package manager can replace the program while the node runs.
     pub(super) fn admit(&self, engine: &str) -> io::Result<()> {
         let (first, program) = (self.engine.get_or_init(|| engine.to_owned()), self.program.display());
         if first == engine {
@@ -98,10 +102,10 @@ impl Installation {
         )))
     }
 
-    /// Fills a new directory for a process.
+    /// Creates a working directory for a new server process, with its configuration and data.
     ///
-    /// The server reads its configuration before it is confined. So it gets a directory to which no
-    /// earlier server, and no child that one has left, can write.
+    /// The server reads its configuration before it is sandboxed. So it gets a directory to which
+    /// neither an earlier server nor a leftover child of one can write.
     fn prepare(&self, data: Option<&Dump>) -> io::Result<Directory> {
         let directory = Directory::new(self.directory())?;
         let module = files::path_of(&self.module);
@@ -119,8 +123,8 @@ impl Installation {
     }
 }
 
-/// Returns the module as a file in memory. Servers inherit the descriptor, so a seal keeps one from
-/// changing the code of the next.
+/// Returns the module as a sealed in-memory file. Servers inherit the descriptor, so the seals keep
+/// a server from changing the code that the next server loads.
 fn sealed_module() -> io::Result<File> {
     // SAFETY: the name is a C string, and the new descriptor has no other owner.
     let mut module = unsafe {
@@ -159,7 +163,8 @@ fn pass_only(command: &mut Command, passed: Vec<RawFd>) -> io::Result<()> {
 #[derive(Debug)]
 pub(super) struct Child {
     process: process::Child,
-    /// The server's standard input. The server ends when it reads a byte or the end from it.
+    /// Socket connected to the server's standard input. The server exits when it reads a byte or
+    /// end-of-file from it.
     lifeline: UnixStream,
     output: Output,
     directory: Directory,
@@ -232,7 +237,8 @@ impl Drop for Child {
     }
 }
 
-/// The way in which a server has stopped serving. Its text continues the subject "the server".
+/// The way in which a Redis server has stopped serving. Its `Display` text completes a sentence
+/// that begins with "the server".
 #[derive(Debug)]
 pub(super) enum Ending {
     Ended(ExitStatus),

@@ -15,7 +15,8 @@ pub(super) const NAME: &str = "dump.rdb";
 #[derive(Debug)]
 pub(crate) struct Dump {
     directory: PathBuf,
-    /// The complete file and its length. It has no name any more, so no crash leaves it behind.
+    /// The complete file and its length in bytes. The file is already unlinked, so a crash does not
+    /// leave it behind.
     file: OnceLock<io::Result<(File, u64)>>,
 }
 
@@ -43,7 +44,8 @@ impl Dump {
         self.wait().map(|(_, len)| *len)
     }
 
-    /// Waits for the writer, and copies the file.
+    /// Waits until the forked Redis process has finished writing the RDB file, and copies the file
+    /// to `to`.
     pub(crate) fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
         const STEP: usize = 64 << 10;
         let ((file, len), mut buffer) = (self.wait()?, vec![0; STEP]);

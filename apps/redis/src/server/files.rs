@@ -1,7 +1,7 @@
-//! Temporary files: those of a node's servers, and those of imports and exports.
+//! Temporary files of a node's Redis servers, and of imports and exports.
 //!
-//! A server that has escaped from Lua controls the contents of its directories. So the node follows
-//! no link in them.
+//! An attacker who escapes from the Lua sandbox controls the contents of the server's directories.
+//! So the node follows no symbolic link in them.
 
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher as _, RandomState};
@@ -26,7 +26,7 @@ impl Directory {
     /// Creates an empty directory in `TMPDIR`.
     ///
     /// # Errors
-    /// Why there is none, and what to do.
+    /// The directory cannot be created. The message gives the cause and a remedy.
     pub fn temporary() -> io::Result<Self> {
         Self::new(&std::env::temp_dir())
     }
@@ -64,12 +64,14 @@ impl Directory {
         &self.path
     }
 
-    /// Creates a file that has no name, and so outlasts this directory. Writes go to its end.
+    /// Creates an unlinked file in append mode. The file stays usable after this directory is
+    /// removed.
     pub(crate) fn unnamed_file(&self) -> io::Result<File> {
         unnamed(&self.path)
     }
 
-    /// Returns a path of an entry that is short enough for the address of a socket.
+    /// Returns a path to the file `name` in this directory that is short enough for a Unix socket
+    /// address.
     pub(super) fn entry(&self, name: &str) -> PathBuf {
         path_of(&self.handle).join(name)
     }

@@ -1,4 +1,5 @@
-//! The agreements between a node and the library in its server process. Both compile this file.
+//! Constants shared by a node and the module library in its Redis server process. Both compile this
+//! file.
 
 /// Variable with the directory of the node's Redis files.
 pub(crate) const DIRECTORY_VARIABLE: &str = "HOVERCRAFT_REDIS_DIRECTORY";

@@ -1,7 +1,7 @@
-//! The writes since a checkpoint, in files without a name.
+//! The writes sent to the Redis server since its last checkpoint, kept in unlinked files.
 //!
 //! Only a new server process reads them, so nothing is synced. If a file cannot be written, the
-//! node continues without it. It then cannot replace its server until the next checkpoint is
+//! node continues without it. The node then cannot replace its server until the next checkpoint is
 //! complete.
 
 use std::fs::File;
@@ -16,11 +16,11 @@ const BUFFER_LEN: usize = 256 << 10;
 #[derive(Debug)]
 pub(super) struct Journal {
     directory: PathBuf,
-    /// The parts in the order of their writes. An error stands for a part that is lost.
+    /// The journal's files, oldest first. An error stands for a file that could not be written.
     parts: Vec<io::Result<File>>,
-    /// Whether the last part takes further writes.
+    /// Whether further writes are appended to the last file in `parts`.
     is_open: bool,
-    /// The newest writes.
+    /// The newest writes, which are not in a file yet.
     buffer: Vec<u8>,
 }
 
@@ -37,7 +37,8 @@ impl Journal {
         }
     }
 
-    /// Writes the buffer and then `more` to the last part.
+    /// Writes the buffer and then `more` to the journal's last file, and creates a new file first
+    /// if necessary.
     fn store(&mut self, more: &[u8]) {
         let is_new = !std::mem::replace(&mut self.is_open, true);
         if is_new {
@@ -61,14 +62,16 @@ impl Journal {
         self.buffer.clear();
     }
 
-    /// Marks the present end, for [`forget_until`](Self::forget_until).
+    /// Ends the current file, and returns the end of the journal as a mark for
+    /// [`forget_until`](Self::forget_until).
     pub(super) fn mark(&mut self) -> usize {
         self.store(&[]);
         self.is_open = false;
         self.parts.len()
     }
 
-    /// Drops the writes before the newest mark.
+    /// Drops the recorded Redis writes before the journal position `mark`. That position must come
+    /// from the latest call of the method `mark`.
     pub(super) fn forget_until(&mut self, mark: usize) {
         self.parts.drain(..mark);
     }
@@ -77,13 +80,14 @@ impl Journal {
         *self = Self::new(std::mem::take(&mut self.directory));
     }
 
-    /// Fails if writes are lost.
+    /// Fails if a write to the Redis server could not be stored in this journal.
     pub(super) fn check(&self) -> io::Result<()> {
         let Some(error) = self.parts.iter().find_map(|part| part.as_ref().err()) else { return Ok(()) };
         Err(io::Error::other(format!("the recent writes could not be stored in {}: {error}", self.directory.display())))
     }
 
-    /// Copies all writes.
+    /// Copies the journal to `to`: all writes that were sent to the Redis server since its last
+    /// checkpoint.
     pub(super) fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
         self.check()?;
         for mut file in self.parts.iter().flatten() {

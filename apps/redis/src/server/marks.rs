@@ -41,12 +41,13 @@ impl Mark {
         Self { command: write::array(&[b"echo", &secret]), reply: Finder::new(&write::bulk(&secret)).into_owned() }
     }
 
-    /// The encoded command whose reply is this mark.
+    /// The encoded `ECHO` command whose reply is this mark, a secret that delimits replies.
     pub(super) fn command(&self) -> &[u8] {
         &self.command
     }
 
-    /// Splits encoded commands behind each mark.
+    /// Splits encoded commands into pieces that each end with the `ECHO` of this mark. A mark is a
+    /// secret that separates the replies for one connection from those for the next.
     pub(super) fn split<'a>(&self, mut commands: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         std::iter::from_fn(move || commands.split_off(..memmem::find(commands, &self.command)? + self.command.len()))
     }
@@ -56,18 +57,20 @@ impl Mark {
     }
 }
 
-/// A buffered reader whose input ends at the next mark, while it is in a segment. The end of its
-/// source is an error.
+/// A buffered reader of the Redis server's replies. Within a segment (the replies between two
+/// delimiting marks), its input ends at the next mark. End-of-file of the source is an error.
 #[derive(Debug)]
 pub(super) struct Reader<R> {
     source: R,
     buffer: Box<[u8]>,
-    /// The unread bytes are `start..end`. Those up to `searched` precede the next mark.
+    /// Offset of the first unread byte in the buffer; the unread bytes are `start..end`. Those up
+    /// to `searched` precede the next delimiter between the replies for different connections.
     start: usize,
     searched: usize,
     end: usize,
     is_in_segment: bool,
-    /// Whether a mark begins at `searched`.
+    /// Whether a mark, the delimiter between the replies for different client connections, begins
+    /// at the buffer offset `searched`.
     has_found: bool,
 }
 
@@ -89,7 +92,9 @@ impl<R: Read> Reader<R> {
         (self.is_in_segment, self.searched) = (true, self.start);
     }
 
-    /// Skips the rest of the segment and its mark. Returns whether that rest was empty.
+    /// Skips the Redis server's output up to and including the next delimiter (mark), which
+    /// separates the replies for different connections. Returns whether the delimiter came first,
+    /// with no output before it.
     pub(super) fn end_segment(&mut self) -> io::Result<bool> {
         let is_empty = self.read_rest(&mut Vec::new(), 0)?;
         self.start += OUTER.len();
@@ -97,8 +102,9 @@ impl<R: Read> Reader<R> {
         Ok(is_empty)
     }
 
-    /// Appends the last reply of a segment, like [`read::reply`]. `has_inner_marks` if it answers
-    /// `EXEC` of a transaction with inner marks.
+    /// Appends the Redis server's last reply to one connection's commands to `to`, like
+    /// [`read::reply`]. `has_inner_marks` says that it is the reply to an `EXEC` whose elements are
+    /// separated by `ECHO` delimiters.
     pub(super) fn read_last(&mut self, to: &mut Vec<u8>, len_max: usize, has_inner_marks: bool) -> io::Result<bool> {
         if !has_inner_marks && !self.fill_buf()?.starts_with(b"-") {
             return read::reply(self, to, len_max);
@@ -121,7 +127,9 @@ impl<R: Read> Reader<R> {
         Ok(true)
     }
 
-    /// Reads up to the mark. Returns whether that was at most `len_max` bytes, which `to` then has.
+    /// Reads the Redis server's output up to the next mark (a secret that delimits replies), and
+    /// appends the bytes to `to`. Returns false, and leaves `to` incomplete, if they are longer
+    /// than `len_max`.
     fn read_rest(&mut self, to: &mut Vec<u8>, len_max: usize) -> io::Result<bool> {
         let mut len = 0;
         while let bytes @ [_, ..] = self.fill_buf()? {
@@ -132,7 +140,9 @@ impl<R: Read> Reader<R> {
         Ok(len <= len_max)
     }
 
-    /// Moves `searched` forward, or finds the mark there.
+    /// Advances `searched` through the Redis server's output, up to the next mark if there is one.
+    /// A mark separates the replies for one connection from those for the next. Reads more of the
+    /// output if necessary.
     #[inline(never)]
     fn search(&mut self) -> io::Result<()> {
         // The last bytes may be the beginning of a mark.
@@ -171,7 +181,8 @@ impl<R: Read> BufRead for Reader<R> {
     }
 }
 
-/// Appends bytes that have to be exactly one reply.
+/// Appends `bytes` to `to` if they are exactly one RESP reply, and otherwise the error reply
+/// `OUT_OF_STEP`. Line breaks in an error reply become spaces.
 fn append_one(mut bytes: &[u8], to: &mut Vec<u8>) {
     let before = to.len();
     if let [b'-', text @ .., b'\r', b'\n'] = bytes {

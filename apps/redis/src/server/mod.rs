@@ -42,17 +42,19 @@ use journal::Journal;
 use process::Process;
 pub use sandbox::sandbox;
 
-/// Bytes of writes after which the next checkpoint is due, unless the last one is larger.
+/// Bytes of journaled writes after which the next checkpoint is due. If the last checkpoint is
+/// larger, its size is the threshold instead.
 const JOURNAL_LEN: u64 = 64 << 20;
 
-/// The pauses before the attempts that follow local failures, in milliseconds. One more failure
-/// ends the node.
+/// Pauses in milliseconds before each restart of the Redis server after a local failure. One more
+/// failure stops the node.
 const PAUSES_MS: [u64; 5] = [0, 50, 250, 1000, 2000];
 
 /// Reason why a batch got no replies.
 #[derive(Debug)]
 enum Failure {
-    /// No new process has reached the state before the batch.
+    /// A restarted Redis server could not be brought to the state that it had before this batch of
+    /// commands.
     Recovery(io::Error),
     /// The process has stopped serving during the batch.
     Batch(Ending),
@@ -64,13 +66,14 @@ pub(crate) struct Server {
     process: Option<Process>,
     /// The newest complete checkpoint. `None` stands for an empty server.
     checkpoint: Option<Checkpoint>,
-    /// The checkpoint that is being written, and the mark of the journal that it has reached.
+    /// The checkpoint that is being written, and the journal position up to which it includes the
+    /// writes.
     next: Option<(Checkpoint, usize)>,
     journal: Journal,
     /// Bytes of writes since the last attempt at a checkpoint.
     written: u64,
     in_flight: VecDeque<Batch>,
-    /// Number of batches in flight that the process has got.
+    /// Number of batches in `in_flight` that have already been sent to the server process.
     sent: usize,
     installation: Installation,
 }
@@ -78,7 +81,7 @@ pub(crate) struct Server {
 #[derive(Debug)]
 struct Checkpoint {
     dump: Arc<Dump>,
-    /// Restores the state of the server that an RDB file lacks.
+    /// Commands that restore the part of the server's state that an RDB file lacks.
     setup: Batch,
 }
 
@@ -100,19 +103,20 @@ impl Server {
         self.installation.engine()
     }
 
-    /// Queues a batch. The next [`receive`](Self::receive) sends all queued ones together.
+    /// Queues a batch of commands for the Redis server. The next [`receive`](Self::receive) sends
+    /// all queued batches together.
     pub(crate) fn send(&mut self, batch: Batch) {
         self.in_flight.push_back(batch.finish());
     }
 
     /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes. A
-    /// write whose reply does not fit has no effect, and neither has one that crashes the server.
+    /// write has no effect if its reply does not fit, or if it crashes the server.
     ///
-    /// If local failures persist, this call ends the node.
+    /// If local failures persist, this call stops the node.
     ///
     /// # Errors
-    /// The batch has no effect: it is a read that has ended a new process, it hangs, or the service's own
-    /// commands crash.
+    /// The batch has had no effect: it is a read that has crashed a fresh server process, it hangs,
+    /// or the service's own commands crash the server.
     pub(crate) fn receive(&mut self, room: usize) -> io::Result<Replies> {
         let replies = loop {
             let replies = self.supervise(room);
@@ -130,7 +134,8 @@ impl Server {
         replies
     }
 
-    /// Receives the replies to the oldest batch, from as many processes as that takes.
+    /// Receives the Redis server's replies to the oldest batch of commands in flight. Restarts the
+    /// server process as often as necessary.
     fn supervise(&mut self, room: usize) -> io::Result<Replies> {
         let is_write = self.in_flight[0].is_write;
         let (mut count, mut pauses) = (self.in_flight.len(), PAUSES_MS.iter());
@@ -200,8 +205,9 @@ impl Server {
         }
     }
 
-    /// Shortens the journal if a checkpoint is complete, and begins the next one if it is due.
-    /// `setup` returns the batch that completes the present data to the present state.
+    /// Advances the periodic saving of the Redis server to an RDB file, from which it is restored
+    /// after a crash. Trims the journal of writes if a save has completed, and starts the next save
+    /// if it is due. `setup` returns the commands that restore the state that an RDB file lacks.
     pub(crate) fn maintain(&mut self, setup: impl FnOnce() -> Batch) {
         let warn = |error| tracing::warn!(%error, "no checkpoint of the Redis server: its journal keeps growing");
         if let Some((next, contained)) = self.next.take_if(|(next, _)| next.dump.has_ended()) {
@@ -243,7 +249,8 @@ impl Server {
     }
 }
 
-/// Reports a failure, and waits before the next attempt. Returns false if no pause is left.
+/// Logs a failure of the Redis server, and sleeps for `pause_ms` before the next attempt. Returns
+/// false if `pause_ms` is `None`, because the attempts are used up.
 #[expect(clippy::disallowed_methods, reason = "no event tells that memory or disk space has become free")]
 fn await_attempt(pause_ms: Option<&u64>, cause: &str) -> bool {
     let Some(&pause_ms) = pause_ms else { return false };
@@ -252,7 +259,7 @@ fn await_attempt(pause_ms: Option<&u64>, cause: &str) -> bool {
     true
 }
 
-/// Ends the node, whose server does not stay alive.
+/// Stops the node because its Redis server keeps failing.
 fn give_up(cause: &str, is_write: bool) -> ! {
     let reason = format!(
         "the Redis server has failed {} times in a row, the last time because {cause}. Check the memory of this \

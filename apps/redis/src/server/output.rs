@@ -1,8 +1,9 @@
-//! Passes the output of a server process to the node's log.
+//! Passes the output of a Redis server process to the node's log.
 //!
 //! A thread drains the server's pipe at all times. It never waits for standard error, because
-//! [`log_output`](hovercraft_runtime::log_output) drops and counts the lines that its queue has no
-//! room for. Scripts can write any bytes at any rate, so lines are cut, escaped and rationed.
+//! [`log_output`](hovercraft_runtime::log_output) drops and counts the lines that do not fit into
+//! its queue. Scripts can write any bytes at any rate, so lines are truncated, escaped and
+//! rate-limited.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeWriter, Read as _};
@@ -14,7 +15,7 @@ use hovercraft::Instant;
 use hovercraft_runtime::log_output;
 use r2p2_udp::Clock;
 
-/// Bytes of a line that are kept.
+/// Maximum number of bytes that the node logs of each line of the Redis server's output.
 const LINE_LEN_MAX: u64 = 1024;
 
 /// Maximum number of lines in one [`PERIOD`]. It leaves half of the log's queue to the node, and
@@ -22,7 +23,8 @@ const LINE_LEN_MAX: u64 = 1024;
 const LINES_MAX: usize = log_output::LINES_MAX / 2;
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Parts of the warnings that mean nothing.
+/// Substrings of harmless warnings from the Redis server. Lines that contain one of them are not
+/// logged.
 const EXPECTED: [&str; 6] = [
     // The service lowers `maxmemory` around a command.
     "the new maxmemory value",
@@ -35,7 +37,7 @@ const EXPECTED: [&str; 6] = [
     "Server initialized",
 ];
 
-/// Number of lines that an error quotes.
+/// Number of the server's last output lines that an error message quotes.
 const LAST_LINES: usize = 3;
 
 /// Time to wait for the end of the output. A process that writes a snapshot keeps the pipe open.

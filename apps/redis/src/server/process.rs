@@ -12,12 +12,12 @@ use super::journal::Journal;
 use super::marks::{OUTER, Reader};
 use crate::resp::{read, write};
 
-/// Time after which a silent server counts as dead. No budget limits the functions that Lua has in
-/// C.
+/// Time after which a silent Redis server counts as dead. The work budget of scripts does not limit
+/// the Lua functions that are implemented in C.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(300);
 
-/// The server stores nothing, evicts nothing and has no port. `RESTORE` checks its payload, because
-/// a damaged value would end every replica.
+/// Configuration of the Redis server: no persistence, no eviction and no TCP port. `RESTORE`
+/// validates its payload, because a damaged value would crash every replica.
 pub(super) const CONFIGURATION: &str = "
     port 0
     unixsocket socket
@@ -41,7 +41,8 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts a server with this data, and checks that it follows the time of its batches.
+    /// Starts a Redis server with the RDB file `data`, and checks that its clock follows the time
+    /// that each batch sets.
     pub(super) fn start(installation: &Installation, data: Option<&Dump>) -> io::Result<Self> {
         let (child, socket) = Child::start(installation, data)?;
         let writer = BufWriter::with_capacity(64 << 10, socket.try_clone()?);
@@ -71,14 +72,16 @@ impl Process {
         self.child.ending(error)
     }
 
-    /// Sends batches. The server reads on while its replies wait, so this cannot deadlock.
+    /// Sends batches of commands. The server keeps reading while its replies are unread, so this
+    /// cannot deadlock.
     pub(super) fn send<'a>(&mut self, batches: impl IntoIterator<Item = &'a Vec<u8>>) -> io::Result<()> {
         batches.into_iter().try_for_each(|batch| self.writer.write_all(batch))?;
         self.writer.flush()
     }
 
-    /// Executes `setup` and the journal without their replies. Each batch has ended in time before,
-    /// so their sum has no limit.
+    /// Brings a new Redis server up to date, with replies switched off. Sends `setup`, the commands
+    /// that restore the state which an RDB file lacks, and then the writes recorded in `journal`.
+    /// There is no timeout, because each batch of commands has already finished in time once.
     pub(super) fn replay(&mut self, setup: Option<&Batch>, journal: &Journal) -> io::Result<()> {
         self.limit_silence(None)?;
         self.writer.write_all(b"CLIENT REPLY OFF\r\n")?;
@@ -94,8 +97,8 @@ impl Process {
         self.writer.get_ref().set_write_timeout(limit)
     }
 
-    /// Waits for input. A thread that waits in `read` would also be woken when the server takes the
-    /// commands.
+    /// Waits with `poll` until replies arrive. A thread blocked in `read` would also be woken when
+    /// the server consumes the commands.
     fn await_replies(&self) -> io::Result<()> {
         let mut socket = libc::pollfd { fd: self.reader.source().as_raw_fd(), events: libc::POLLIN, revents: 0 };
         let millis = SILENCE_MAX.as_millis() as libc::c_int;
@@ -106,8 +109,9 @@ impl Process {
         Ok(())
     }
 
-    /// Executes a batch up to its last mark, one segment at a time and without the replies. Returns the
-    /// number of the segment during which the server has stopped serving, and how.
+    /// Finds the segment (a run of commands up to a delimiting mark) of `batch` that crashes the
+    /// server. Executes one segment at a time, and discards the replies. Returns the segment's
+    /// index and how the server stopped, or `None` if it survives.
     pub(super) fn find_crash(mut self, batch: &Batch) -> Option<(usize, Ending)> {
         OUTER.split(&batch.bytes).enumerate().find_map(|(number, segment)| {
             self.reader.begin_segment();
@@ -131,7 +135,8 @@ fn identify(info: &[u8]) -> Option<(&'static str, &str)> {
     valkey.or_else(|| Some(("Redis", read::field(info, "redis_version")?)))
 }
 
-/// Omits the patch level, so that such releases can be installed node by node.
+/// Returns the server's flavour with its major and minor version, such as `Redis 7.0`. The patch
+/// level is omitted, so that patch releases can be installed node by node.
 fn engine(flavour: &str, version: &str) -> String {
     format!("{flavour} {}", Vec::from_iter(version.split('.').take(2)).join("."))
 }

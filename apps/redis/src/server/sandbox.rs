@@ -31,8 +31,8 @@ use super::handover::OWN_PID;
 /// The newest version of Landlock whose rights the rules know. An older kernel enforces a subset.
 const LANDLOCK: ABI = ABI::V9;
 
-/// System calls that the server may make with any arguments. Landlock checks those with a path. It
-/// does not check `chmod`, `chown`, `utimes` and `setxattr`, so the list must not get them.
+/// System calls that the server may make with any arguments. Landlock checks the calls that take a
+/// path. It does not check `chmod`, `chown`, `utimes` and `setxattr`, so these must never be added.
 #[rustfmt::skip]
 const PERMITTED: &[c_long] = {
     use libc::*;
@@ -58,7 +58,8 @@ const PERMITTED: &[c_long] = {
     ]
 };
 
-/// Older forms of the [`PERMITTED`] calls, which only this architecture has.
+/// Legacy variants of the [`PERMITTED`] system calls, such as `stat` and `poll`, which the sandbox
+/// also allows on x86-64.
 #[cfg(target_arch = "x86_64")]
 const OLDER: &[c_long] = {
     use libc::*;
@@ -67,8 +68,8 @@ const OLDER: &[c_long] = {
 #[cfg(not(target_arch = "x86_64"))]
 const OLDER: &[c_long] = &[];
 
-/// Describes each part of the sandbox in a sentence. An error is a part that this kernel does not
-/// enforce for this process.
+/// Describes the two parts of the sandbox, Landlock and seccomp, in one sentence each. `Err` means
+/// that the kernel does not enforce that part for this process.
 pub fn sandbox() -> [Result<String, String>; 2] {
     let files = landlock_version()
         .map(|version| format!("Landlock (version {version}) confines the Redis server to its own files"))

@@ -7,14 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::request::{DATABASES, Watched};
 
-/// Number of changes that are remembered. A transaction whose `WATCH` is older aborts.
+/// Number of recent key changes that the service remembers for `WATCH`. A transaction aborts if its
+/// `WATCH` is older than the remembered changes.
 const CHANGES_MAX: usize = 1 << 18;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Changes {
-    /// Log indices and hashes of keys, oldest first. A collision only aborts a transaction.
+    /// Recent changes as (log index, hash of the key), oldest first. A hash collision only aborts a
+    /// transaction needlessly.
     recent: VecDeque<(u64, u64)>,
-    /// Index of the newest forgotten change.
+    /// Log index of the newest change that has been dropped from `recent`.
     forgotten: u64,
     /// Index of the last `SWAPDB` of each database.
     swapped: [u64; DATABASES as usize],
@@ -28,7 +30,8 @@ impl Changes {
         self.recent.push_back((index, hash(db, key)));
     }
 
-    /// Notes that any key may have changed at this index.
+    /// Discards the recorded key changes, and makes `WATCH` treat every key as changed at the log
+    /// index `index`.
     pub(super) fn forget(&mut self, index: u64) {
         (self.recent, self.forgotten) = (VecDeque::new(), index);
     }
@@ -37,8 +40,8 @@ impl Changes {
         self.swapped[usize::from(db)] = index;
     }
 
-    /// Whether a command may have changed one of the keys. The caller finds expired and flushed
-    /// keys by their absence.
+    /// Returns whether a command may have changed one of the `watched` keys since its `WATCH`.
+    /// Expired and flushed keys are not detected here: the caller finds them by their absence.
     pub(super) fn affect(&self, watched: &[Watched]) -> bool {
         // If a key was watched twice, the first time counts.
         let since: BTreeMap<_, _> = watched.iter().rev().map(|it| (hash(it.db, &it.key), it.index)).collect();

@@ -1,7 +1,8 @@
-//! When keys expire, for keyspace notifications.
+//! Tracks when keys expire, for keyspace notifications.
 //!
-//! Each server removes an expired key at another moment. A timer gives the notification one place
-//! in the log. The service keeps these times only while such notifications are switched on.
+//! Each Redis server removes an expired key at a different moment. A timer gives the notification
+//! the same log index on all replicas. The service keeps these times only while expiry
+//! notifications are switched on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,8 @@ pub(super) const TIMER: u64 = 0;
 /// A database and a key in it.
 pub(super) type Key = (u8, Blob);
 
-/// The first moments at which keys are gone, in microseconds since 1970.
+/// The expiry time of each key: the first moment at which the key no longer exists, in microseconds
+/// since 1970.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Expiries {
     by_key: BTreeMap<Key, u64>,

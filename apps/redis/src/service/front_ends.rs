@@ -1,8 +1,10 @@
-//! The process behind each session. So a restarted front end ends the waits and subscriptions of its
-//! predecessor at once, and front ends learn of each other.
+//! Records which front end process owns each session. This lets a restarted front end end its
+//! predecessor's blocked commands and subscriptions at once, and lets front ends discover each
+//! other.
 //!
-//! Both work only among sessions with the same key. Clients send their passwords to the addresses that
-//! a front end lists, so the holder of another key must not add or remove one.
+//! Both work only among sessions with the same client key. Clients send their passwords to the
+//! addresses that a front end lists, so the holder of another key must not add or remove an
+//! address.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +14,33 @@ use serde::{Deserialize, Serialize};
 use crate::listing::Listing;
 use crate::request::Origin;
 
-/// Maximum number of other front ends of which one learns. Their listings fit the smallest `reply_max`.
+/// Maximum number of other front ends that the service reports to one front end. Their descriptions
+/// then fit into one reply, even with the smallest `reply_max`.
 const PEERS_MAX: usize = 24;
 
 #[derive(Serialize, Deserialize, Clone, Debug)]
 struct Session {
     origin: Origin,
-    /// The number of its key; `None` in a cluster without keys.
+    /// Id of the client key with which the session has authenticated; `None` in a cluster without
+    /// keys.
     key: Option<u32>,
-    /// Only the session for a front end's own work has one.
+    /// The address and client hosts that the front end has published. `Some` only for the session
+    /// that a front end uses for its own requests.
     listing: Option<Listing>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct FrontEnds {
     by_session: BTreeMap<ClientId, Session>,
-    /// Log index of the last change of any listing.
+    /// Log index at which the listing (address and client hosts) of any front end last changed.
     changed_at: u64,
 }
 
 impl FrontEnds {
-    /// Notes the process of a session. Returns the sessions of the earlier processes at its place that
-    /// are listed with this key. That includes the sessions of their users.
+    /// Records which front end process owns the session `client`. Returns the sessions of its
+    /// predecessors: earlier processes at the same address that have announced themselves to other
+    /// front ends under the client key `key`. The sessions that they opened for their users are
+    /// included.
     pub(super) fn note(&mut self, client: ClientId, origin: Origin, key: Option<u32>) -> Vec<ClientId> {
         if self.by_session.contains_key(&client) {
             return Vec::new();
@@ -45,7 +52,9 @@ impl FrontEnds {
         self.by_session.iter().filter(|(_, it)| has_ended(it)).map(|(client, _)| *client).collect()
     }
 
-    /// Takes the listing of a session at a log index. Returns those of the other front ends with its key.
+    /// Stores the address and client hosts (the listing) that the front end with session `client`
+    /// publishes at log index `index`. Returns the listings of the other front ends that
+    /// authenticate with the same key.
     pub(super) fn list(&mut self, client: ClientId, listing: &Listing, index: u64) -> Vec<Listing> {
         let Some(own) = self.by_session.get_mut(&client) else { return Vec::new() };
         if own.listing.as_ref() != Some(listing) {

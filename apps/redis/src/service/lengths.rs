@@ -1,8 +1,8 @@
 //! An estimate of the longest value that a command may return.
 //!
-//! If the replies to a batch do not fit, the servers have to undo it from their checkpoint. So while
-//! long values are in use, commands that return values run one at a time. The estimate falls again
-//! when they have met no long value for a while, because each of them costs a round trip.
+//! If the replies to a batch do not fit, the servers have to undo the batch from their checkpoint.
+//! So while long values are in use, commands that return values run one at a time. That costs a
+//! round trip per command, so the estimate falls again when no long value has occurred for a while.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,27 +10,32 @@ use crate::request::{LEN_MAX, Part};
 use crate::resp::Command;
 use crate::table::Kind;
 
-/// Number of commands that run one at a time before the estimate is renewed.
+/// Number of commands after which the estimated length of the longest Redis value is recomputed.
+/// Only commands that ran one at a time, as they do while values are long, count.
 const PERIOD: usize = 1024;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Lengths {
-    /// The estimate in bytes: a power of two, or 0.
+    /// Estimated length of the longest value, in bytes: a power of two, or 0.
     longest: usize,
-    /// The longest argument or reply in the present period, in bytes.
+    /// Length of the longest argument or reply since the estimate was last recomputed, in bytes,
+    /// rounded up to a power of two.
     recent: usize,
-    /// Number of commands in the present period.
+    /// Number of Redis commands that have run alone, not in a batch, since the estimate of the
+    /// longest value was last recomputed.
     commands: usize,
 }
 
 impl Lengths {
-    /// Whether the replies may be too long for one entry, even if each has only one value.
+    /// Whether the replies to the Redis commands in `parts` may together exceed the maximum length
+    /// of a reply. The estimate assumes that a command returns at most one value.
     pub(super) fn may_overflow(&self, parts: &[Part]) -> bool {
         let commands = parts.iter().flat_map(|part| part.job.commands());
         commands.filter(|command| returns_values(command)).count() * self.longest > LEN_MAX
     }
 
-    /// Whether an argument of the command is longer than the estimate.
+    /// Whether an argument of the command is longer than the current estimate of the longest value
+    /// in Redis.
     pub(super) fn is_exceeded_by(&self, command: &Command) -> bool {
         command.bytes.len() > self.longest && command.arguments().any(|it| it.len() > self.longest)
     }
@@ -41,7 +46,8 @@ impl Lengths {
         self.longest = self.longest.max(self.recent);
     }
 
-    /// Notes a command that has run alone, and the length of its reply.
+    /// Updates the estimate of the longest value with the reply length of a command that has run
+    /// alone, outside a batch.
     pub(super) fn note_step(&mut self, reply_len: usize) {
         self.note(reply_len);
         self.commands += 1;

@@ -1,11 +1,11 @@
-//! The service: a Redis server, and the state of clients that a server keeps with their
-//! connections.
+//! The replicated service: a Redis server, and the client state that a server normally keeps with
+//! its connections.
 //!
-//! A request is *plain* if the service can write all its commands before it has seen a reply. Plain
-//! requests are one batch each, and many are in flight. Other requests take several round trips:
-//! they block, wake a client, check watched keys or change settings. Only those change the state
-//! that decides whether a request is plain. So all replicas decide alike, however far they look
-//! ahead.
+//! A request is *plain* if the service can send all its commands before it has seen a reply. A
+//! plain request is one batch, and many batches are in flight. Other requests take several round
+//! trips: they block, wake a client, check watched keys or change settings. Only these requests
+//! change the state that decides whether a request is plain. So all replicas decide alike, however
+//! far they look ahead.
 
 mod changes;
 mod expiries;
@@ -42,7 +42,7 @@ use state::{State, StateV2};
 use turn::Turn;
 
 /// First bytes of a snapshot. Two lengths follow: of the [`State`], and of the file that an import
-/// has uploaded so far. Then come these two, and an RDB file.
+/// has uploaded so far. Then come that state, that file, and an RDB file with the data.
 const FORMAT: [u8; 8] = *b"redis/3\n";
 /// First bytes of a snapshot with a [`StateV2`].
 const FORMAT_V2: [u8; 8] = *b"redis/2\n";
@@ -54,10 +54,12 @@ const STARTED: &str = "`Redis::start` comes before any other call";
 #[derive(Debug, Default)]
 pub struct Redis {
     server: Option<RefCell<Server>>,
-    /// The plain requests whose commands the server has got, the oldest first.
+    /// The requests whose commands have been sent to the Redis server as one batch, and whose
+    /// replies are still pending. The oldest is first.
     in_flight: RefCell<VecDeque<Plan>>,
     state: State,
-    /// A random number, by which front ends tell the counters of this node's server from others.
+    /// A random id of this node, by which front ends tell the counters of its Redis server from
+    /// those of other servers.
     node: u64,
 }
 
@@ -102,8 +104,8 @@ impl Redis {
 impl StateMachine for Redis {
     const IN_FLIGHT_MAX: usize = 64;
 
-    /// The first byte of a request says whether it writes. Bytes that are no request count as a
-    /// write, so that their refusal is kept.
+    /// Classifies a request as a read or a write by its first byte. An unknown first byte counts as
+    /// a write, so that the rejection is cached like the reply to any write.
     fn classify(request: &[u8]) -> Class {
         if matches!(request, [0 | CHECK, ..]) { Class::Read } else { Class::Write }
     }
@@ -215,7 +217,8 @@ impl StateMachine for Redis {
     }
 }
 
-/// Reads the beginning of a snapshot, and returns its format and the two lengths behind it.
+/// Reads the header of a snapshot. Returns its format, and the lengths in bytes of the state and of
+/// the uploaded import file.
 fn read_head(from: &mut dyn Read) -> io::Result<([u8; 8], [u64; 2])> {
     let mut head = [[0; 8]; 3];
     from.read_exact(head.as_flattened_mut())?;

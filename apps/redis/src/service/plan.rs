@@ -12,7 +12,8 @@ use crate::resp::write;
 use crate::server::{Batch, Replies};
 use crate::table::Kind;
 
-/// Maximum number of counters in the reply to a read, so that they fit into [`OVERHEAD_MAX`].
+/// Maximum number of increments of `INFO` counters that the reply to a read reports to the front
+/// end, so that they fit into [`OVERHEAD_MAX`].
 const COUNTED_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -27,7 +28,9 @@ pub(super) struct Span {
 }
 
 impl Plan {
-    /// Adds plain parts to a batch.
+    /// Adds the commands of `parts` to `batch`, and records which replies belong to which
+    /// connection. Each part holds one connection's commands, and must need only one round trip to
+    /// the Redis server.
     pub(super) fn new(parts: &[Part], scripts: &Scripts, batch: &mut Batch) -> Self {
         let span = |part: &Part| {
             let commands = &scripts.hide_evicted(part.job.commands());
@@ -49,8 +52,9 @@ impl Plan {
         Self(parts.iter().map(span).collect())
     }
 
-    /// Answers as many reads as fit into `room` bytes. The front end's own read also gets the
-    /// `status`, and the number of this `node`.
+    /// Writes the results of as many read commands as fit into `room` bytes to `reply`. If the
+    /// front end has sent a read on its own behalf, the reply also has the service's `status` and
+    /// the number of this `node`.
     pub(super) fn answer_reads(self, status: Status, node: u64, replies: &Replies, room: usize, reply: &mut Reply) {
         reply.write(MAGIC);
         let mut emit = |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));

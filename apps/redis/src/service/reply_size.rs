@@ -3,8 +3,9 @@
 
 use crate::resp::{Command, read};
 
-/// Returns reads that predict the reply to a command that removes or replaces data: one for each
-/// key that it may use. A single element needs none, because an entry always keeps room for one.
+/// Returns read commands that predict the reply to a command that removes or replaces data: one
+/// read for each key that the command may use. A reply with a single element needs no prediction,
+/// because an entry always reserves room for one element.
 pub(super) fn probes(command: &Command) -> Vec<Command> {
     let number = |at| read::number(command.argument(at)).filter(|number| *number > 0);
     let (keys, count, from_end) = match command.name {

@@ -1,10 +1,12 @@
-//! The cache of scripts: all of `SCRIPT LOAD`, and the last [`RECENT_MAX`] of `EVAL`.
+//! The script cache: all scripts from `SCRIPT LOAD`, and the last [`RECENT_MAX`] scripts from
+//! `EVAL`.
 //!
-//! Redis 7.4 keeps the same ones, but reads change its order, and no RDB file contains it. So the
-//! service loads each script with `SCRIPT LOAD`, which a server never evicts, and decides itself.
+//! Redis 7.4 keeps the same scripts, but reads change its eviction order, and no RDB file contains
+//! its cache. So the service loads each script with `SCRIPT LOAD`, which a server never evicts, and
+//! decides on evictions itself.
 //!
-//! A server can only forget all scripts at once. It therefore keeps the evicted ones until they are
-//! half of its cache. A server that has started meanwhile lacks them, so the service
+//! A server can only forget all scripts at once. It therefore keeps the evicted scripts until they
+//! make up half of its cache. A server that has started meanwhile lacks them, so the service
 //! [hides](Scripts::hide_evicted) them from every command.
 
 use std::borrow::Cow;
@@ -24,16 +26,17 @@ type Sha = [u8; 20];
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Scripts {
-    /// The scripts that a server may have, by their text. Some of them are evicted.
+    /// The SHA-1 of each script that a Redis server may have, by the script's text. This includes
+    /// scripts that the service has evicted.
     shas: BTreeMap<Blob, Sha>,
     /// The scripts of `SCRIPT LOAD`.
     loaded: BTreeSet<Sha>,
-    /// The other scripts that are kept, with the value of `uses` at their last use.
+    /// The cached scripts from `EVAL`, each with the value of `uses` at its last use.
     recent: BTreeMap<Sha, u64>,
     uses: u64,
 }
 
-/// Keeps each of these scripts as one of `SCRIPT LOAD`.
+/// Builds a cache that treats each script as loaded by `SCRIPT LOAD`, and so never evicts it.
 impl From<BTreeSet<Blob>> for Scripts {
     fn from(texts: BTreeSet<Blob>) -> Self {
         let shas: BTreeMap<_, _> = texts.into_iter().map(|text| (text.clone(), sha_of(&text))).collect();
@@ -51,14 +54,16 @@ impl Scripts {
         self.loaded.contains(sha) || self.recent.contains_key(sha)
     }
 
-    /// The script of the command, if it has to be [added](Self::add).
+    /// Returns the text of the command's Lua script, if it still has to be [added](Self::add) to
+    /// the script cache.
     pub(super) fn missing<'a>(&self, command: &'a Command) -> Option<&'a [u8]> {
         let text = text_of(command)?;
         let is_kept = |sha| if command.name == "script|load" { self.loaded.contains(sha) } else { self.has(sha) };
         (!self.shas.get(text).is_some_and(is_kept)).then_some(text)
     }
 
-    /// Adds the script of a command, which the server has loaded.
+    /// Adds the Lua script of an `EVAL` or `SCRIPT LOAD` command to the script cache, after the
+    /// Redis server has loaded it.
     pub(super) fn add(&mut self, command: &Command) {
         let Some(text) = text_of(command) else { return };
         let sha = *self.shas.entry(text.into()).or_insert_with(|| sha_of(text));
@@ -75,7 +80,8 @@ impl Scripts {
         }
     }
 
-    /// Notes a command of a write, which makes its script the last one to be evicted.
+    /// If `command` uses a cached `EVAL` script, marks that script as the most recently used. Only
+    /// commands in a write request may be passed.
     pub(super) fn note_use(&mut self, command: &Command) {
         let sha = match command.name {
             _ if self.recent.is_empty() => return,
@@ -88,7 +94,8 @@ impl Scripts {
         }
     }
 
-    /// Returns the commands with a SHA-1 that no script has in place of each one that is not kept.
+    /// Returns `commands` with each SHA-1 of an evicted or unknown script replaced by zeros, which
+    /// match no script.
     pub(super) fn hide_evicted<'a>(&self, commands: &'a [Command]) -> Cow<'a, [Command]> {
         let mut visible = Cow::Borrowed(commands);
         for (at, command) in commands.iter().enumerate().filter(|_| self.shas.len() > self.len()) {
@@ -107,8 +114,9 @@ impl Scripts {
         visible
     }
 
-    /// Forgets the evicted scripts if they are half of all. Returns whether it has done so. The
-    /// server then needs `SCRIPT FLUSH` and [`restore`](Self::restore).
+    /// Forgets the Lua scripts that the service has evicted, once they are more than half of the
+    /// Redis server's script cache. Returns whether it has done so. The server then needs `SCRIPT
+    /// FLUSH` and [`restore`](Self::restore).
     pub(super) fn purge(&mut self) -> bool {
         let is_due = self.shas.len() > 2 * self.len();
         if is_due {
@@ -117,7 +125,8 @@ impl Scripts {
         is_due
     }
 
-    /// Adds the commands that give a server the scripts that are kept.
+    /// Appends to `batch` a `SCRIPT LOAD` for each cached script, which restores the scripts on a
+    /// Redis server.
     pub(super) fn restore(&self, batch: &mut Batch) {
         for (text, _) in self.shas.iter().filter(|(_, sha)| self.has(sha)) {
             batch.push(&[b"script", b"load", text]);

@@ -1,4 +1,5 @@
-//! The settings that clients may change. They go through the log, so all replicas have the same.
+//! The Redis settings that clients may change. Changes go through the log, so all replicas have the
+//! same settings.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 
-/// Parameters of the servers that only choose encodings, notifications or diagnostics. Others
-/// would have no effect, or could make a replica evict keys, write files or open connections.
+/// Redis parameters that clients may change, because they only affect encodings, notifications or
+/// diagnostics. Other parameters would have no effect, or could make a replica evict keys, write
+/// files or open connections.
 const CHANGEABLE: &str = "
     hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes list-compress-depth list-max-listpack-size
     notify-keyspace-events set-max-intset-entries set-max-listpack-entries set-max-listpack-value
@@ -18,7 +20,8 @@ const CHANGEABLE: &str = "
 /// Parameters that the front ends enforce, and that no server gets. Their values are numbers.
 const LIMITS: [&str; 2] = ["maxmemory", "busy-reply-threshold"];
 
-/// Values that parameters have anyway. Programs set them to be sure.
+/// Parameters with fixed values, as (name, value). Setting a parameter to its fixed value is
+/// accepted, because programs do that as a precaution.
 const FIXED: [(&str, &str); 5] = [
     ("appendonly", "no"),
     ("maxmemory-policy", "noeviction"),
@@ -27,7 +30,8 @@ const FIXED: [(&str, &str); 5] = [
     ("save", ""),
 ];
 
-/// Values by the name of their parameter, or of their subcommand of `DEBUG`.
+/// The Redis settings that clients may change. Each value is stored under the name of its `CONFIG
+/// SET` parameter or of its `DEBUG` subcommand.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Settings(BTreeMap<String, Blob>);
 
@@ -82,7 +86,8 @@ impl Settings {
         first..batch.len
     }
 
-    /// The values of [`LIMITS`]; 0 for one that is not set.
+    /// The values of the Redis settings in [`LIMITS`], `maxmemory` and `busy-reply-threshold`; 0
+    /// for one that is not set.
     pub(super) fn limits(&self) -> [u64; 2] {
         LIMITS.map(|name| self.0.get(name).and_then(|value| amount(value)).unwrap_or(0))
     }

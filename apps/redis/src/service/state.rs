@@ -40,11 +40,13 @@ pub(super) struct State<S = Scripts, F = FrontEnds> {
     pub(super) wake_ups: WakeUps,
     pub(super) front_ends: F,
     pub(super) totals: Totals,
-    /// Time of the first report of a front end in microseconds since 1970.
+    /// Time at which the service first received statistics from any front end, in microseconds
+    /// since 1970.
     pub(super) began: Option<u64>,
 }
 
-/// The state in backups of the format `redis/2`, which does not tell how a script has come.
+/// The state in backups of the format `redis/2`, which does not record whether a script came from
+/// `EVAL` or from `SCRIPT LOAD`.
 pub(super) type StateV2 = State<BTreeSet<Blob>, (BTreeMap<ClientId, Origin>, u64)>;
 
 impl From<StateV2> for State {
@@ -72,7 +74,8 @@ impl From<StateV2> for State {
 }
 
 impl State {
-    /// Returns the batch that a server needs after it has loaded an RDB file.
+    /// Returns the commands that restore the settings, subscriptions and scripts in a Redis server
+    /// after it has loaded an RDB file.
     pub(super) fn setup(&self) -> Batch {
         let mut batch = Batch::new(self.micros, 0, true);
         self.settings.restore(&mut batch);
@@ -88,7 +91,8 @@ impl State {
         !request.is_write || (!self.settings.notifies_expiry() && is_plain(&request.parts))
     }
 
-    /// The part of this state on which front ends act.
+    /// Returns the part of this state that front ends need, as of the log index `index`. It has the
+    /// memory and time limits, the number of scripts, and when the list of front ends last changed.
     pub(super) fn status(&self, index: u64) -> Status {
         let [memory_max, busy_millis] = self.settings.limits();
         let (scripts, listings_changed_at) = (self.scripts.len() as u64, self.front_ends.changed_at());
@@ -120,7 +124,8 @@ impl State {
             || command.arguments().any(|argument| self.waiters.awaits(argument))
     }
 
-    /// Notes the scripts that plain parts of a write use.
+    /// Marks the cached scripts that the commands of `parts` use as recently used. The parts belong
+    /// to a write that runs as one batch.
     pub(super) fn note_scripts(&mut self, parts: &[Part]) {
         parts.iter().flat_map(|part| part.job.commands()).for_each(|command| self.scripts.note_use(command));
     }

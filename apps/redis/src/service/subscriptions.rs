@@ -1,4 +1,5 @@
-//! The subscriptions of all connections. The module knows only their numbers.
+//! The subscriptions of all connections. The module inside the Redis server knows only the number
+//! of subscribers for each name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -10,7 +11,8 @@ use crate::event::{CHANNEL, PATTERN, SHARD};
 use crate::resp::{Blob, Command, write};
 use crate::server::Batch;
 
-/// Memory for subscriptions in bytes. Each counts with its name and [`COST`].
+/// Memory limit for all subscriptions, in bytes. Each subscription counts with the length of its
+/// name plus [`COST`].
 const BYTES_MAX: usize = 64 << 20;
 const COST: usize = 128;
 
@@ -22,7 +24,8 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Executes a command and returns its replies. `batch` gets the new numbers of subscribers.
+    /// Executes a Redis subscribe or unsubscribe command of the connection `owner`, and returns its
+    /// replies. The new numbers of subscribers are added to `batch`, for the Redis server.
     pub(super) fn execute(&mut self, owner: Owner, command: &Command, resp3: bool, batch: &mut Batch) -> Vec<u8> {
         let topic = match command.name {
             "psubscribe" | "punsubscribe" => PATTERN,

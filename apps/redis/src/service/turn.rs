@@ -1,5 +1,5 @@
-//! One write or callback of the service: its round trips to the server, and the notices that
-//! result.
+//! `Turn`: the execution of one write or callback of the service. It makes the round trips to the
+//! Redis server, and collects the resulting notices for front ends.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -30,7 +30,7 @@ use crate::table::Kind;
 /// Maximum length of a message to a front end in bytes. It fits the smallest `reply_max`.
 const MESSAGE_LEN_MAX: usize = 60 << 10;
 
-/// The agreed time in microseconds since 1970.
+/// The wall-clock time on which the replicas agree for this request, in microseconds since 1970.
 pub(super) fn micros(context: &QueryContext) -> u64 {
     context.wall_clock().as_nanos() / 1000
 }
@@ -39,22 +39,26 @@ pub(super) struct Turn<'a> {
     server: &'a mut Server,
     state: &'a mut State,
     context: Context<'a>,
-    /// Encoded notices.
+    /// The reply to the request so far, as encoded notices.
     response: Vec<u8>,
     messages: BTreeMap<ClientId, Vec<u8>>,
-    /// Bytes that were published to each front end.
+    /// Bytes of Pub/Sub messages that this write or callback has published to each front end.
     published: BTreeMap<ClientId, usize>,
     /// Subscribers that have missed a message.
     missed: BTreeSet<Owner>,
-    /// Bytes of output that still fit into the reply. Further output goes into messages.
+    /// Bytes of output that still fit into the reply to the front end's request. Further output is
+    /// pushed to the front end in separate messages.
     pub(super) reply_room: usize,
-    /// Bytes of output that this turn may still produce.
+    /// Bytes of output that the current write or callback may still produce.
     room: usize,
-    /// Number of batches so far. Each has another seed.
+    /// Number of batches sent to the Redis server so far. It gives each batch a different random
+    /// seed.
     batches: u64,
-    /// Changed keys that have waiters.
+    /// Keys that have changed and on which clients wait in a blocking command such as `BLPOP`.
     ready: VecDeque<Key>,
-    /// Whether the `ready` keys are only looked at again, because the turn of a front end has ended.
+    /// Whether the keys in `ready`, on which connections are blocked, are being rechecked although
+    /// they have not changed. That happens when a front end that was notified of new elements has
+    /// answered, timed out or ended its session.
     is_revisiting: bool,
     /// Keys whose time of expiry may have changed.
     expiring: BTreeSet<Key>,
@@ -83,7 +87,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Answers the parts of the oldest batch in flight.
+    /// Receives the Redis server's replies to the oldest batch of commands in flight. `plan` says
+    /// which of these replies go to which client connection.
     pub(super) fn complete(&mut self, plan: &Plan) {
         let replies = self.receive();
         self.count(&replies);
@@ -101,7 +106,8 @@ impl<'a> Turn<'a> {
         self.ask_each(b"hc.expired", due.iter().map(|(db, key)| (*db, &**key)));
     }
 
-    /// Sends the messages, and returns the reply.
+    /// Ends the execution of this write or callback: sends the collected messages to the front
+    /// ends, and returns the encoded reply.
     pub(super) fn finish(mut self) -> Vec<u8> {
         self.track_expiries();
         for (client, bytes) in &self.messages {
@@ -176,7 +182,7 @@ impl<'a> Turn<'a> {
         replies.get(at).to_vec()
     }
 
-    /// Executes a command for each key, and returns the numbers in the replies.
+    /// Executes the command `name` for each (database, key), and returns the integer replies.
     fn ask_each<'k>(&mut self, name: &[u8], keys: impl ExactSizeIterator<Item = (u8, &'k [u8])>) -> Vec<i64> {
         if keys.len() == 0 {
             return Vec::new();
@@ -225,7 +231,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Adds what the server has counted during commands of clients.
+    /// Adds the counters that the Redis server has reported with `replies` to the service's `INFO`
+    /// totals.
     fn count(&mut self, replies: &Replies) {
         for event in replies.events() {
             if let Event::Counted(name, count) = event {
@@ -234,7 +241,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Sends a message to subscribers at one front end.
+    /// Sends a Pub/Sub message to the subscribed connections `owners`, which all belong to one
+    /// front end (the proxy to which Redis clients connect).
     fn publish(&mut self, owners: &[Owner], message: &[u8]) {
         let published = self.published.entry(owners[0].0).or_default();
         let len = message.len() + 4 * owners.len();
@@ -277,8 +285,9 @@ impl<'a> Turn<'a> {
 
 /// Writes that need several round trips to the server.
 impl Turn<'_> {
-    /// Executes the parts of a request that is not plain. Consecutive plain parts still share a
-    /// batch.
+    /// Executes a front end's request that needs several round trips to the Redis server. The
+    /// request has parts, each with commands of one connection. Consecutive parts that need only
+    /// one round trip are still sent to the server together.
     pub(super) fn execute(&mut self, request: &Request) {
         request.origin.into_iter().for_each(|origin| self.introduce(origin));
         let mut parts = &request.parts[..];
@@ -307,12 +316,14 @@ impl Turn<'_> {
         }
     }
 
-    /// Whether the next reply might not fit. The front end sends the remaining commands again.
+    /// Whether too little output budget is left to be sure that the next reply fits. The front end
+    /// then sends the remaining commands again.
     fn is_full(&self) -> bool {
         self.room < LEN_MAX + LEN_MAX / 2
     }
 
-    /// `step_max` is the number of plain commands that may share a batch.
+    /// Executes the job of one connection, which may need several round trips to the Redis server.
+    /// At most `step_max` commands share a batch; with 0, each command runs alone.
     fn execute_part(&mut self, &Part { connection, mode, ref job, .. }: &Part, step_max: usize) {
         let owner = (self.client(), connection);
         let output = match (job, job.commands()) {
@@ -406,8 +417,9 @@ impl Turn<'_> {
         replies.get(at).to_vec()
     }
 
-    /// Adds new scripts to the [cache](super::scripts) before they run. Returns the error for the
-    /// client as soon as one has crashed the server, because each crash costs a recovery.
+    /// Adds the new Lua scripts in `commands` to the [cache](super::scripts) before they run. If
+    /// loading one crashes the Redis server, stops and returns the error for the client, because
+    /// each crash costs a recovery.
     fn load_scripts(&mut self, commands: &[Command]) -> Option<Vec<u8>> {
         if self.state.scripts.purge() {
             let mut batch = self.batch();
@@ -432,7 +444,8 @@ impl Turn<'_> {
         None
     }
 
-    /// Repeats an executed `SCRIPT FLUSH`, and loads the scripts that came behind it.
+    /// Handles the last `SCRIPT FLUSH` among the executed `commands`: runs it again, clears the
+    /// script cache, and reloads the scripts that came after it.
     fn track_scripts(&mut self, commands: &[Command]) {
         for (at, command) in commands.iter().enumerate().rev() {
             if command.name == "script|flush" && self.repeat(command) == write::OK {
@@ -469,8 +482,8 @@ impl Turn<'_> {
         })
     }
 
-    /// Takes the report of a front end, and answers with the counters of the service and with the other
-    /// front ends.
+    /// Adds the statistics that a front end reports to the service's totals. Replies with those
+    /// totals and with the list of the other front ends.
     fn report(&mut self, connection: u64, report: &Report, listing: &Listing) {
         let peers = self.state.front_ends.list(self.client(), listing, self.context.index());
         self.respond(&Notice::Peers(peers, self.state.front_ends.changed_at()), b"");
@@ -485,7 +498,8 @@ impl Turn<'_> {
         self.respond(&Notice::Done { connection, answered: 1 }, write::OK);
     }
 
-    /// Notes the process that has sent this request, and ends the sessions of its predecessors.
+    /// Records the front end process that has sent this request, and ends the sessions of earlier
+    /// processes at the same address.
     fn introduce(&mut self, origin: Origin) {
         let Some(client) = self.context.client() else { return };
         for earlier in self.state.front_ends.note(client, origin, self.context.client_key()) {
@@ -504,7 +518,8 @@ impl Turn<'_> {
         self.revisit(keys);
     }
 
-    /// The confirmation is a message, so that it keeps its order with those of the channel.
+    /// Executes a command that subscribes or unsubscribes. The confirmation is sent as a session
+    /// message, so that it keeps its order with the channel's messages.
     fn subscribe(&mut self, owner: Owner, mode: Mode, command: &Command) {
         let mut batch = self.batch();
         let output = self.state.subscriptions.execute(owner, command, mode.resp3, &mut batch);
@@ -514,7 +529,8 @@ impl Turn<'_> {
         self.post_done(owner, 1, &output);
     }
 
-    /// Ends the waits and subscriptions of connections.
+    /// Ends the blocked commands, subscriptions and incomplete uploads of the connections in
+    /// `owners`.
     fn leave(&mut self, owners: RangeInclusive<Owner>) {
         self.state.uploads.remove(&owners);
         for id in self.state.waiters.of(owners.clone()) {
@@ -527,18 +543,22 @@ impl Turn<'_> {
     }
 }
 
-/// Id of the timer that serves the waiters for which an entry had no room.
+/// Id of the timer that resumes serving blocked connections after a log entry has run out of room
+/// for their replies.
 const RESUME: u64 = u64::MAX;
-/// Its delay, in which front ends take the replies of that entry.
+/// Delay before blocked connections are served again, after one log entry has produced as many
+/// replies for them as it may. It gives front ends time to consume those replies.
 const RESUME_AFTER: Duration = Duration::from_millis(50);
-/// Id of the timer that ends the turn of a woken front end.
+/// Id of the timer that fires when a front end has not answered a wake-up in time, so that other
+/// blocked connections get the elements.
 const OVERDUE: u64 = u64::MAX - 1;
 
 /// Blocking commands. The server runs them in a transaction, where they return null instead of
-/// waiting. When one of their keys changes, the service runs them again. One that takes an element
-/// runs only in a request of its own front end; see [`wake_ups`](super::wake_ups).
+/// waiting. When one of their keys changes, the service runs them again. A command that removes an
+/// element runs only in a request of its own front end; see [`wake_ups`](super::wake_ups).
 impl Turn<'_> {
-    /// Executes a blocking command. Returns its reply, unless it waits.
+    /// Executes a blocking command such as `BLPOP`. Returns its reply, or `None` if the command now
+    /// blocks.
     fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let reply = self.attempt(mode, command);
         let waiter = read::is_null(&reply).then(|| Waiter::new(owner, mode, command.detached())).flatten();
@@ -576,7 +596,8 @@ impl Turn<'_> {
         Command::of(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
 
-    /// Serves the waiters of all changed keys, the oldest first. That may change further keys.
+    /// Serves the connections that are blocked on changed keys, the oldest first. Serving them may
+    /// change further keys.
     fn wake(&mut self) {
         while let Some((db, key)) = self.ready.pop_front() {
             let (mut last, mut known_type) = (0, None);
@@ -616,7 +637,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Tells a front end that a key has elements for it. Returns whether it has its turn.
+    /// Notifies a front end that `key` has elements for its blocked connections. Returns whether
+    /// that front end still has priority over connections that blocked later.
     fn wake_up(&mut self, front_end: ClientId, key: Key) -> bool {
         if self.state.wake_ups.add(front_end, key, self.context.now()) {
             self.post(front_end, &Notice::WakeUp, b"");
@@ -625,7 +647,9 @@ impl Turn<'_> {
         self.state.wake_ups.has_turn(front_end, self.context.now())
     }
 
-    /// Serves the waiters of keys for which a front end was woken, because its turn has ended.
+    /// Retries the blocking commands, such as `BLPOP`, that wait on `keys`. Called after the front
+    /// end that was notified of new elements in these keys has answered, timed out or ended its
+    /// session.
     fn revisit(&mut self, keys: BTreeSet<Key>) {
         self.ready.extend(keys);
         self.is_revisiting = true;
@@ -652,7 +676,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Executes `CLIENT UNBLOCK`.
+    /// Executes Redis's `CLIENT UNBLOCK`: ends the blocked commands of the connection `owner`, with
+    /// an error if `with_error` is set. Returns their number as a RESP integer.
     fn unblock(&mut self, owner: Owner, with_error: bool) -> Vec<u8> {
         let ids = self.state.waiters.of(owner..=owner);
         for id in &ids {
@@ -661,7 +686,8 @@ impl Turn<'_> {
         write::integer(ids.len())
     }
 
-    /// Ends a wait with this reply, or with that for a timeout.
+    /// Ends the blocked command `id` with `reply`. With `None`, the client gets the null reply of a
+    /// timeout.
     fn release(&mut self, id: u64, reply: Option<Vec<u8>>) {
         self.context.cancel_timer(id);
         if let Some(waiter) = self.state.waiters.remove(id) {
@@ -677,18 +703,19 @@ const HAS_DATA: &str = "the cluster has data, and an import needs an empty one; 
 const HAS_COPY: &str = "the cluster has the data of an unfinished `import --follow`; `import --abort` discards it";
 const OUT_OF_ORDER: &str = "a part of the import is missing; run it again";
 
-/// The reason why a step has not succeeded.
+/// The reason why a step of an import has failed.
 enum Stop {
-    /// The step has had no effect.
+    /// This step of a data import was refused for the given reason, and has had no effect.
     Refused(&'static str),
-    /// The copy differs from its source.
+    /// The cluster's copy has diverged from the source Redis, for this reason.
     Broken(String),
 }
 
 /// The steps of an import, during which clients cannot write. [`import`](super::import) explains the
 /// design.
 impl Turn<'_> {
-    /// Executes a request of an importer, and writes its reply.
+    /// Executes one step of an import of data from another Redis, and writes the reply. Only an
+    /// operator may send such a request.
     pub(super) fn import(mut self, request: &[u8], reply: &mut Reply) {
         if !self.context.is_operator() {
             return reply.refuse(NOT_OPERATOR);
@@ -750,7 +777,7 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// Executes commands outside of a write, where the module does not make them read all keys. The
+    /// Executes commands as a read batch, so that the module does not make them read all keys. The
     /// caller must use only results that are equal on all replicas.
     fn inspect<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = Batch::new(self.state.micros, 0, false);
@@ -815,7 +842,8 @@ impl Turn<'_> {
         self.room = room;
     }
 
-    /// Executes writes of the source. The error names the first that has failed.
+    /// Executes write commands from the replication stream of the Redis being imported. The error
+    /// names the first command that has failed.
     fn replicate(&mut self, mut commands: &[Replicated]) -> Result<(), String> {
         // The source has executed these writes, so none may be undone for the length of its reply.
         let room = std::mem::replace(&mut self.room, usize::MAX);
@@ -843,7 +871,8 @@ impl Turn<'_> {
         result
     }
 
-    /// Sets the time of the next batches. A copy advances to this time of its source.
+    /// Updates the time at which the next batches of commands run. If the data is being copied from
+    /// a running Redis, the clock of that copy first advances to the source's time `source_micros`.
     fn advance_clock(&mut self, source_micros: u64) {
         self.state.import.advance(source_micros);
         self.state.micros = self.state.import.clock(micros(&self.context));
@@ -860,8 +889,9 @@ impl Turn<'_> {
         self.state.import.end();
     }
 
-    /// Answers and removes the parts that begin with a write which an import forbids. Other parts
-    /// end before such a write, and the front end sends their remaining commands again.
+    /// Enforces read-only mode during an import. A part (one connection's commands) that begins
+    /// with a forbidden write gets errors and is removed. Other parts are cut before such a write,
+    /// and the front end sends their remaining commands again.
     pub(super) fn refuse_during_import(&mut self, parts: &mut Vec<Part>) {
         parts.retain_mut(|part| {
             let (commands, import) = (part.job.commands(), &self.state.import);

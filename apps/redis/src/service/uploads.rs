@@ -11,14 +11,15 @@ use super::waiters::Owner;
 use crate::request::{LEN_MAX, PIECE_LEN, Piece};
 use crate::resp::Blob;
 
-/// Memory for incomplete writes in bytes.
+/// Memory limit in bytes for all long writes whose pieces are still arriving.
 const BYTES_MAX: usize = 16 * LEN_MAX;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Uploads(BTreeMap<Owner, Blob>);
 
 impl Uploads {
-    /// Adds an encoded piece. Returns the request if it is complete.
+    /// Adds one encoded piece of a long write that a client uploads in several pieces. Returns the
+    /// whole request once its last piece has arrived.
     pub(super) fn add(&mut self, client: Option<ClientId>, piece: &[u8]) -> Result<Option<Blob>, &'static str> {
         const BROKEN: &str = "a piece of the request is missing; send it again";
         let Piece { connection, offset, bytes } = decode(piece).map_err(|_| BROKEN)?;

@@ -11,14 +11,15 @@ use crate::request::Mode;
 use crate::resp::{Blob, Command, read};
 use crate::table::is_keyword;
 
-/// Memory for waiting commands in bytes. Each counts with its length, and [`COST`] for each key.
+/// Memory limit for all blocked commands, in bytes. Each command counts with its length, plus
+/// [`COST`] for each key.
 pub(super) const BYTES_MAX: usize = 64 << 20;
 const COST: usize = 256;
 
 /// The session of a front end, and one of its connections.
 pub(super) type Owner = (ClientId, u64);
 
-/// A blocking command that has found nothing.
+/// A blocking command, such as `BLPOP`, that has found no element and waits for one.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(super) struct Waiter {
     pub(super) owner: Owner,
@@ -29,8 +30,9 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    /// Takes a command that the server has accepted. Returns its timeout too, which is zero for
-    /// none. `None` if the command does not block.
+    /// Creates a waiter for a command that the Redis server has accepted. Also returns the
+    /// command's timeout, where zero means no timeout. Returns `None` if the command does not
+    /// block.
     pub(super) fn new(owner: Owner, mode: Mode, command: Command) -> Option<(Self, Duration)> {
         let arguments: Vec<_> = command.arguments().collect();
         let last = arguments.len() - 1;
@@ -90,19 +92,21 @@ impl Waiter {
     }
 }
 
-/// Waiters by id. Ids count from 1 in the order of arrival, and are also those of the timers.
+/// The blocked commands, by id. Ids count up from 1 in the order of arrival, and also identify the
+/// commands' timeout timers.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Waiters {
     by_id: BTreeMap<u64, Waiter>,
     by_owner: BTreeMap<Owner, u64>,
-    /// Databases and ids by key.
+    /// For each key, the commands that are blocked on it, as (database, waiter id).
     by_key: BTreeMap<Blob, BTreeSet<(u8, u64)>>,
     last_id: u64,
     bytes: usize,
 }
 
 impl Waiters {
-    /// Returns the id, or `None` if there is no room.
+    /// Adds a blocked command, and returns its id. Returns `None` if the memory limit is reached,
+    /// or if its connection is already blocked.
     pub(super) fn insert(&mut self, waiter: Waiter) -> Option<u64> {
         if self.bytes + waiter.cost() > BYTES_MAX || self.by_owner.contains_key(&waiter.owner) {
             return None;
@@ -138,7 +142,7 @@ impl Waiters {
         self.by_key.contains_key(key)
     }
 
-    /// The next waiter for a key behind the one with the id `after`.
+    /// Returns the oldest command blocked on `key` whose id is greater than `after`, with its id.
     pub(super) fn next(&self, db: u8, key: &[u8], after: u64) -> Option<(u64, &Waiter)> {
         let &(_, id) = self.by_key.get(key)?.range((db, after + 1)..=(db, u64::MAX)).next()?;
         Some((id, &self.by_id[&id]))

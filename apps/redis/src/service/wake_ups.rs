@@ -1,12 +1,12 @@
-//! Front ends that were told of elements for their blocked clients, and have not yet answered.
+//! Front ends that were notified of elements for their blocked clients, and have not answered yet.
 //!
-//! The service cannot know whether a front end is alive, except for the one whose request it
-//! executes. So it gives elements only to waiters of that front end. It sends a *wake-up* to any
-//! other, which then collects them with a request of its own. A dead front end never does, and
-//! loses nothing.
+//! The service cannot know whether a front end is alive, except for the front end whose request it
+//! is executing. So it gives elements only to the blocked clients of that front end. Any other
+//! front end gets a *wake-up*, and then collects the elements with its own request. A dead front
+//! end never collects them, so no element is lost.
 //!
-//! To keep the order of the waiters, a woken front end has its turn for [`TIMEOUT`]. After
-//! that, younger waiters pass it until it answers.
+//! To keep the order of blocked clients, a woken front end has priority (its *turn*) for
+//! [`TIMEOUT`]. After that, clients that blocked later overtake it until it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,37 +16,45 @@ use serde::{Deserialize, Serialize};
 
 use super::expiries::Key;
 
-/// Time for which younger waiters stay behind those of a woken front end.
+/// Time for which the blocked clients of a woken front end keep priority over clients that blocked
+/// later.
 const TIMEOUT: Duration = Duration::from_millis(50);
 
-/// For each session, the end of its turn in nanoseconds of log time, and the keys with elements.
+/// The front ends that were told of elements for their blocked clients and have not answered yet,
+/// by session. Each value has the log time in nanoseconds until which those clients keep priority
+/// over later ones, and the keys with elements.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct WakeUps(BTreeMap<ClientId, (u64, BTreeSet<Key>)>);
 
 impl WakeUps {
-    /// Notes that a key has elements for a waiter of `client`. Returns whether the front end has
-    /// yet to be told.
+    /// Notes that `key` has elements for a blocked connection of the front end `client`. Returns
+    /// whether the caller must send that front end a wake-up.
     pub(super) fn add(&mut self, client: ClientId, key: Key, now: Instant) -> bool {
         let (_, keys) = self.0.entry(client).or_insert(((now + TIMEOUT).as_nanos(), BTreeSet::new()));
         keys.insert(key) && keys.len() == 1
     }
 
-    /// Whether younger waiters have to stay behind those of `client`.
+    /// Whether the front end `client`, which was notified of new elements for its blocked commands
+    /// such as `BLPOP`, still has priority. Until then, connections that blocked later have to
+    /// wait.
     pub(super) fn has_turn(&self, client: ClientId, now: Instant) -> bool {
         self.0.get(&client).is_some_and(|(end, _)| now.as_nanos() < *end)
     }
 
-    /// Ends the wake-up of a front end, and returns its keys.
+    /// Removes the pending notification that told the front end `client` of new elements for its
+    /// blocked commands, such as `BLPOP`. Returns the Redis keys of that notification.
     pub(super) fn take(&mut self, client: ClientId) -> BTreeSet<Key> {
         self.0.remove(&client).unwrap_or_default().1
     }
 
-    /// The keys of the front ends whose turn has ended.
+    /// Returns the Redis keys for which a front end (client proxy) was told that its blocked
+    /// clients can proceed, and has not answered within `TIMEOUT`.
     pub(super) fn overdue(&self, now: Instant) -> impl Iterator<Item = &Key> {
         self.0.values().filter(move |(end, _)| *end <= now.as_nanos()).flat_map(|(_, keys)| keys)
     }
 
-    /// When the next turn ends.
+    /// Returns the next time after `now` at which an unanswered wake-up times out. A wake-up tells
+    /// a front end that elements are available for its blocked clients.
     pub(super) fn next_end(&self, now: Instant) -> Option<Instant> {
         self.0.values().map(|(end, _)| Instant::from_nanos(*end)).filter(|end| *end > now).min()
     }

@@ -62,7 +62,8 @@ impl RunningCommand {
         }
     }
 
-    /// Takes the exit status of a child that has ended. Returns false if there is none.
+    /// Reaps one child process that has exited; `options` are those of `waitpid`. Returns false if
+    /// there is no such child.
     fn reap(&mut self, options: c_int) -> bool {
         let mut status = 0;
         // SAFETY: the kernel writes only to `status`.

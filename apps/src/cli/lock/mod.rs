@@ -85,17 +85,18 @@ const EXIT_LOCK_FAILED: u8 = 125;
 /// Exit code if the command cannot be started.
 const EXIT_NOT_STARTED: u8 = 127;
 
-/// Reason why the service delays a claim.
+/// Message that explains why the lock service does not grant a free lock yet.
 const WHY_DELAYED: &str =
     "the cluster has just been started empty, restored or recovered, and a holder from before may still run";
 
-/// Fraction of the lease that is left when the command is asked to end.
+/// The command gets SIGTERM when only `1 / TERMINATE_AT` of the lease is left.
 const TERMINATE_AT: u32 = 4;
-/// Fraction of the lease that is left when the command is killed.
+/// The command is killed when only `1 / KILL_AT` of the lease is left.
 const KILL_AT: u32 = 20;
 /// Time limit for the reply to the request that gives back the lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for a place in the queue. It is short, because it prolongs the time of `--wait`.
+/// Time limit for the reply to the request that leaves the lock's wait queue. It is short, because
+/// it adds to the time of `--wait`.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(250);
 /// Longest session expiry that a client can choose.
 const SESSION_EXPIRY_MAX: Duration = Duration::from_secs(120);
@@ -150,8 +151,8 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     Ok(result.map_or_else(|stop| stop.code.into(), exit_code))
 }
 
-/// The exit code for the end of the command. If Ctrl-C has ended it, this process ends in the same
-/// way, so that a shell script that contains it ends too.
+/// Converts the command's exit status to the exit code of this process. If Ctrl-C has ended the
+/// command, this process also dies of SIGINT, so that a calling shell script stops too.
 fn exit_code(status: ExitStatus) -> ExitCode {
     let Some(signal) = status.signal() else { return (status.code().unwrap_or_default() as u8).into() };
     if signal == SIGINT {
@@ -168,13 +169,14 @@ fn owner() -> String {
 
 /// Limits on the wait for the lock.
 struct Limits {
-    /// Time for which the cluster may be silent.
+    /// Maximum time to wait for the lock while the cluster does not reply.
     silence: Duration,
     /// Time at which the wait ends if the lock is not free.
     free: Instant,
 }
 
-/// Reason why the command was not started or has not ended by itself.
+/// Reason why the user's command, which `hovercraft lock` runs under a lock, was not started or has
+/// not ended by itself. It includes the exit code.
 struct Stop {
     code: u8,
     failure: Failure,
@@ -194,7 +196,8 @@ struct Holder {
     signals: Receiver<c_int>,
     /// Whether the lock service has answered.
     has_reply: bool,
-    /// Since when the cluster owes a reply, if the client has noticed that.
+    /// Since when the client has been waiting for a reply from the cluster. `None` if it has
+    /// noticed no silence.
     silent_since: Option<Instant>,
     /// Whether the last request has ended without a reply.
     has_failed: bool,
@@ -208,8 +211,8 @@ impl Holder {
         Ok(Self { silent_since: Some(client.now()), client, claim, signals, has_reply: false, has_failed: false })
     }
 
-    /// Waits for the lock, and runs the command. A signal that ends the wait has the same effect as
-    /// one that ends the command.
+    /// Waits for the lock, and runs the command. A signal during the wait gives the same exit
+    /// status as if it had killed the command.
     fn run(&mut self, words: &[OsString], limits: &Limits) -> Result<ExitStatus, Stop> {
         let mut has_told = false;
         let token = loop {
@@ -259,7 +262,7 @@ impl Holder {
         self.has_reply && self.client.session_until().is_some_and(|until| self.client.now() < until)
     }
 
-    /// The reason to give up on a lock that is not free.
+    /// Returns the exit code and the error for giving up on a lock that is not free.
     fn busy(&self) -> Stop {
         let failure = match self.claim.delay(self.client.now()) {
             Some(left) => {
@@ -318,7 +321,8 @@ impl Holder {
             .todo(format!("Cause: {}.\nA longer --lease survives longer outages.", self.client.last_error()))
     }
 
-    /// Sends the next request of the claim, and waits until something has happened, or until `end`.
+    /// Sends the next request for the lock, if one is due. Then waits for a reply, an event or a
+    /// signal, until `end` at the latest.
     fn turn(&mut self, end: Instant) -> Result<(), Failure> {
         let failed = |error: io::Error| Failure::new(format!("the socket has failed: {error}"));
         if let Some(request) = self.claim.poll(self.client.now()) {
@@ -385,8 +389,9 @@ const HARMLESS: [c_int; 4] = [SIGCHLD, libc::SIGCONT, libc::SIGURG, libc::SIGWIN
 /// Signals whose handler must not return after a real fault.
 const FAULTS: [c_int; 4] = [libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
 
-/// Keeps `kill` from ending this process with one of the [`FAULTS`]. Linux still ends it after a real
-/// fault. The command would inherit this, so it must run already.
+/// Ignores the [`FAULTS`] signals, so that `kill` cannot end this process with them. Linux still
+/// ends the process after a real fault. Call this only after starting the command, which would
+/// otherwise inherit the setting.
 fn ignore_sent_faults() {
     for signal in FAULTS.into_iter().filter(|_| cfg!(target_os = "linux")) {
         // SAFETY: no code runs when an ignored signal arrives.

@@ -21,8 +21,8 @@ use super::ycsb::{self, LIBRARY, Load, Workload};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The share of the work that every node repeats, if 7 nodes do 4 times the work of one as in the
-/// paper.
+/// The serial fraction in Amdahl's law: the share of the work that every node repeats. With this
+/// value, 7 nodes have 4 times the throughput of one node, as in the HovercRaft paper.
 const PAPER_SERIAL_SHARE: f64 = 1.0 / 8.0;
 
 /// Compare clusters with plain Redis, and with Redis that has two replicas and `WAIT 1`.
@@ -85,7 +85,7 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Name of a program of Redis, or else of Valkey.
+/// Returns the program name `redis-KIND` if that program is installed, and otherwise `valkey-KIND`.
 fn program(kind: &str) -> String {
     let name = format!("redis-{kind}");
     if Command::new(&name).arg("--version").output().is_ok() { name } else { format!("valkey-{kind}") }
@@ -94,12 +94,15 @@ fn program(kind: &str) -> String {
 /// Running servers. They are stopped when this is dropped.
 #[derive(Default)]
 struct System {
-    /// Each process with its output, which stays open so that the process can go on writing.
+    /// Each child process with its standard output, which stays open so that the process can keep
+    /// writing.
     children: Vec<(Process, ChildStdout)>,
     port: u16,
-    /// The processes of the front end, and then those of each node.
+    /// Ids of the server processes, in groups whose processor time is measured together. The first
+    /// group is the front end (the proxy for Redis clients), followed by one group per node.
     groups: Vec<Vec<u32>>,
-    /// Answers and processor time of each group, at the start and at the end of a measurement.
+    /// Samples at the start and at the end of a measurement: (number of answered operations,
+    /// processor time of each process group).
     readings: Vec<(u64, Vec<Duration>)>,
 }
 
@@ -147,8 +150,8 @@ impl System {
         Ok(line.ok_or(format!("{name} ended at its start"))?)
     }
 
-    /// Prints a row for each workload. Returns the rate and the cost at the busiest node for
-    /// YCSB-E.
+    /// Runs each workload, and prints a table row for it. For YCSB-E, returns the operations per
+    /// second and the busiest node's processor time per operation in µs.
     fn measure(&mut self, name: &str, args: &Args) -> Result<(f64, f64)> {
         let (waits, port) = (self.children.len() > 1, self.port.to_string());
         self.spawn(Command::new(program("cli")).args(["-p", &port, "function", "load", LIBRARY]), "ycsb")?;

@@ -42,7 +42,8 @@ pub(super) struct ImportArgs {
     /// User at the source, who needs +psync +replconf +info +time [default: its default user].
     #[arg(long, value_name = "NAME", requires = "source_password")]
     source_user: Option<String>,
-    /// Keep the data that a dead --follow has left, without catching up, and let clients write.
+    /// End an import whose --follow process has died: keep the data copied so far, without catching
+    /// up with the source Redis, and let clients write.
     #[arg(long)]
     finish: bool,
     /// Discard the data of an unfinished import, and let clients write.
@@ -170,7 +171,8 @@ impl Line {
         }
     }
 
-    /// Shows a text if it `is_urgent`, or if the last one has been visible for long enough.
+    /// Shows `text` if `is_urgent` is set, or if the previous text has been visible for long
+    /// enough.
     fn show(&mut self, is_urgent: bool, text: impl FnOnce() -> String) {
         let pace = Duration::from_millis(if self.is_terminal { 200 } else { 1000 });
         if !is_urgent && self.clock.now().since(self.shown_at) < pace {
@@ -183,7 +185,7 @@ impl Line {
         if self.is_terminal { tell_progress(format_args!("\r{}\x1b[K", self.text)) } else { tell(&self.text) }
     }
 
-    /// Keeps the present text on the terminal.
+    /// Ends the progress line, so that its current text stays on the terminal.
     fn end(&mut self) {
         if self.is_terminal && !std::mem::take(&mut self.text).is_empty() {
             tell("");
@@ -197,7 +199,8 @@ impl Drop for Line {
     }
 }
 
-/// The user of an import.
+/// The `Observer` of an import on the command line. It shows the progress, and turns stop signals
+/// into interrupts.
 struct Terminal {
     signals: StopSignals,
     line: Line,

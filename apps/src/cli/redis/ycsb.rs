@@ -13,7 +13,8 @@ const SCAN_MAX: u64 = 10;
 /// Number of fields in a record of YCSB-E.
 const FIELDS: usize = 10;
 
-/// `fill` creates the records of all workloads. `scan` takes the place of the module in the paper.
+/// Lua library for the benchmark. `fill` creates the records of all workloads. `scan` replaces the
+/// Redis module that the HovercRaft paper uses.
 pub(super) const LIBRARY: &str = "#!lua name=ycsb
     redis.register_function('fill', function(_, args)
         local value = string.rep('x', args[2] / args[3])
@@ -33,7 +34,7 @@ pub(super) const LIBRARY: &str = "#!lua name=ycsb
         return records
     end}";
 
-/// The command that creates the records.
+/// The Redis command that fills the database with the records of the YCSB benchmark.
 pub(super) fn fill() -> String {
     format!("fcall fill 0 {RECORDS} {RECORD_LEN} {FIELDS}")
 }
@@ -124,7 +125,8 @@ impl RequestProtocol for Load {
         }
     }
 
-    /// Counts lines, because no record contains a line break.
+    /// Whether `bytes` has the complete reply to one operation. Counting lines suffices, because no
+    /// record contains a line break.
     fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
         let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
         let Some((first, _)) = text.split_once('\r') else { return Ok(false) };

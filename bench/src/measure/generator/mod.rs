@@ -50,7 +50,7 @@ impl Target {
         if let Self::Cluster(options) = self { Some(options) } else { None }
     }
 
-    /// Creates the core and the socket of one logical client.
+    /// Creates the protocol state machine and the socket of one logical client.
     fn client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
         match *self {
             Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
@@ -110,22 +110,22 @@ pub type MakeRequests<'a> = dyn Fn(usize) -> Box<dyn Requests> + Sync + 'a;
 pub struct Options {
     /// The system under load.
     pub target: Target,
-    /// Clock of all times.
+    /// The clock with which all times of the run are measured.
     pub clock: Clock,
-    /// Event that makes operations due.
+    /// How operations are paced: in an open loop at a fixed rate, or in a closed loop.
     pub pace: Pace,
-    /// Logical clients of all threads.
+    /// Total number of logical clients, over all threads.
     pub clients: usize,
     /// Number of threads; at most the number of clients.
     pub threads: usize,
     /// Time under load before measuring starts.
     pub warm_up: Duration,
-    /// Measured time.
+    /// Duration of the measurement, after the warm-up.
     pub duration: Duration,
     /// Number of operations after which the run stops early.
     pub operations_max: Option<u64>,
-    /// Whether an operation is submitted again if it has waited in its client for too long, and was
-    /// never sent. Only `silence_max` ends such a run if the system answers nothing.
+    /// Whether an operation is resubmitted if it has timed out in its client's queue without being
+    /// sent. If the system never replies, only `silence_max` ends such a run.
     pub repeats_unsent: bool,
     /// Time after which the run fails if operations end without any reply. `None` for runs that
     /// measure outages or overload.
@@ -223,7 +223,7 @@ pub enum GeneratorError {
     /// A socket failed, or a thread could not be pinned to its cores.
     #[error("a load thread failed: {0}")]
     System(#[from] io::Error),
-    /// A client core rejected a request.
+    /// A client rejected the submission of a request.
     #[error("a client rejected a request: {0}")]
     Submit(hovercraft_runtime::client::SubmitError),
     /// No operation has had a reply for [`Options::silence_max`], or the key is refused.

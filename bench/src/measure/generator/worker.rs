@@ -39,7 +39,8 @@ pub(super) struct Worker<'a> {
     transmit: TransmitBatch,
     replies: BTreeMap<Address, u64>,
     failure: Option<String>,
-    /// Time of the last reply, and the time since which operations have ended without one.
+    /// Time of the last reply. `silent_since` is the time since which operations have ended without
+    /// a reply.
     replied: Instant,
     silent_since: Option<Instant>,
     /// The error that ends the run, because the system is silent.
@@ -52,15 +53,15 @@ pub(super) struct Worker<'a> {
 struct LogicalClient {
     core: Endpoint,
     timeout: Instant,
-    /// Whether the core may have new output.
+    /// Whether the client's state machine `core` may have new output.
     touched: bool,
     waiting: Ring,
 }
 
-/// An operation that its client has not ended yet.
+/// An operation that was submitted to its client and has not completed yet.
 struct Waiting {
     operation: InFlight,
-    /// `None` if it has neither of these requests.
+    /// The follow-up request and the request to retry. `None` if the operation has neither.
     sequel: Option<Box<Sequel>>,
 }
 
@@ -68,7 +69,8 @@ struct Waiting {
 struct Sequel {
     /// Request to send after the reply.
     then: Option<(Kind, Bytes)>,
-    /// The submitted request, if it is to be repeated when it was never sent.
+    /// A copy of the submitted request, to resubmit it if the client gives up without having sent
+    /// it.
     again: Option<(Kind, Bytes)>,
 }
 
@@ -79,8 +81,8 @@ impl Waiting {
     }
 }
 
-/// The operations of a client by their tickets, which count up. It has a slot for each ticket since
-/// the oldest operation, so the client's timeout bounds its size.
+/// The pending operations of a client, indexed by their increasing ticket numbers. There is a slot
+/// for each ticket since the oldest operation, so the client's timeout bounds the size.
 #[derive(Default)]
 struct Ring {
     /// Ticket of the first slot.
@@ -203,7 +205,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Passes received datagrams to the client cores.
+    /// Passes received datagrams to the state machines of the clients.
     fn receive(&mut self) -> Result<(), GeneratorError> {
         for (index, client) in self.clients.iter_mut().enumerate() {
             let socket = SocketId(index);
@@ -226,8 +228,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Submits due operations and carries out the output of the cores. Returns whether more
-    /// operations are due.
+    /// Submits the due operations, and handles the packets and completions that the clients
+    /// produce. Returns whether more operations are due.
     fn submit_and_drain(&mut self, now: Instant, requests: &mut dyn Requests) -> Result<bool, GeneratorError> {
         let mut budget = SUBMIT_BUDGET;
         loop {
@@ -258,7 +260,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Carries out the output of one core. Returns whether an operation has ended.
+    /// Handles the packets and completions that the client `index` has produced. Returns whether an
+    /// operation has ended.
     fn drain(&mut self, now: Instant, index: usize, requests: &mut dyn Requests) -> bool {
         let mut completed = false;
         loop {

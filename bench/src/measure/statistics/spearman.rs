@@ -1,6 +1,5 @@
-//! Spearman's rank correlation of a series with itself, shifted by a few places: does a value
-//! depend on the previous ones? It uses ranks because the long tail of latencies would dominate a
-//! correlation of values.
+//! Spearman's rank autocorrelation, which tests whether a value of a series depends on the previous
+//! values. It uses ranks because the long tail of latencies would dominate a correlation of values.
 
 /// Number of lags to test.
 pub const LAGS: usize = 10;
@@ -9,8 +8,8 @@ pub const LAGS: usize = 10;
 /// [`LAGS`] lags exceeds it once in a hundred times.
 const DEVIATIONS: f64 = 3.29;
 
-/// Correlation of the series with itself, shifted by 1 to [`LAGS`] places, that has the largest
-/// absolute value. 0 if the series is constant or too short to be shifted.
+/// Returns the rank autocorrelation with the largest absolute value among the lags 1 to [`LAGS`].
+/// Returns 0 if the series is constant or too short.
 pub fn autocorrelation(series: &[f64]) -> f64 {
     let ranks = ranks(series);
     let mean = (series.len() as f64 + 1.0) / 2.0;

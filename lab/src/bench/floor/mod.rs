@@ -112,7 +112,8 @@ pub(crate) fn measure_all(
     Ok(floors)
 }
 
-/// The group that clients send requests to, and the address of each node in it.
+/// Returns the multicast or unicast group to which clients send requests, and the address of each
+/// node in that group.
 fn group_of(config: &ClusterConfig) -> (Group, Vec<r2p2::Address>) {
     let own = config.nodes.iter().filter_map(|node| node.group_requests).collect();
     (config.client_options().group, own)

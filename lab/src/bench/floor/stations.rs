@@ -23,10 +23,10 @@ use serde::Serialize;
 
 /// Time under load before measuring starts.
 const WARM_UP: Duration = Duration::from_millis(200);
-/// Time that an idle station waits before it checks again whether the run is over.
+/// Time that an idle benchmark thread waits before it checks again whether the run is over.
 const PACE: Duration = Duration::from_millis(20);
-/// Time that a sender waits for its receivers to catch up; short compared with the time that a
-/// window takes.
+/// Time that a sender waits for its receivers to catch up. It is short compared with the time
+/// needed to deliver a full window of datagrams.
 const CATCH_UP: Duration = Duration::from_micros(200);
 /// Maximum number of datagrams per receive or send call.
 const BATCH: usize = 64;
@@ -48,9 +48,10 @@ pub(crate) struct Setting {
     pub(crate) nodes: Vec<usize>,
     /// Cores for the sender; empty: any core.
     pub(crate) load: Vec<usize>,
-    /// Time that an idle station spins before it blocks.
+    /// Time that an idle benchmark thread spins before it blocks.
     pub(crate) spin: Duration,
-    /// Whether runs of datagrams cross the kernel as one buffer (`UDP_SEGMENT`, `UDP_GRO`).
+    /// Whether consecutive datagrams pass through the kernel as one buffer (`UDP_SEGMENT`,
+    /// `UDP_GRO`).
     pub(crate) runs: bool,
 }
 
@@ -145,7 +146,7 @@ pub(crate) fn one_way(
     })
 }
 
-/// Measures a station that forwards every datagram from a sender to a sink.
+/// Measures a thread that forwards every datagram from a sender to a sink.
 ///
 /// # Errors
 /// See [`FloorError`].
@@ -176,7 +177,7 @@ fn join<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Phase of the run and progress of the receivers, shared by all stations.
+/// Phase of the run and progress of the receivers, shared by all threads of a measurement.
 #[derive(Debug, Default)]
 struct RunState {
     phase: AtomicU8,
@@ -217,7 +218,8 @@ impl RunState {
         self.phase.load(Ordering::Relaxed)
     }
 
-    /// Counts a datagram at a receiver that does not pass it on.
+    /// Counts a datagram that has arrived at `receiver`. Always returns `None`, which means that
+    /// the datagram is not forwarded.
     fn arrived(&self, receiver: usize) -> Option<Address> {
         self.arrived[receiver].fetch_add(1, Ordering::Relaxed);
         None
@@ -229,7 +231,7 @@ impl RunState {
     }
 }
 
-/// Datagrams and processor time of one station in the measured time.
+/// Datagrams and processor time of one benchmark thread in the measured time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     count: u64,
@@ -239,14 +241,14 @@ struct Tally {
 }
 
 impl Tally {
-    /// The result of a run without latencies, in which the sender has made this tally in the time
-    /// `took`.
+    /// Converts the sender's tally, collected during `took`, into a result without latencies.
     fn floor(&self, name: String, took: Duration, receiver_us: f64) -> Floor {
         let (rate, sender_us) = (self.count as f64 / took.as_secs_f64(), self.per_datagram());
         Floor { name, rate, sender_us, receiver_us, p50_us: None, p99_us: None, lost: self.lost }
     }
 
-    /// Follows the phase of the run. Returns `true` once the run is over.
+    /// Starts or stops this tally when the phase of the run changes. Returns `true` once the run is
+    /// over.
     fn update(&mut self, state: &RunState, start: &mut Duration) -> bool {
         match state.phase() {
             WARMING => false,
@@ -264,7 +266,8 @@ impl Tally {
         }
     }
 
-    /// Counts datagrams of the sender, also for the whole run.
+    /// Adds `count` datagrams to the sender's tally. During the measured time, also adds them to
+    /// the shared count in `state`.
     fn add(&mut self, count: u64, state: &RunState) {
         self.count += count;
         if self.begun {

@@ -17,12 +17,13 @@ use serde_json::json;
 use super::estimate::Estimate;
 use super::published::{EXPERIMENTS, Point, Published, Source};
 
-/// Largest difference from the gain in the paper that is not flagged, relative to that gain.
+/// Largest relative difference between the measured speedup and the paper's speedup that is not
+/// flagged.
 const DIFFERENCE_MAX: f64 = 0.2;
 /// Rates of the links in the estimates, in Gbit/s.
 const LINKS_GBIT: [u32; 2] = [10, 100];
 
-/// One system of one experiment, in the paper and here.
+/// The result of one system in one experiment, as published in the paper and as measured here.
 #[derive(Debug, Serialize)]
 struct Comparison {
     figure: u8,
@@ -33,22 +34,25 @@ struct Comparison {
     /// Replies per second in the paper.
     paper_rate: f64,
     paper_gain: f64,
-    /// Measured gain. `None` if the unreplicated server answered nothing.
+    /// Measured throughput as a multiple of the unreplicated server's. `None` if that server
+    /// answered nothing.
     gain: Option<f64>,
     /// Measured gain minus the gain in the paper, relative to the latter.
     difference: Option<f64>,
     /// Whether the difference exceeds [`DIFFERENCE_MAX`].
     differs: bool,
-    /// Whether the nodes of this system or the unreplicated server may not have been the limit.
+    /// Whether the gain is unreliable, because this system or the unreplicated server may not have
+    /// been limited by its nodes.
     is_doubtful: bool,
     cost: Option<Cost>,
-    /// One estimate for each of [`LINKS_GBIT`].
+    /// Estimated rates on full-size machines, one for each link speed in [`LINKS_GBIT`].
     estimates: Option<[Estimate; 2]>,
     /// Each estimated rate as a multiple of that of the unreplicated server.
     estimated_gains: Option<[f64; 2]>,
 }
 
-/// Repeats these figures, or all if there are none. `base` has the options of the command line.
+/// Reproduces the given `figures` of the paper, or all figures if the list is empty. `base` has the
+/// options of the command line.
 pub(super) fn run(figures: &[u8], base: &Experiment, events: &Events) -> Result<Report, Failure> {
     let chosen = select(figures);
     let experiments = chosen.iter().map(|published| experiment(published, base)).collect::<Result<Vec<_>, _>>()?;
@@ -118,7 +122,7 @@ fn compare(published: &Published, gains: &Gains) -> Vec<Comparison> {
 }
 
 impl Comparison {
-    /// The first cells of its row in each table.
+    /// Returns the cells that begin this comparison's row in each table: figure, load and system.
     fn names(&self) -> [String; 3] {
         [self.figure.to_string(), self.load.to_owned(), self.system.clone()]
     }

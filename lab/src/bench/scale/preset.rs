@@ -42,7 +42,7 @@ pub(super) const fn synthetic(request: usize, reply: u32, service_time: ServiceT
     options
 }
 
-/// The baseline of the paper.
+/// The baseline load of the HovercRaft paper: small writes that compute for 1 µs.
 pub(super) const SHORT_WRITES: Preset = Preset {
     name: "writes of 1 µs",
     workload: "synthetic",
@@ -64,7 +64,8 @@ impl Preset {
         Self { name, operations: synthetic(24, 8, ServiceTime::Fixed { us }, 0.95), ..SHORT_WRITES }
     }
 
-    /// Returns `base` with this load, and with a limit only on the bottleneck.
+    /// Returns the experiment `base` with this preset's load. Only the resource that the load
+    /// should saturate is limited.
     pub(super) fn experiment(&self, base: &Experiment) -> Result<Experiment, Failure> {
         let (workload, operations) = (Some(self.workload.to_owned()), self.operations.clone());
         let load = LoadArgs { workload, operations, ..base.load.clone() };

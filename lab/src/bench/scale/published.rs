@@ -17,10 +17,10 @@ pub(super) struct Published {
     pub(super) figure: u8,
     pub(super) preset: Preset,
     pub(super) source: Source,
-    /// Rate of the unreplicated server.
+    /// Rate of the unreplicated server, in thousands of requests per second.
     pub(super) server_rate: f64,
     pub(super) points: &'static [Point],
-    /// How the repetition differs from the experiment in the paper.
+    /// How this project's experiment differs from the experiment in the paper.
     pub(super) deviation: &'static str,
 }
 
@@ -34,7 +34,8 @@ pub(super) enum Source {
     Graph,
 }
 
-/// A cluster of the paper, and its rate.
+/// A cluster configuration from the paper, and its published rate in thousands of requests per
+/// second.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Point {
     pub(super) mode: ModeArg,

@@ -34,7 +34,8 @@ pub(super) fn run(base: &Experiment, events: &Events) -> Result<Report, Failure>
     Ok(Report { name: "standard", text: texts.join("\n\n"), json: json!({ "loads": loads }), chart })
 }
 
-/// Returns one line for each mode. The name of a line has its mode only if there are several.
+/// Returns one chart line for each replication mode. A line's name includes its mode only if there
+/// are several modes.
 fn lines_of(load: &str, gains: &Gains) -> Vec<Line> {
     let mut modes: Vec<&str> = gains.clusters().map(|row| row.mode()).collect();
     modes.dedup();

@@ -132,7 +132,7 @@ pub enum SenderError {
     /// The socket could not be created.
     #[error("cannot open a UDP socket at {ip}: {source}; check the limit on open files (`ulimit -n`)")]
     Bind {
-        /// Address to which it should have been bound.
+        /// Address to which the socket should have been bound.
         ip: IpAddr,
         /// Error of the system.
         source: io::Error,

@@ -130,8 +130,8 @@ impl Group {
     }
 
     /// Prepares an existing socket for sending to the group. For multicast it sets the group's
-    /// interface and the TTL, which allows `ttl` - 1 routers, and enables delivery to processes on
-    /// this host. For unicast it does nothing.
+    /// interface and the TTL, and enables delivery to processes on this host. A datagram can cross
+    /// `ttl` - 1 routers. For unicast it does nothing.
     ///
     /// # Errors
     /// [`SenderError`] with the cause and a remedy.

@@ -1,4 +1,5 @@
-//! `hovercraft cluster upgrade check`: whether this program fits a running cluster or a backup.
+//! `hovercraft cluster upgrade check`: checks whether this program is compatible with a running
+//! cluster or a backup.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use super::contact::{Contact, Options, no_leader, parse_node};
 use crate::output::{Failure, Table};
 
-/// Describes a node on which the change of the version has failed, after the name of the node.
+/// Message about a node whose service has failed during a version change. It is printed after the
+/// node's name.
 pub(super) const UPGRADE_FAILED: &str = "executes nothing, because the service has failed at the change of its \
     version; read its log, and start it with a corrected program of the same version";
 
@@ -96,7 +97,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// All members and awaited nodes, each with its report if it has answered.
+/// Returns all members, and the nodes that have to join again. Each comes with its status report,
+/// or `None` if it did not reply.
 fn nodes(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&StatusReport>)> {
     let membership = &overview.members().membership;
     let nodes = membership.members.keys().map(|id| id.node()).chain(membership.awaited.iter().copied());
@@ -111,7 +113,8 @@ fn newest(overview: &Overview) -> Option<&StatusReport> {
         .or_else(|| nodes(overview).filter_map(|(_, status)| status).max_by_key(|status| status.commit))
 }
 
-/// Whether a member is known to need no version before the one in force, not even after a restart.
+/// Whether the member with this `status` no longer needs the previous version of the service, not
+/// even after a restart. `false` if the member did not reply.
 fn has_left_previous(overview: &Overview, status: Option<&StatusReport>) -> bool {
     status.zip(newest(overview)).is_some_and(|(status, newest)| {
         (status.version_in_force, status.format_in_force) == (newest.version_in_force, newest.format_in_force)

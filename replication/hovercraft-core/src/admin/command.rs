@@ -31,10 +31,11 @@ pub enum AdminCommand {
     /// Make a node a member of the group. Repeat the command until the reply contains the node's
     /// new identity.
     Add(Applicant),
-    /// Begin a cluster. Only a process without data carries this out, and only if it is named.
+    /// Initialise a new cluster. Only a process without data carries this out, and only if
+    /// `boot_ids` lists it.
     Init {
-        /// The boot id of the waiting process of each first member, or [`UNCLAIMED`] for a node
-        /// without which the cluster begins.
+        /// For each initial member, the boot id (a random id) of its waiting process. The value is
+        /// [`UNCLAIMED`] for a node without which the cluster starts.
         boot_ids: BTreeMap<NodeId, u64>,
     },
     /// Remove a node from the group.
@@ -54,42 +55,46 @@ pub enum AdminCommand {
         /// The new value.
         value: u64,
     },
-    /// Keep the version of the service, even if all members have a newer program.
+    /// Keep the active version of the service, even if all members run a newer program.
     Hold,
-    /// End a hold, so that the version of the service changes when all members have the same newer
+    /// Undo `Hold`, so that the version of the service changes when all members run the same newer
     /// program.
     Release {
-        /// Nodes that are down. If there are any, the version changes now and without them, or the
-        /// command is refused.
+        /// Nodes that are down. If the list is not empty, the version changes immediately without
+        /// waiting for these nodes, or the command is refused.
         without: Vec<NodeId>,
     },
     /// Skip an operation on which the service panics.
     Skip {
-        /// Index of the entry.
+        /// Index of the log entry that contains the operation to skip.
         index: LogIndex,
-        /// Position of the operation in the entry, which is 0 unless that is a bundle.
+        /// Position of the operation in the entry. It is 0 unless the entry is a bundle of several
+        /// operations.
         position: u8,
     },
     /// Revoke the key of a client, and end its sessions.
     Revoke {
-        /// Number of the key.
+        /// Number that identifies the client key (credential) to revoke.
         key: u32,
-        /// Accept the key again instead.
+        /// If `true`, undoes the revocation, so that the key is accepted again.
         undo: bool,
     },
     /// Take a snapshot of the present state.
     Snapshot {
-        /// A snapshot of this index is enough, so a repeated command causes no second one. With 0
-        /// it must have all entries that the node has executed.
+        /// Lowest log index that the snapshot must cover. If a snapshot already covers it, no new
+        /// one is taken, so a retry is harmless. 0 means all entries that the node has executed.
         enough: u64,
     },
-    /// Confirm that the clock of the receiving node is right, although it has jumped. For a short
-    /// time that node, as a leader, lets the agreed time of day follow the clocks in any direction.
+    /// Confirm that the clock of the receiving node is right, although it has jumped. If that node
+    /// leads, then for a short time it lets the cluster's time of day follow the clocks, forwards
+    /// or backwards.
     AcceptTime,
-    /// Let the receiving node replace its state by that of its leader, if no majority agrees or if
-    /// its repair is held (protocol.md §7.13).
+    /// Let the receiving node replace its state by that of its leader. This applies if no majority
+    /// agrees on a state, or if the node has diverged and waits for an operator's decision
+    /// (protocol.md §7.13).
     AcceptState {
-        /// The node whose state is right. The command is refused unless that node leads.
+        /// The node whose replicated state the operator declares correct. The command is refused
+        /// unless that node is the leader.
         node: NodeId,
     },
     /// List the node's snapshots. The reply is a [`SnapshotsReport`](super::SnapshotsReport).
@@ -104,7 +109,8 @@ pub enum AdminCommand {
     },
     /// Let the receiving node continue alone, after a majority of the group was lost for ever.
     Recover {
-        /// The receiving node, as a safeguard.
+        /// Id of the node that is to continue. It must be the receiving node, as a safeguard
+        /// against a wrong address.
         node: NodeId,
     },
 }
@@ -118,15 +124,17 @@ pub struct Applicant {
     pub addresses: Addresses,
     /// Host name of the node, if it has one.
     pub name: Option<HostName>,
-    /// Boot id of the process that asks, or [`UNCLAIMED`] if an operator adds the node before its
-    /// start.
+    /// Boot id (random id) of the process that asks to join, or [`UNCLAIMED`] if an operator adds
+    /// the node before its start.
     pub boot_id: u64,
-    /// The last incarnation of the node that the process knows; 0 if none. The leader removes it if
-    /// it is still a member. It removes no later one, so a late copy of the command has no effect.
+    /// The node's last incarnation (generation of its storage) that the joining process knows; 0 if
+    /// none. The leader removes that incarnation if it is still a member. It removes no later one,
+    /// so a delayed duplicate of the command has no effect.
     pub after: Incarnation,
     /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
     pub learner: bool,
-    /// Whether the node is to be added even if the group does not list it at its address or name.
+    /// Whether to add the node even if the membership does not already list its id with this
+    /// address or host name.
     pub join: bool,
 }
 
@@ -137,8 +145,8 @@ impl Applicant {
     }
 }
 
-/// Returns the id with which a cluster of these processes begins, before its first leader completes
-/// it. Two commands that name the same processes begin the same cluster.
+/// Derives the initial id of a new cluster from the boot ids of its first members. The first leader
+/// completes the id later. Two `Init` commands that name the same processes start the same cluster.
 pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
     let words: Vec<u64> = boot_ids.iter().flat_map(|(node, boot_id)| [node.0.into(), *boot_id]).collect();
     ClusterId::of_origin(mix(&words) as u32)
@@ -211,7 +219,7 @@ impl AdminCommand {
         message.encode_to_vec().into()
     }
 
-    /// Decodes a command. Any bytes are safe.
+    /// Decodes a command. It is safe to call with arbitrary bytes.
     ///
     /// # Errors
     /// See [`InvalidCommand`].
@@ -342,7 +350,8 @@ pub(super) fn host(text: &str) -> Option<Address> {
 struct CommandMessage {
     #[prost(uint32, tag = "1")]
     version: u32,
-    /// Allows a node that does not know the command to name it in its refusal.
+    /// Name of the command, so that a node that does not know the command can name it in its
+    /// refusal.
     #[prost(string, tag = "2")]
     name: String,
     #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 20, 30, 40, 41")]

@@ -8,9 +8,9 @@ use prost::Message as _;
 use crate::id::{ClusterId, MemberId, NodeId, Term};
 use crate::membership::{Member, Membership};
 
-/// Maximum length of a report with host names, in bytes. A client gets the report before it has
-/// proved its address, so the names must not make it more than three times as long as the padded
-/// question.
+/// Maximum length of a members report that includes host names, in bytes. A client gets the report
+/// before it has proved its address. To limit amplification, the names must not make it more than
+/// three times as long as the padded request.
 const WITH_NAMES_MAX: usize = 700;
 
 /// The members of a group, according to the latest committed membership that the answering node
@@ -19,7 +19,7 @@ const WITH_NAMES_MAX: usize = 700;
 pub struct MembersReport {
     /// The cluster to which the answering node belongs, as far as the node knows it.
     pub cluster: ClusterId,
-    /// The members and their epoch.
+    /// The members, and the epoch (version number) of this membership.
     pub membership: Membership,
     /// The leader, if known.
     pub leader: Option<NodeId>,
@@ -40,8 +40,8 @@ impl MembersReport {
         message.encode_to_vec().into()
     }
 
-    /// Decodes a report. Any bytes are safe. `None` if they are no report, or if an address cannot
-    /// belong to a host.
+    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report, or if
+    /// it has an address that cannot belong to a host.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let message = ReportMessage::decode(bytes).ok()?;
         let membership = Membership::parse(&message.membership)?;

@@ -12,9 +12,10 @@ use crate::id::{MemberId, NodeId};
 pub enum AdminReply {
     /// The desired state is reached, or the change towards it has begun.
     Accepted {
-        /// Epoch of the membership in which this happened.
+        /// Epoch (version number) of the membership in which the command was accepted.
         epoch: u64,
-        /// New identity of the node that was to be added, once it is certain.
+        /// For an `Add` command, the new member id of the node, once it is certain. Otherwise
+        /// `None`.
         member: Option<MemberId>,
     },
     /// The command is refused.
@@ -46,7 +47,8 @@ pub enum RefusalReason {
     UnknownNode = 3,
     /// The group would have no voter left.
     LastVoter = 4,
-    /// The leader does not hear from a majority of the future voters.
+    /// The leader does not hear from a majority of the voters that the group would have after the
+    /// requested change.
     NoQuorum = 5,
     /// The command contradicts the present membership, for example because another member has the
     /// same address.
@@ -57,9 +59,10 @@ pub enum RefusalReason {
     InvalidCommand = 8,
     /// The sender's key has no right to operate the cluster.
     Forbidden = 9,
-    /// The node has no identity yet, and waits until it is added or a cluster begins.
+    /// The node is not a member yet. It has no data, and waits until it is added or a cluster is
+    /// initialised.
     Waiting = 10,
-    /// The disk of the node has no room for the command.
+    /// The node has not enough disk space to carry out the command.
     NoRoom = 11,
 }
 
@@ -68,7 +71,7 @@ pub enum RefusalReason {
 pub struct LeaderHint {
     /// The leader.
     pub node: NodeId,
-    /// Address at which it receives requests for itself alone.
+    /// The leader's unicast address for requests.
     pub requests: Address,
 }
 
@@ -105,8 +108,8 @@ impl AdminReply {
         Self::refusal(bytes, RefusalReason::Forbidden)
     }
 
-    /// Returns the refusal, if `bytes` say that the node has no identity yet. Such a node sends that
-    /// in place of any report but its status.
+    /// Returns the refusal, if `bytes` say that the node is not a member yet. Such a node sends
+    /// this refusal instead of any report except its status.
     pub fn waiting(bytes: &[u8]) -> Option<Refusal> {
         Self::refusal(bytes, RefusalReason::Waiting)
     }
@@ -118,7 +121,7 @@ impl AdminReply {
         }
     }
 
-    /// Decodes a reply. Any bytes are safe; `None` if they are no reply.
+    /// Decodes a reply from arbitrary bytes. Returns `None` if they are not a valid reply.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let reply = ReplyMessage::decode(bytes).ok().filter(|reply| reply.version > 0)?;
         match (reply.accepted, reply.refused) {
@@ -153,7 +156,7 @@ struct ReplyMessage {
 struct AcceptedMessage {
     #[prost(uint64, tag = "1")]
     epoch: u64,
-    /// Id in the form of the `raft` crate.
+    /// Id of the added member in the form of the `raft` crate, or 0 for none.
     #[prost(uint64, tag = "2")]
     member: u64,
 }

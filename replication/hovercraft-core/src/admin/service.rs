@@ -9,12 +9,15 @@ use crate::service::Descriptor;
 /// First byte of a report. It differs from that of a refusal, which is protobuf.
 const MARK: u8 = 0xfe;
 
-/// The service in the latest settings of the answering node.
+/// Describes the service that a group executes, according to the latest cluster settings that the
+/// replying node knows.
 ///
-/// A report can have many packets. So it needs the right to operate the cluster, like a status.
+/// A report can have many packets. So, like a status request, the request needs a key with the
+/// right to operate the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServiceReport {
-    /// Name, version and schemas; `None` if the node's log has no settings yet.
+    /// Name, version and schemas of the active service; `None` if the node's log has no settings
+    /// entry yet.
     pub in_force: Option<Arc<Descriptor>>,
 }
 
@@ -24,7 +27,7 @@ impl ServiceReport {
         [MARK].into_iter().chain(self.in_force.iter().flat_map(|service| service.emit())).collect()
     }
 
-    /// Decodes a report. Any bytes are safe; `None` if they are no report.
+    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let in_force = match bytes.strip_prefix(&[MARK])? {
             [] => None,

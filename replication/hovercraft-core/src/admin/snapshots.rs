@@ -33,7 +33,7 @@ impl SnapshotsReport {
         self.snapshots.iter().rev().take(SNAPSHOTS_MAX).rev().flat_map(SnapshotInfo::emit).collect()
     }
 
-    /// Decodes a report. Any bytes are safe.
+    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (names, rest) = bytes.as_chunks();
         let valid = rest.is_empty() && names.len() <= SNAPSHOTS_MAX;
@@ -54,8 +54,8 @@ impl ChunkReport {
         to.into()
     }
 
-    /// Decodes a report. Any bytes are safe. The checksum is not verified; a snapshot store does
-    /// that.
+    /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report. The
+    /// chunk's checksum is not verified here; the snapshot store does that.
     pub fn decode(mut from: Bytes) -> Option<Self> {
         if from.try_get_u8().ok()? != CHUNK_MARK {
             return None;

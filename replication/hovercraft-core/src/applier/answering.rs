@@ -27,23 +27,28 @@ pub(super) struct Answering {
     origin: Origin,
     responses: Responder,
     feedback: Outbox,
-    /// The gateways and routers that receive the feedback.
+    /// Addresses of the gateways and routers to which this node reports the requests that it has
+    /// answered.
     forwarders: Vec<Address>,
-    /// The entry whose client is reached at another address than the entry states, and that
-    /// address.
+    /// The index of an entry whose client is behind a NAT, and the address at which this node
+    /// reaches that client.
     translated: (LogIndex, Address),
     /// Buffer for the service's reply. All requests reuse it, so that it is allocated once.
     reply: Reply,
 }
 
-/// Sends responses: each alone, or those to the operations of a bundle together.
+/// Sends responses to clients. The responses to the operations of one bundle (a request with
+/// several operations) share a packet; all others are sent individually.
 #[derive(Debug)]
 struct Responder {
     alone: Responses,
     shared: SharedResponse,
-    /// Whether the last response in `shared` is a reply of the present work.
+    /// Whether the last reply added to the packet in `shared` belongs to the request that is being
+    /// executed. The reply to that request's next operation can then be appended with the same
+    /// header fields.
     is_continued: bool,
-    /// An address that the present entry states, and the one at which this node reaches it.
+    /// The client address in the current entry, and the address at which this node reaches that
+    /// client through a NAT. `None` if no translation is needed.
     detour: Option<(Address, Address)>,
 }
 
@@ -54,8 +59,8 @@ impl Responder {
     }
 }
 
-/// The facts that a response states beside its reply: the cluster, the epoch of its membership, and
-/// the timing of the request.
+/// The metadata in a response's header: the cluster id, the membership epoch, and the timing of the
+/// request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Origin {
     cluster: ClusterId,
@@ -64,7 +69,7 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// The same origin for a request with another timing.
+    /// Returns a copy with `timing` in place of the current request timing.
     pub(super) const fn with_timing(self, timing: Option<Timing>) -> Self {
         Self { timing, ..self }
     }
@@ -74,7 +79,7 @@ impl Origin {
 pub(super) struct Response<'a> {
     /// Index of the entry that executed or refused the request; `None` if unknown.
     index: Option<LogIndex>,
-    /// `None` for success.
+    /// The error status of the response; `None` for success.
     status: Option<ReplyStatus>,
     body: &'a [u8],
 }
@@ -85,18 +90,21 @@ impl<'a> Response<'a> {
         Self { index, status, body: &[] }
     }
 
-    /// The reply to the request that has opened the session `index`. `rejection` is empty, or says
-    /// why the operations of that session will be refused.
+    /// Creates the response to a request that has opened a session. `index` is the entry's log
+    /// index, which is the session's id. `rejection` is empty, or says why the operations of that
+    /// session will be refused.
     pub(super) const fn of_opening(index: LogIndex, rejection: &'a [u8]) -> Self {
         Self { index: Some(index), status: None, body: rejection }
     }
 
-    /// The response with a reply that has passed [`finish_reply`].
+    /// Creates the response for the service's `reply` to the entry at `index`. The reply must have
+    /// passed [`finish_reply`].
     pub(super) fn of_reply(index: LogIndex, reply: &'a Reply) -> Self {
         Self { index: Some(index), status: status_of(reply), body: reply.as_bytes() }
     }
 
-    /// The reply to a copy of a write that was executed before.
+    /// Creates the response to a duplicate of an executed write, from the result that its session
+    /// has cached.
     pub(super) fn of_duplicate(remembered: &'a Remembered, counters: &mut ApplierCounters) -> Self {
         match remembered {
             Remembered::Reply(CachedReply { index, status, body }) => {
@@ -114,8 +122,10 @@ impl<'a> Response<'a> {
 }
 
 impl Answering {
+    /// Creates the state for sending replies, with the limits and addresses of `config`.
+    ///
     /// # Panics
-    /// If a reply of `reply_max` bytes does not fit the 65 535 packets of one message.
+    /// If a reply of `reply_max` bytes does not fit into the 65 535 packets of one message.
     pub(super) fn new(config: &ApplierConfig) -> Self {
         let ApplierConfig { packet_max, epoch, ref settings, .. } = *config;
         let limit = packet_max.saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_LEN).saturating_mul(u16::MAX.into());
@@ -136,52 +146,59 @@ impl Answering {
         }
     }
 
-    /// Takes the cluster's id and the maximum length of replies from settings that came into force.
+    /// Adopts the cluster id and the maximum reply length from cluster settings that have just
+    /// taken effect.
     pub(super) fn follow(&mut self, settings: &Settings) {
         self.origin.cluster = settings.cluster;
         self.reply.clear();
         self.reply.set_limit(settings.reply_max);
     }
 
-    /// The cluster and the epoch that answers name now.
+    /// Returns the metadata that responses currently carry: cluster id, membership epoch and
+    /// request timing.
     pub(super) fn origin(&self) -> Origin {
         self.origin
     }
 
-    /// Begins work whose replies state this timing.
+    /// Sets the request timing that the following responses report to their client. Called at the
+    /// start of each piece of work that may reply.
     #[inline]
     pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
         (self.origin.timing, self.responses.is_continued) = (timing, false);
     }
 
-    /// Epoch of the membership that answers name.
+    /// Returns the epoch (version number) of the membership that responses report to clients.
     pub(super) fn epoch(&self) -> u64 {
         self.origin.epoch
     }
 
-    /// Makes replies name this epoch of the membership, unless they already name a later one.
+    /// Raises the membership epoch (version number) that responses report to `epoch`. A lower value
+    /// is ignored.
     pub(super) fn raise_epoch(&mut self, epoch: u64) {
         self.origin.epoch = self.origin.epoch.max(epoch);
     }
 
-    /// Replaces the gateways and routers that receive feedback.
+    /// Replaces the addresses of the gateways and routers (proxies in front of the nodes) to which
+    /// this node reports the requests that it has answered.
     pub(super) fn set_forwarders(&mut self, forwarders: Vec<Address>) {
         self.forwarders = forwarders;
     }
 
-    /// Notes that this node reaches the client of the entry at `index` at `address`, because a NAT
-    /// has translated it (protocol.md §7.16). Replaces the note for any other entry.
+    /// Records that this node reaches the client of the entry at `index` at `address`, because a
+    /// NAT has translated it (protocol.md §7.16). Only the latest such record is kept.
     pub(super) fn translate(&mut self, index: LogIndex, address: Address) {
         self.translated = (index, address);
     }
 
-    /// The address that [`translate`](Self::translate) has noted for the entry at `index`.
+    /// Returns the client's NAT address that [`translate`](Self::translate) has recorded for the
+    /// entry at `index`, if any.
     #[inline]
     pub(super) fn translation(&self, index: LogIndex) -> Option<Address> {
         (self.translated.0 == index).then_some(self.translated.1)
     }
 
-    /// Sends the packets for the first address to the second one, until the next call.
+    /// Redirects packets until the next call: with `Some((stated, seen))`, packets for the client
+    /// address `stated` go to its NAT address `seen`. `None` ends the redirection.
     #[inline]
     pub(super) fn set_detour(&mut self, detour: Option<(Address, Address)>) {
         self.responses.detour = detour;
@@ -200,7 +217,8 @@ impl Answering {
         &mut self.reply
     }
 
-    /// Answers `request` with the reply in the buffer. The entry at `index` has executed it.
+    /// Sends the reply in the buffer of `new_reply` to the client of `request`. `index` is the log
+    /// index at which the request was executed.
     #[inline]
     pub(super) fn send_reply(
         &mut self,
@@ -231,8 +249,9 @@ impl Answering {
         self.send_as(self.origin, request, reply, counters, send);
     }
 
-    /// Sends a reply that names `origin`. A job on a worker answers with the origin of its start,
-    /// as a node without workers would have.
+    /// Sends a reply with the header metadata `origin` instead of the current metadata. A job on a
+    /// worker thread uses the metadata from its start, so that its reply equals that of a node
+    /// without workers.
     pub(super) fn send_as(
         &mut self,
         origin: Origin,
@@ -245,7 +264,8 @@ impl Answering {
         self.responses.is_continued = false;
     }
 
-    /// Sends the packets that a client has pulled, of the reply from the entry at `index`.
+    /// Sends the packets of a long reply that a client has asked for with `pull`. `index` is the
+    /// log index that the reply carries.
     pub(super) fn send_pulled(
         &mut self,
         (request, index, pull): (&RequestHead, LogIndex, Pull),
@@ -275,8 +295,8 @@ impl Answering {
         write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet)).expect(FITS);
     }
 
-    /// Records that the group has finished a request: it was answered, or has no reply. The
-    /// gateway can then give its credit to another request (protocol.md §9).
+    /// Records that the group has finished a request: it was answered, or needs no reply. The next
+    /// feedback reports this to the gateway, which can then admit another request (protocol.md §9).
     #[inline]
     pub(super) fn finished(&mut self, request: &RequestHead) {
         if !self.forwarders.is_empty() {
@@ -284,12 +304,14 @@ impl Answering {
         }
     }
 
-    /// Whether a reply waits for others of its bundle.
+    /// Whether replies are buffered, waiting to share a packet with further replies to the same
+    /// bundle of operations.
     pub(super) fn has_waiting(&self) -> bool {
         !self.responses.shared.is_empty()
     }
 
-    /// Sends the replies that wait for others of their bundle.
+    /// Sends the buffered replies, which were waiting to share a packet with further replies to the
+    /// same bundle of operations.
     #[inline]
     pub(super) fn flush_replies(&mut self, send: &mut Transmit<'_>) {
         self.responses.shared.flush(send);
@@ -302,7 +324,8 @@ impl Answering {
         }
     }
 
-    /// Checks that answers follow `settings`, which are in force. Returns the violated invariant.
+    /// Checks that responses use the cluster id and the reply limit of the active `settings`. The
+    /// error names the violated invariant.
     pub(super) fn check(&self, settings: &Settings) -> Result<(), String> {
         invariant!(self.origin.cluster == settings.cluster, "answers name the cluster of the settings in force");
         let reply_max = self.reply.as_bytes().len() + self.reply.remaining();
@@ -311,10 +334,11 @@ impl Answering {
     }
 }
 
-/// Sends a reply to the client of `request`. Returns whether it waits for others of its bundle.
+/// Sends a reply to the client of `request`. Returns `true` if the reply is only buffered, to share
+/// a packet with further replies to its bundle of operations.
 ///
-/// A sessionless client gets the format of the C implementation, which cannot express a status.
-/// So it receives successful replies only. A DROP would tell it that its only copy was
+/// A client without a session gets the format of R2P2's C implementation, which cannot express a
+/// status. So it receives successful replies only. A DROP would tell it that its only copy was
 /// certainly not executed (protocol.md §9).
 fn respond(
     responses: &mut Responder,

@@ -7,34 +7,39 @@ use crate::Format;
 use crate::id::NodeId;
 use crate::log::settings::Settings;
 
-/// Configuration of an [`Applier`](super::Applier).
+/// Configuration of an [`Applier`](super::Applier), which executes committed entries and sends the
+/// replies.
 ///
-/// Nothing in it determines replicated state, except that `settings` are in force until the log
-/// sets others. Without a log (mode `unreplicated`) they stay in force.
+/// Nothing in it determines replicated state, except that `settings` apply until a log entry sets
+/// others. Without a log (mode `unreplicated`) they always apply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApplierConfig {
-    /// Id of this node. The applier answers the entries that name it as their replier.
+    /// Id of this node. The applier sends replies only for log entries that name this node as their
+    /// replier.
     pub me: NodeId,
     /// Maximum UDP payload to a client in bytes, including the header.
     pub packet_max: usize,
-    /// Initial epoch of the membership, which answers name until the log or a
-    /// [`Work::Epoch`](super::Work::Epoch) raises it.
+    /// Initial epoch (version number) of the membership. Responses report it to clients until the
+    /// log or a [`Work::Epoch`](super::Work::Epoch) raises it.
     pub epoch: u64,
-    /// Initial settings. Their `reply_max` is at most what 65 535 packets of `packet_max` carry.
+    /// Initial cluster settings. Their `reply_max` must not exceed what 65 535 packets of
+    /// `packet_max` bytes can carry.
     pub settings: Settings,
-    /// Newest format that this program knows. The applier refuses a snapshot of a later one. Only
-    /// the simulator changes this field, to make up a later release.
+    /// Newest version of the data layouts that this program knows. The applier refuses a snapshot
+    /// of a later one. Only the simulator changes this field, to simulate a later release.
     pub format: Format,
     /// Gateways and routers, which receive feedback about the requests that this node has answered;
     /// see [`Applier::flush`].
     ///
     /// [`Applier::flush`]: super::Applier::flush
     pub forwarders: Vec<Address>,
-    /// Epoch under which the applier numbers its feedback ([`r2p2::feedback`]). Each process needs
-    /// a new one, different from that of the node core, which replies from the same address.
+    /// Number that identifies the applier's sequence of feedback to gateways and routers
+    /// ([`r2p2::feedback`]). Each process needs a new one. It must differ from that of the node
+    /// core, which sends from the same address.
     pub feedback_epoch: u64,
-    /// Number after which each repair of a client's messages numbers its rounds (protocol.md
-    /// §5.10). `None` derives it from the time. Simulations begin just before the labels wrap.
+    /// Initial value of the counter that numbers the rounds in which the leader retransmits the
+    /// service's pushed messages to a client (protocol.md §5.10). `None` derives it from the time.
+    /// Simulations start it just before the round numbers in packets wrap around.
     pub rounds_after: Option<u64>,
     /// Number of threads that run [jobs](super::Job). With 0, the applier executes everything
     /// itself.

@@ -11,32 +11,37 @@ use crate::id::{LogIndex, MemberId};
 use crate::membership::Membership;
 use crate::message::StateHash;
 
-/// Number of hashes kept of each member. A replica that is further behind is compared when it has
-/// caught up.
+/// Number of recent state hashes kept for each member. A replica that lags further behind is
+/// compared when it has caught up.
 const KEPT_MAX: usize = 16;
 
 /// Hashes of the replicated state after a log entry, as the applier computes them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StateDigest {
-    /// Index of the entry.
+    /// Index of the last log entry that was applied to the hashed state.
     pub index: LogIndex,
     /// Version of the service that is in force after the entry; 0 before the first settings.
     pub version: u32,
-    /// Hash of all replies to writes and all messages since the first entry, and of the sessions,
-    /// timers and settings. It is equal in all programs that can execute `version`.
+    /// Hash of all replies to writes and all messages pushed to clients since the first entry, and
+    /// of the sessions, timers and settings. It is equal in all programs that can execute the
+    /// service version `version`.
     pub replies: u64,
     /// The service's [`state_hash`](crate::StateMachine::state_hash).
     pub state: Option<u64>,
-    /// Whether `state` is the [hash of the tables](crate::table::Summary) of the version in force.
+    /// Whether `state` is the [hash of the tables](crate::table::Summary) of the active service
+    /// version, and not the service's own state hash.
     pub is_of_tables: bool,
 }
 
 impl StateDigest {
-    /// Returns the hashes that other programs can compare, if `program` has computed these.
+    /// Returns those of these hashes that replicas running another release of the program can
+    /// compare. `program` is the release that computed them.
     ///
-    /// A program of a later version may hash an equal state differently. Its new fields may also
-    /// differ between replicas until that version is in force. But all programs hash its tables alike.
-    /// Before the first version, each program has the tables of its own.
+    /// A program with a later service version may hash an equal state differently. Its new fields
+    /// may also differ between replicas until the cluster activates that version. So its state hash
+    /// is left out, unless it is the hash of the service's key-value tables, which all programs
+    /// compute alike. That exception needs an active version, because before the first one each
+    /// program has its own tables.
     pub(crate) fn comparable(self, program: Program) -> StateHash {
         let state = self.state.filter(|_| self.version == program.version || self.is_of_tables && self.version > 0);
         StateHash { index: self.index, replies: self.replies, state, is_of_tables: self.is_of_tables, program }
@@ -46,22 +51,23 @@ impl StateDigest {
 /// Result of comparing the hashes of one replica with those of the others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// A quorum has these hashes of this replica. The hash of the state is missing if too few
-    /// programs can compute it.
+    /// A quorum has the same hashes as this replica. The enclosed hash of the service's state is
+    /// `None` if too few members run a program that can compute it.
     Confirmed(StateHash),
-    /// A quorum agrees on another hash.
+    /// A quorum agrees on a hash that differs from this replica's.
     Diverged,
     /// Hashes differ, and none of them has a quorum so far.
     Disputed,
 }
 
-/// The recent hashes of all members, oldest first.
+/// The recent hashes of each member's replicated state, oldest first. They are compared to detect a
+/// replica that has diverged.
 #[derive(Debug, Default)]
 pub(crate) struct StateDigests(BTreeMap<MemberId, VecDeque<StateHash>>);
 
 impl StateDigests {
-    /// Records a hash. It replaces those from its index on: a restarted member executes entries
-    /// again.
+    /// Records a state hash of `member`. It replaces the member's hashes at the same or a later
+    /// index, because a restarted member executes entries again.
     pub(crate) fn add(&mut self, member: MemberId, hash: StateHash) {
         let kept = self.0.entry(member).or_default();
         kept.retain(|earlier| earlier.index < hash.index);
@@ -71,7 +77,7 @@ impl StateDigests {
         kept.push_back(hash);
     }
 
-    /// Keeps only the hashes of the members that `keeps` accepts.
+    /// Removes the state hashes of all members for which `keeps` returns false.
     pub(crate) fn retain(&mut self, keeps: impl Fn(MemberId) -> bool) {
         self.0.retain(|member, _| keeps(*member));
     }
@@ -84,8 +90,9 @@ impl StateDigests {
         self.0.get(&member)?.iter().find(|hash| hash.index == index)
     }
 
-    /// Judges the replica `me` at the newest index on which a quorum agrees, from `from` on.
-    /// Without such an index, returns the first one with a dispute.
+    /// Compares the hashes of replica `me` with those of the other members, at indexes from `from`
+    /// on. Returns the newest index on which a quorum agrees, with the verdict. Without such an
+    /// index, returns the oldest disputed one, if any.
     pub(crate) fn judge(&self, me: MemberId, from: LogIndex, members: &Membership) -> Option<(LogIndex, Verdict)> {
         let mut dispute = None;
         for own in self.0.get(&me)?.iter().rev().take_while(|own| own.index >= from) {
@@ -107,7 +114,8 @@ impl StateDigests {
         dispute
     }
 
-    /// Counts the voters that agree with one `part` of `own`. Voters without that part abstain.
+    /// Compares one of the hashes in `own`, selected by `part`, with those of the voters at the
+    /// same index. Voters that lack that hash abstain.
     fn vote(&self, own: &StateHash, part: &dyn Fn(&StateHash) -> Option<u64>, members: &Membership) -> Vote {
         let Some(mine) = part(own) else { return Vote::Open };
         let part_of = |member| self.at(member, own.index).and_then(part);
@@ -125,8 +133,10 @@ impl StateDigests {
         }
     }
 
-    /// Returns a member that contradicts `me` at `index`, with its program, if an upgrade explains
-    /// the difference: all members that contradict run another program, or a quorum does.
+    /// Returns a member whose state hash at `index` differs from that of `me`, and the program
+    /// version that it runs, if an upgrade can explain the difference. That is so if all members
+    /// with a different hash run another program than `me`. It is also so if a quorum has both a
+    /// different hash and another program.
     pub(crate) fn other_program(
         &self,
         me: MemberId,
@@ -149,16 +159,17 @@ impl StateDigests {
     }
 }
 
-/// Result of counting the voters that have one hash of this replica.
+/// Result of comparing one hash of this replica with the hashes of the voters.
 #[derive(Clone, Copy)]
 enum Vote {
-    /// A quorum has it.
+    /// A quorum has the same hash as this replica.
     Won,
-    /// A quorum agrees on another one.
+    /// A quorum agrees on a hash that differs from this replica's.
     Lost,
-    /// No hash has a quorum, and a voter has another one.
+    /// No hash has a quorum, and at least one voter's hash differs from this replica's.
     Split,
-    /// Too few voters have reported a hash, and none of them has another one.
+    /// The comparison of state hashes is undecided: too few voters have reported theirs, and none
+    /// of those differs from this replica's.
     Open,
 }
 

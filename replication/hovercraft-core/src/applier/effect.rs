@@ -1,20 +1,22 @@
 //! Results of the applier's work, and their counters.
 
-/// Result of a piece of work.
+/// Result of one piece of work of the applier, which executes committed log entries and answers
+/// clients.
 ///
-/// For an entry it is the same on every replica, except for [`Queried`](Self::Queried) and
-/// [`ReadElsewhere`](Self::ReadElsewhere), and for [`Skipped`](Self::Skipped) if the entry is a
-/// read.
+/// For a log entry it is the same on every replica, with exceptions for reads, which only one
+/// replica executes. These are [`Queried`](Self::Queried), [`ReadElsewhere`](Self::ReadElsewhere),
+/// and [`Skipped`](Self::Skipped) if the entry is a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// The first entry of a term, which has no effect.
     TermStart,
     /// An entry that sets the membership. It does not concern the service.
     Membership,
-    /// An entry has set the settings of the cluster, or other work has changed how later entries
-    /// are executed or answered.
+    /// A log entry has set the settings of the cluster. Also the result of other work that changes
+    /// how later entries are executed or answered, such as an order to skip an entry.
     Settings,
-    /// A tick entry: it keeps sessions alive, acknowledges messages or sets the time of day.
+    /// A tick entry was applied. Such an entry has no request: it keeps sessions alive, records
+    /// clients' acknowledgements of the service's messages, or sets the time of day.
     Tick,
     /// A session was opened.
     SessionOpened,
@@ -24,29 +26,32 @@ pub enum Effect {
     Queried,
     /// The entry is a read that another node executes.
     ReadElsewhere,
-    /// The request was refused without a call of the service: its client does not fit the version
-    /// in force, or lacks the right to write.
+    /// The request was refused without a call of the service. Its client is incompatible with the
+    /// active version of the service, or lacks the right to write.
     Refused,
     /// The write was already executed by an earlier entry.
     Duplicate,
     /// The request's session has expired or never existed. The request was not executed.
     Expired,
-    /// The client has received the reply or has given up. The request was not executed.
+    /// The request is below its session's window of sequence numbers: the client already has the
+    /// reply or has given up. The request was not executed.
     BelowWindow,
-    /// The seq is above the session's window. The request was not executed.
+    /// The request's sequence number is above the window that its session accepts. The request was
+    /// not executed.
     AboveWindow,
-    /// The settings of the cluster exclude the entry from execution.
+    /// The operation was not executed, because an operator has decided to skip it.
     Skipped,
     /// The work was ignored, because the service has panicked.
     Halted,
-    /// A retransmission was answered.
+    /// A retransmitted request was answered from the session table, without being executed again.
     AnsweredAgain,
-    /// A retransmission has no reply: the write has not been executed, or the client no longer
-    /// waits for it.
+    /// A retransmitted request gets no reply: the write has not been executed, or the client no
+    /// longer waits for it.
     NothingToAnswer,
-    /// Clients were probed, or messages were retransmitted.
+    /// The applier has probed clients, retransmitted messages of the service, or sent requested
+    /// packets of a long reply.
     Repeated,
-    /// The state was hashed.
+    /// The replicated state was hashed, for comparison with other replicas.
     Hashed,
 }
 
@@ -65,9 +70,11 @@ r2p2::counters! {
     /// Long reads for which writes had to wait: the service gave no view, or there were too many
     /// views.
     long_reads_without_view,
-    /// Times that entries waited because a read had used its view for too long.
+    /// Times that log entries had to wait, because a long read had held its copy of the state (a
+    /// view) for too long.
     waits_for_old_views,
-    /// Times that work waited because too much was scheduled behind a running request.
+    /// Times that execution had to wait because the parallel scheduler's reorder buffer was full:
+    /// too much work was queued behind a request that was still running.
     waits_for_full_window,
     /// Sessions opened.
     sessions_opened,
@@ -81,16 +88,18 @@ r2p2::counters! {
     messages_sent,
     /// Messages sent again or late, because a SACK of their client has named them.
     messages_retransmitted,
-    /// Probes sent to clients with unacknowledged messages.
+    /// Probes sent to clients that have not acknowledged all messages pushed by the service.
     message_probes_sent,
     /// Unacknowledged messages dropped because all together exceeded 64 MiB. Their clients learn that.
     messages_dropped,
-    /// Messages longer than `reply_max`. Their clients learn that they miss one.
+    /// Messages from the service to clients that were dropped because they were longer than
+    /// `reply_max`. Their clients learn that they miss one.
     messages_too_long,
     /// Messages to clients without a session, which have no effect.
     messages_without_session,
-    /// Requests refused as not executed: the version in force does not know them, their client is
-    /// one of another service, its key permits only reads, or `classify` has panicked on them.
+    /// Requests refused without execution. The cluster's active service version does not know them,
+    /// their client belongs to another service or may only read, or `classify` has panicked on
+    /// them.
     requests_refused,
     /// Writes refused because the key of their client permits only reads.
     writes_forbidden,
@@ -98,35 +107,45 @@ r2p2::counters! {
     duplicate_writes,
     /// Entries of expired sessions.
     entries_ignored_session_expired,
-    /// Entries below their session's window.
+    /// Log entries that were not executed, because their sequence number was below the range that
+    /// their session still accepts.
     entries_ignored_below_window,
-    /// Entries above their session's window.
+    /// Log entries that were not executed, because the request's sequence number was beyond the
+    /// range that its client session currently accepts.
     entries_ignored_above_window,
     /// Entries excluded from execution by the settings of the cluster.
     entries_ignored_excluded,
     /// Pieces of work ignored since the service has panicked.
     work_ignored_service_halted,
-    /// Retransmissions, and direct reads of ended sessions, answered from the session table.
+    /// Requests answered from the session table instead of being executed. They are
+    /// retransmissions, or reads without a log entry whose session has ended.
     retransmissions_answered,
-    /// Retransmissions, and direct reads of clients of another service, without a reply.
+    /// Retransmitted requests, and unlogged reads from clients of another service, that this node
+    /// left without a reply.
     retransmissions_unanswered,
     /// Queries that panicked.
     reads_panicked,
     /// Replies longer than `reply_max`.
     replies_too_long,
-    /// Answers with the status REPLY GONE.
+    /// Replies with the status REPLY GONE: the operation was executed earlier, but its reply is no
+    /// longer cached.
     replies_gone,
     /// Replies sent, each of one or more packets.
     replies_sent,
-    /// Long replies dropped because all together exceeded 64 MiB. Most have arrived long before.
+    /// Long replies that were dropped from the buffer from which clients fetch their remaining
+    /// packets, because all together exceeded 64 MiB. Most of them have reached their clients long
+    /// before.
     replies_evicted,
     /// Pulls answered, in which clients ask for packets of a long reply.
     pulls_answered,
-    /// Pulls for a reply that this node no longer has. The client retransmits its request.
+    /// Pulls (a client's requests for more packets of a long reply) for a reply that this node no
+    /// longer has. The client retransmits its original request.
     pulls_unanswered,
-    /// DROPs sent in place of a reply.
+    /// DROP packets sent in place of a reply. A DROP tells a client that its request was not
+    /// accepted.
     drops_sent,
-    /// Replies withheld from sessionless clients, whose format cannot express them.
+    /// Replies with an error status that were not sent, because the client has no session and its
+    /// wire format cannot express a status.
     replies_withheld,
 }
 

@@ -14,7 +14,7 @@ use crate::table::UNREADABLE;
 /// The service panicked while it applied an entry. It would do so on every replica.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub struct ApplyPanic {
-    /// Index of the entry.
+    /// Index of the log entry on which the service panicked.
     pub index: LogIndex,
     /// Digest that identifies the request.
     pub identity: Digest,
@@ -53,22 +53,25 @@ impl fmt::Display for ApplyPanic {
     }
 }
 
-/// The place of a panic that has halted an applier.
+/// The position in the log at which the service has panicked, which has halted the applier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Halt {
     /// Index of the entry.
     pub index: LogIndex,
-    /// Position of the operation in the entry, which is 0 unless that is a bundle.
+    /// Position of the operation in the entry. It is 0 unless the entry is a bundle of several
+    /// operations.
     pub position: u8,
-    /// Whether a timer has panicked that was due with the entry.
+    /// Whether the panic occurred in a timer that fired with this entry.
     pub is_in_timer: bool,
 }
 
 impl Halt {
-    /// The decision that gets a replica past this panic (protocol.md §7.9).
+    /// Returns the parts of the log entry that a replica must skip to get past this panic of the
+    /// service (protocol.md §7.9).
     ///
-    /// A service with partitions may have answered the entry's operations before its timer has
-    /// panicked. Only the first operation of a bundle comes with timers and callbacks.
+    /// A service whose state is split into partitions may have answered the entry's operations
+    /// before its timer panicked, so only timers and callbacks are skipped then. In an entry with
+    /// several operations, timers and callbacks run only with the first one.
     pub fn skip(self, has_partitions: bool) -> Skip {
         match self.position {
             0 if self.is_in_timer && has_partitions => Skip::CALLBACKS,
@@ -82,8 +85,8 @@ impl Halt {
 const BODY_START_MAX: usize = 64;
 
 impl ApplyPanic {
-    /// Whether the disk has failed under a table, and not the service. The node then stops with the
-    /// error of [`Store::check`](crate::table::Store::check).
+    /// Whether the panic was caused by a failed disk read of a table, and not by the service. The
+    /// node then stops with the error of [`Store::check`](crate::table::Store::check).
     pub fn is_failed_read(&self) -> bool {
         self.message.starts_with(UNREADABLE)
     }

@@ -58,10 +58,12 @@ const SECTION_NUMBERING: u16 = 5;
 /// [`view`](crate::StateMachine::view) does.
 pub struct Frozen {
     head: Head,
-    /// The error is the message of a panic.
+    /// The service's state at the time of the copy. If the service panicked while providing it, the
+    /// error has the panic message.
     service: Result<Box<dyn SnapshotView>, String>,
     tables: Vec<Image>,
-    /// See [`Frozen::origin`].
+    /// Bytes of changes to the service's tables since this node started, and the state's
+    /// generation, which counts how often the state was replaced. See [`Frozen::origin`].
     origin: (u64, u64),
 }
 
@@ -70,11 +72,12 @@ pub(super) struct Head {
     pub(super) sections: Sections,
     /// Hash of the whole state; `None` if the service has no state hash.
     pub(super) hash: Option<u64>,
-    /// Version of the service in the program that has computed `hash`.
+    /// The service version built into the program that computed the state hash `hash`.
     pub(super) program: u32,
 }
 
-/// The replicated state without the service, on its way into a snapshot or out of one.
+/// The replicated state except for the service's own state, as it is written to a snapshot or read
+/// from one.
 pub(super) struct Sections {
     pub(super) applied: LogIndex,
     pub(super) numbering: Numbering,
@@ -93,18 +96,19 @@ impl Frozen {
         Self { head, service, tables: tables.into_iter().map(Image::of).collect(), origin }
     }
 
-    /// The [growth](super::ApplyReport::table_growth) of the tables so far, and the generation of
-    /// the state in its store.
+    /// Returns two counters as of this copy of the state. The first is the bytes of changes to the
+    /// service's tables since this node started (their [growth](super::ApplyReport::table_growth)).
+    /// The second is how often the whole state had been replaced, for example by a snapshot.
     pub(crate) fn origin(&self) -> (u64, u64) {
         self.origin
     }
 
-    /// Writes a checkpoint of this state, and then frees the memory of its changes. It blocks
-    /// until the checkpoint is synced. Returns the event for the node core.
+    /// Writes a checkpoint of this state to `store`, and then frees the memory of the saved table
+    /// changes. It blocks until the checkpoint is synced. Returns the event for the node core.
     ///
     /// # Errors
-    /// The node must stop after any error. A full disk and a service that cannot write its fields
-    /// are no errors, but events.
+    /// The node must stop after any error. A full disk, or a service that cannot write its fields,
+    /// is reported in the returned event and not as an error.
     pub fn save(self, store: &Store, wanted: &SnapshotWanted) -> Result<SnapshotStoreEvent, StorageError> {
         let (growth, generation) = self.origin();
         let saved = self.into_parts().map_err(|error| StorageError::State(error.to_string()));
@@ -118,13 +122,16 @@ impl Frozen {
         }
     }
 
-    /// Returns the tables, and the snapshot without them.
+    /// Splits this copy of the replicated state into the service's key-value tables and the
+    /// serialized rest of the state.
     pub(crate) fn into_parts(self) -> io::Result<(Vec<Image>, Vec<u8>)> {
         let mut rest = Vec::new();
         self.write_without_tables(&mut rest).map(|tables| (tables, rest))
     }
 
-    /// Writes the three parts, and returns the tables. A panic of the service becomes an error.
+    /// Writes a snapshot without the service's key-value tables, and returns those tables. It
+    /// writes the header, the framework's state (such as sessions and settings) and the service's
+    /// remaining state. A panic of the service becomes an error.
     fn write_without_tables(self, to: &mut dyn Write) -> io::Result<Vec<Image>> {
         self.head.write(to)?;
         let mut blocks = BlockWriter::new(to);
@@ -175,11 +182,11 @@ impl Head {
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
-    /// Reads a snapshot from behind its format `version` up to the service's part. Any bytes are
-    /// safe.
+    /// Reads the part of a snapshot between its format `version`, which the caller has read, and
+    /// the service's state. It is safe to call with arbitrary bytes.
     ///
-    /// It refuses a snapshot that ends before the entry at `applied_min`, or has a version that
-    /// the program of `replicated` does not fit.
+    /// It refuses a snapshot whose last log index is below `applied_min`. It also refuses a service
+    /// version that the service in `replicated` cannot execute.
     pub(super) fn read(
         (version, from): (u16, &mut dyn Read),
         applied_min: LogIndex,
@@ -253,7 +260,8 @@ impl Sections {
     }
 }
 
-/// Reads the tables of a snapshot, and the format version behind them.
+/// Reads the service's key-value tables at the start of a snapshot, if it has any. Also returns the
+/// format version of the rest of the snapshot, which follows the tables.
 pub(super) fn read_tables(from: &mut dyn Read, to: &Destination) -> Result<(Vec<ByteTable>, u16), RestoreError> {
     match u16::from_be_bytes(array(from)?) {
         stream::VERSION => Ok((stream::read(from, to)?, u16::from_be_bytes(array(from)?))),
@@ -261,8 +269,8 @@ pub(super) fn read_tables(from: &mut dyn Read, to: &Destination) -> Result<(Vec<
     }
 }
 
-/// Replaces the state of `service` by these `tables` and the last part of a snapshot, which must
-/// end with `from`.
+/// Replaces the state of `service` by `tables` and by the service's part of a snapshot. That part
+/// is read from `from`, which must have no bytes after it.
 pub(super) fn read_service(
     (tables, from): (Vec<ByteTable>, &mut dyn Read),
     service: &mut dyn Machine,
@@ -303,7 +311,8 @@ fn parse_pending(mut from: &[u8]) -> Result<(AgreedClock, Timers, Unacknowledged
     is_complete.then_some((AgreedClock { zero, floor }, timers, unacknowledged)).ok_or(SnapshotError::Truncated)
 }
 
-/// Reads a section, which must be of this kind.
+/// Reads the next section of a snapshot, and returns its contents. Fails unless the section's type
+/// tag is `kind`.
 fn read_section(from: &mut dyn Read, kind: u16) -> Result<Vec<u8>, RestoreError> {
     if u16::from_be_bytes(array(from)?) != kind {
         return Err(SnapshotError::Damaged("a section is missing").into());

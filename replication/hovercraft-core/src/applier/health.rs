@@ -9,15 +9,16 @@ use crate::log::settings::Skip;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     condition: Condition,
-    /// Index of the entry that the operator has excluded last; 0 if there is none.
+    /// Index of the entry that an operator has most recently chosen to skip; 0 if there is none.
     skipped: LogIndex,
-    /// The parts that the skipped entry loses.
+    /// Which parts of the log entry at index `skipped` an operator has excluded from execution:
+    /// client operations, or the service's timer and session callbacks.
     parts: Skip,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Condition {
-    /// The service has the state after the applied index.
+    /// The service's state is valid, and reflects the log up to the applied index.
     #[default]
     Sound,
     /// The service has panicked. All work is ignored until a reset or a snapshot replaces the
@@ -38,7 +39,8 @@ impl Health {
         self.condition == Condition::Broken
     }
 
-    /// The place at which the service has panicked, until its state is replaced.
+    /// Returns the position in the log at which the service has panicked. `None` if it has not
+    /// panicked, or its state has been replaced since.
     pub(super) fn halt(&self) -> Option<Halt> {
         if let Condition::Halted(halt) = self.condition { Some(halt) } else { None }
     }
@@ -58,7 +60,8 @@ impl Health {
         (self.skipped, self.parts) = (index, parts);
     }
 
-    /// Whether any part of the entry at `index` is skipped.
+    /// Returns whether an operator has told the replicas to skip all or part of the entry at
+    /// `index`, to get past a panic of the service.
     pub(super) fn skips(&self, index: LogIndex) -> bool {
         self.skipped == index
     }
@@ -73,7 +76,8 @@ impl Health {
         self.skips(index) && self.parts.covers(Skip::operation(position))
     }
 
-    /// Checks the place of a panic against the applied index. Returns the violated invariant.
+    /// Checks that a panic, if there was one, occurred at the entry after `applied`. The error
+    /// names the violated invariant.
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
         let is_next = self.halt().is_none_or(|halt| halt.index == applied + 1);
         invariant!(is_next, "a service halts at the entry after the applied one");

@@ -72,12 +72,12 @@ use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::MESSAGE_BYTES_MAX;
 pub use work::{Committed, Operations, Part, SLICE, Work};
 
-/// The driver's function that sends a packet to an address. The driver must
-/// [`stamp`](r2p2::wire::stamp) each packet when it leaves.
+/// Callback with which the applier sends a packet to an address. The driver (the code that runs the
+/// applier) must [`stamp`](r2p2::wire::stamp) each packet when it leaves.
 pub type Transmit<'a> = dyn FnMut(Address, Bytes) + 'a;
 
-/// The driver's function that sees each executed operation with its effect, and returns whether the
-/// applier may go on with the bundle. It must not pass work to the applier.
+/// Callback that gets each executed operation with its effect. It returns whether the applier may
+/// continue with the entry's next operation. It must not pass work to the applier.
 pub type GoesOn<'a> = dyn FnMut(&mut Applier, &Committed, Effect) -> bool + 'a;
 
 /// A service with its session table, at one index of the log.
@@ -103,23 +103,28 @@ pub struct Applier {
     /// The result of the last [`Work::Digest`], until the driver takes it.
     digest: Option<StateDigest>,
     counters: ApplierCounters,
-    /// The place for the tables of a snapshot.
+    /// Where the tables of a restored snapshot are stored: in memory, on disk, or nowhere.
     tables: Destination,
-    /// See [`ApplyReport::is_cold`].
+    /// Whether recent reads of the tables had to wait for the disk; see [`ApplyReport::is_cold`].
     is_cold: bool,
-    /// Whether the last digest has found a [premature pair](Self::premature_pair).
+    /// Whether computing the last state hash found a [premature pair](Self::premature_pair). That
+    /// is a key-value pair which the older program of the cluster's current service version could
+    /// not decode. The flag keeps the error from being logged again.
     has_premature_pair: bool,
-    /// See [`ApplyReport::table_growth`].
+    /// Bytes of changes to the service's tables since this node started; see
+    /// [`ApplyReport::table_growth`].
     table_growth: u64,
-    /// See [`ApplierConfig::rounds_after`].
+    /// Initial value of the counter that numbers the rounds in which the service's messages are
+    /// retransmitted to a client. `None` derives it from the time; see
+    /// [`ApplierConfig::rounds_after`].
     rounds_after: Option<u64>,
 }
 
-/// The facts that all operations of a request share.
+/// The data that is common to all operations of one request, which may be a bundle of several.
 struct Shared {
-    /// Whether this node answers them.
+    /// Whether this node sends the replies to the request's operations.
     is_replier: bool,
-    /// Their session, if it is open.
+    /// The session of the request. `None` if it has none, or the session is not open.
     session: Option<Handle>,
     context: QueryContext,
 }
@@ -161,7 +166,8 @@ impl Applier {
         catch(|| !scope::collect(|| self.service().view()).1.is_empty()).unwrap_or(false)
     }
 
-    /// Leaves the tables of snapshots empty, so that a trial of a program needs little memory.
+    /// Makes the applier discard the contents of tables when it restores a snapshot. A test of
+    /// whether a program can load a state then needs little memory.
     #[must_use]
     pub fn without_pairs(self) -> Self {
         Self { tables: Destination::Nowhere, ..self }
@@ -263,11 +269,12 @@ impl Applier {
         })
     }
 
-    /// Executes the operations of the next entry, until `goes_on` returns false or the service has
-    /// completed all requests that it has [begun](Self::look_ahead).
+    /// Executes the operations of the next entry. In an entry with several operations (a bundle),
+    /// it pauses if `goes_on` returns `false`, or once the service has completed all requests that
+    /// it has [begun](Self::look_ahead) early.
     ///
-    /// Returns whether the work is complete. Otherwise `committed` is the rest of the bundle, which
-    /// must be the next work. A halted applier ignores the work.
+    /// Returns whether the entry is complete. Otherwise `committed` is the rest of the bundle,
+    /// which must be the next work. A halted applier ignores the work.
     ///
     /// # Errors
     /// As for [`handle`](Self::handle).
@@ -290,8 +297,9 @@ impl Applier {
         Ok(next.is_none())
     }
 
-    /// Sends the replies that wait for others of their bundle, and the feedback to gateways and
-    /// routers. The driver calls it after each batch of work, and before it reports the applied index.
+    /// Sends the replies that were buffered to share a packet, and the feedback to gateways and
+    /// routers. The driver calls it after each batch of work, and before it reports the applied
+    /// index.
     pub fn flush(&mut self, send: &mut Transmit<'_>) {
         self.answering.flush_replies(send);
         self.answering.flush_feedback(send);
@@ -309,25 +317,27 @@ impl Applier {
         }
     }
 
-    /// Whether the last [`prefetch`](Self::prefetch) has found the tables
-    /// [cold](ApplyReport::is_cold). The driver should then pass it all the work that waits.
+    /// Whether the last [`prefetch`](Self::prefetch) found the tables [cold](ApplyReport::is_cold):
+    /// recent reads had to wait for the disk. The driver should then pass all waiting work to
+    /// `prefetch`.
     pub fn is_cold(&self) -> bool {
         self.is_cold
     }
 
-    /// Time after which a driver that has executed `work` sends the waiting replies; see
-    /// [`Work::slice`].
+    /// Returns for how long a driver that has executed `work` may go on executing before it sends
+    /// the buffered replies; see [`Work::slice`].
     #[inline]
     pub fn slice(&self, work: &Work) -> Duration {
-        /// The slice while each operation waits for the disk. Single replies would make clients
-        /// send single requests, each with a sync and datagrams of its own.
+        /// Time for which replies are buffered while each operation waits for the disk. Replies
+        /// sent one by one would make clients send requests one by one, each with a sync and
+        /// datagrams of its own.
         const WHILE_COLD: Duration = Duration::from_millis(2);
         if self.is_cold { WHILE_COLD } else { work.slice() }
     }
 
-    /// Lets the service [name the keys](crate::StateMachine::prefetch) of the `upcoming` requests
-    /// that this node executes, if its tables have had to wait for the disk lately. The call is
-    /// optional.
+    /// Lets the service [prefetch the keys](crate::StateMachine::prefetch) of the `upcoming`
+    /// requests that this node executes, if recent table reads had to wait for the disk. The call
+    /// is optional.
     pub fn prefetch<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
         self.is_cold = self.store().is_some_and(|store| store.is_cold());
         if !self.is_cold || !self.health.is_sound() {
@@ -348,11 +358,12 @@ impl Applier {
         }
     }
 
-    /// Executes operations of the next entry, and halts if the service panics. Returns the position of
-    /// the next one, if any is left.
+    /// Executes operations of the next entry, and halts if the service panics. Returns the position
+    /// of the entry's next operation, or `None` if the entry is complete.
     ///
-    /// `translated` is the address at which this node reaches the entry's client, if the entry
-    /// states another. `started` is set if a job has already executed the only operation.
+    /// `translated` is the address at which this node reaches the entry's client, if a NAT makes it
+    /// differ from the one in the entry. `started` is set if a job has already executed the only
+    /// operation.
     fn execute(
         &mut self,
         committed: &Committed,
@@ -393,7 +404,8 @@ impl Applier {
         executed
     }
 
-    /// The loop over the operations of a request. Returns the position of the next one, if any is left.
+    /// Executes the operations of a request entry in order. Returns the position of the next
+    /// operation if it pauses, or `None` if none is left.
     #[inline(never)]
     fn execute_operations(
         &mut self,
@@ -426,7 +438,8 @@ impl Applier {
         }
     }
 
-    /// Posts the messages that an operation or another entry has caused, and counts it as executed.
+    /// Finishes an operation or an entry without a request: queues the messages that it has caused
+    /// for their clients, and counts it as executed.
     #[inline(always)]
     fn conclude(&mut self, is_replier: bool, done: &Committed, effect: Effect, send: &mut Transmit<'_>) {
         if self.replicated.has_new_messages() {
@@ -441,7 +454,8 @@ impl Applier {
         self.count(effect);
     }
 
-    /// Halts, because the service has panicked on an operation, or on the timers before it.
+    /// Halts the applier, because the service has panicked on `operation` or in a callback for its
+    /// entry. Returns the error for the caller.
     #[cold]
     fn halt_at(&mut self, operation: &Committed, panic: Panic) -> ApplyPanic {
         let is_in_timer = panic.cause == Cause::Timer;
@@ -449,7 +463,8 @@ impl Applier {
         ApplyPanic::new(operation, panic)
     }
 
-    /// Executes an entry that is no request for the service.
+    /// Executes an entry that is not a request for the service, such as a new session, a tick, a
+    /// membership or settings.
     #[inline(never)]
     fn execute_other(
         &mut self,
@@ -479,7 +494,8 @@ impl Applier {
         })
     }
 
-    /// Answers a request that the service does not get.
+    /// Handles a request that is not passed to the service, because it is refused, a duplicate,
+    /// expired or outside its session's window. Sends the response, if one is due.
     #[cold]
     fn decline(&mut self, admission: Admission, shared: &Shared, of: &Committed, send: &mut Transmit<'_>) -> Effect {
         let (index, request, is_replier) = (of.index, &of.entry.request, shared.is_replier);
@@ -530,7 +546,7 @@ impl Applier {
     }
 
     /// Executes an admitted request, or takes its results from the job that has executed it. Caches
-    /// the reply to a write, and answers the client if this node is the replier.
+    /// the reply to a write, and sends the reply if this node was chosen to reply.
     #[inline(always)]
     fn execute_request(
         &mut self,
@@ -575,8 +591,8 @@ impl Applier {
         Ok(effect)
     }
 
-    /// Opens a session, and tells its id to the client and to the service. A client that does not
-    /// fit gets a session too, because only a session can keep the refusals of its operations.
+    /// Opens a session, and tells its id to the client and to the service. An incompatible client
+    /// gets a session too, because only a session can cache the refusals of its operations.
     fn open_session(
         &mut self,
         turn: Turn,
@@ -606,7 +622,8 @@ impl Applier {
         Ok(Effect::SessionOpened)
     }
 
-    /// Executes a tick entry, and answers the clients whose session updates it contains.
+    /// Executes a tick entry, which has no request, but may correct the time of day and carry
+    /// session updates such as keep-alives. Replies to the clients of those updates.
     fn update_clock_and_sessions(
         &mut self,
         turn: Turn,
@@ -638,11 +655,11 @@ impl Applier {
         Ok(Effect::Tick)
     }
 
-    /// Executes and answers a read that has no log entry of its own, on the present state.
+    /// Executes and answers a read that has no log entry of its own, on the current state.
     ///
-    /// Only an entry can refuse a request, because no session keeps a refusal from here. A read
-    /// that would be refused therefore gets no reply, and its client sends it to all nodes. So does
-    /// one whose bytes are a write since the version has changed.
+    /// Only a log entry can refuse a request, because no session would cache a refusal made here.
+    /// So a read that would be refused gets no reply, and its client retransmits it to all nodes.
+    /// The same holds for a read that a new version of the service classifies as a write.
     fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
         let (index, sessions) = (self.applied(), self.sessions());
         if !sessions.may_read_directly(request) {
@@ -685,8 +702,8 @@ impl Applier {
         effect
     }
 
-    /// Decides how to execute the first work of `upcoming`. Without any, it returns
-    /// [`Route::Wait`].
+    /// Decides how to execute the first work item in `upcoming`: at once, through the parallel
+    /// scheduler, or later. Returns [`Route::Wait`] if `upcoming` is empty.
     #[inline]
     pub fn route<'a>(&mut self, mut upcoming: impl Iterator<Item = &'a Work>) -> Route {
         let Some(work) = upcoming.next() else { return Route::Wait };
@@ -697,18 +714,20 @@ impl Applier {
         scheduler.route(&mut lender, work, &mut upcoming)
     }
 
-    /// Accepts work for which [`route`](Self::route) has just returned this plan. The ticket comes
-    /// back once: in [`Step::Executed`] or in a job, unless `step` returns an error for it.
+    /// Adds `work` to the scheduler, with the `plan` that [`route`](Self::route) has just returned
+    /// for it. The returned ticket identifies the work. It reappears once, in [`Step::Executed`] or
+    /// in a job, unless `step` returns an error for it.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
         let translated = if let Work::Apply(entry) = &work { self.answering.translation(entry.index) } else { None };
         self.scheduler.push(self.replicated.sessions(), (work, plan), translated)
     }
 
-    /// Starts, executes or retires one piece of scheduled work, if that is possible now.
+    /// Advances the parallel execution of requests by one step, if possible now: starts or executes
+    /// one piece of work, or finishes one in log order.
     ///
     /// # Errors
-    /// As for [`handle`](Self::handle). It is the first panic in log order, with any number of
-    /// workers.
+    /// As for [`handle`](Self::handle). The error is the service's first panic in log order, with
+    /// any number of worker threads.
     pub fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<Step>, ApplyPanic> {
         if self.scheduler.is_settled() {
             return Ok(None);
@@ -736,7 +755,8 @@ impl Applier {
         self.scheduler.complete(self.replicated.partitions_and_sessions().0, job);
     }
 
-    /// Executes the oldest scheduled work, or the part of it that its job has left to do.
+    /// Finishes the oldest work in the parallel scheduler's queue. Executes it, or only the
+    /// remaining steps if a job has already run its request.
     fn retire(&mut self, send: &mut Transmit<'_>) -> Result<Step, ApplyPanic> {
         let Retired { ticket, cost, work, translated, started } = self.scheduler.pop();
         let step = if started.is_some() { Step::Retired } else { Step::Executed(ticket, cost) };
@@ -757,7 +777,8 @@ impl Applier {
         (&mut self.scheduler, Lender { service, sessions, health, counters, applied, reply_max, origin })
     }
 
-    /// Returns the present state, which another thread can write.
+    /// Returns a copy of the current replicated state, which another thread can write as a
+    /// snapshot.
     ///
     /// # Panics
     /// After an error of this applier, or if the service panics.
@@ -792,8 +813,9 @@ impl Applier {
         self.restore_with(tables, (version, from))
     }
 
-    /// Replaces all replicated state by that of the newest checkpoint or of a snapshot that the store
-    /// [has](Store::has). It reads no pair of a table.
+    /// Replaces all replicated state by a state that is already in this node's on-disk tables. That
+    /// is the newest checkpoint (the state last saved there), or a snapshot that the table store
+    /// [has](Store::has). The contents of the tables stay on disk, and are not read.
     ///
     /// # Errors
     /// As for [`restore`](Self::restore).
@@ -825,8 +847,8 @@ impl Applier {
         restored
     }
 
-    /// Changes the restored state to the version `to`, as the entry of a change would, and drops
-    /// it. The service must have that version.
+    /// Tests whether the restored state can be upgraded to the version `to`, as an upgrade entry
+    /// would do, and discards the result. The program must have that version of the service.
     ///
     /// # Errors
     /// The error or the panic of the migration.
@@ -834,9 +856,9 @@ impl Applier {
         self.replicated.change_version(to)
     }
 
-    /// Tries to `restore` a state, and returns the service in its initial state. The applier must
-    /// be new. There is no trial if the service cannot return to that state, as when a validating
-    /// field refuses its own default.
+    /// Tests whether `restore` can load a state, and then returns the service in its initial state.
+    /// The applier must be new. The test is skipped if the service cannot return to its initial
+    /// state, as when a validating field refuses its own default.
     ///
     /// # Errors
     /// Why the snapshot cannot be restored.
@@ -883,15 +905,15 @@ impl Applier {
         self.replicated.applied()
     }
 
-    /// Returns the work for the leader that follows from the applied state. The driver passes it to
-    /// [`Node::handle_apply_report`](crate::Node::handle_apply_report) together with the applied
-    /// index.
+    /// Returns what the node needs to know about the applied state, such as when the next timer is
+    /// due. The driver passes it to [`Node::handle_apply_report`](crate::Node::handle_apply_report)
+    /// together with the applied index.
     pub fn apply_report(&mut self) -> ApplyReport {
         ApplyReport { table_growth: self.table_growth, is_cold: self.is_cold, ..self.replicated.apply_report() }
     }
 
-    /// Returns the result of the last [`Work::Digest`], once. The driver passes it to
-    /// [`Node::handle_digest`](crate::Node::handle_digest).
+    /// Takes the state hashes that the last [`Work::Digest`] has computed; a second call returns
+    /// `None`. The caller passes them to [`Node::handle_digest`](crate::Node::handle_digest).
     pub fn take_digest(&mut self) -> Option<StateDigest> {
         self.digest.take()
     }
@@ -913,13 +935,15 @@ impl Applier {
         if self.halt().is_none() && self.is_at_index() { self.replicated.state_hash() } else { None }
     }
 
-    /// Names a pair of a table that the program of the version in force could not decode, with the reason.
-    /// It is `None` whenever [`Self::state_hash`] cannot look at the state.
+    /// While the cluster runs an older service version than this program's, describes a table row
+    /// that the older program could not decode, and why. `None` if there is no such row, or
+    /// whenever [`Self::state_hash`] cannot look at the state.
     pub fn premature_pair(&self) -> Option<String> {
         if self.halt().is_none() && self.is_at_index() { self.replicated.premature_pair() } else { None }
     }
 
-    /// Whether the service has exactly the state after the applied index.
+    /// Whether the service's state is exactly that after the applied index: no scheduled work is
+    /// pending, and no entry is partly executed.
     pub fn is_at_index(&self) -> bool {
         self.scheduler.is_settled() && !self.replicated.is_in_bundle()
     }
@@ -929,25 +953,29 @@ impl Applier {
         self.answering.has_waiting()
     }
 
-    /// Whether the service begins requests before their turn, as one in another process does.
+    /// Whether the service begins requests early, before the preceding entries are applied. A
+    /// service in another process does so.
     #[inline]
     pub fn has_pipeline(&self) -> bool {
         self.pipeline.is_used()
     }
 
-    /// Number of workers that may get jobs; 0 for a service without partitions.
+    /// Number of worker threads that may execute requests in parallel; 0 if the service's state is
+    /// not split into partitions.
     #[inline]
     pub fn workers(&self) -> usize {
         self.scheduler.workers()
     }
 
-    /// Whether all scheduled work has retired, and all jobs are complete.
+    /// Whether all work that was scheduled for parallel execution has been applied, and no worker
+    /// thread still runs a request.
     #[inline]
     pub fn is_idle(&self) -> bool {
         self.scheduler.is_idle()
     }
 
-    /// Epoch of the membership that answers name. A client with an older one asks for the members.
+    /// Returns the epoch (version number) of the membership that responses report. A client with an
+    /// older epoch then asks for the members.
     pub fn membership_epoch(&self) -> u64 {
         self.answering.epoch()
     }
@@ -983,7 +1011,8 @@ impl Applier {
     }
 }
 
-/// Writes the reply to an operation that an operator has excluded.
+/// Writes the error reply for a request that is not executed, because an administrator has told the
+/// cluster to skip it.
 #[cold]
 fn skip(Committed { index, entry, .. }: &Committed, reply: &mut Reply) {
     tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");

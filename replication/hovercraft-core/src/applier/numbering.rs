@@ -1,23 +1,27 @@
-//! The numbers and tokens that a service sees: [`Numbering`] (protocol.md §3.8).
+//! The operation numbers and fencing tokens that a service sees: [`Numbering`] (protocol.md §3.8).
 
 use crate::id::LogIndex;
 use crate::service::Timeline;
 
-/// Gives each operation a number and a token of its own, although a bundle has only one log index.
+/// Gives each operation its own number and fencing token, although a bundle (an entry with several
+/// operations) has only one log index.
 ///
 /// Each entry takes one number, and a bundle one for each of its operations, whether they are
-/// executed or not. So the numbers are a function of the log, and are known before an entry's turn.
-/// Without bundles they equal the indices.
+/// executed or not. So the numbers are a function of the log, and are known before an entry is
+/// executed. Without bundles they equal the indices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Numbering {
-    /// Number of the last executed operation or entry.
+    /// Number of the last executed operation or log entry. The numbers count like log indexes,
+    /// except that an entry with several operations takes one number for each.
     last: u64,
-    /// The timeline of the settings, but by numbers in place of indices.
+    /// The current timeline (the part of the log that this cluster has written), with its start
+    /// given as an operation number instead of a log index. Fencing tokens derive from it.
     timeline: Timeline,
 }
 
 impl Numbering {
-    /// The numbering of a log without bundles, after the entry at `applied`.
+    /// Returns the numbering of operations after the entry at `applied`, for a log without bundles
+    /// (entries with several operations). Each operation's number is then its log index.
     pub(super) const fn plain(applied: LogIndex, timeline: Timeline) -> Self {
         Self { last: applied, timeline }
     }
@@ -32,15 +36,19 @@ impl Numbering {
         self.timeline
     }
 
-    /// Counts an operation as executed.
+    /// Increments the number of the last executed operation, after the service has executed one
+    /// more.
     #[inline]
     pub(super) const fn advance(&mut self) {
         self.last += 1;
     }
 
-    /// Follows a change of the settings' timeline from `former` to `next`, behind the entry at
-    /// `applied`. The leader has chosen the first token of a new timeline from indices, so the
-    /// tokens here may be further already.
+    /// Adapts the operation numbers and fencing tokens that the service sees when the timeline
+    /// changes from `former` to `next`, after the entry at `applied`. A timeline is the part of the
+    /// log that one cluster has written.
+    ///
+    /// The leader derives a new timeline's first token from log indices. Entries with several
+    /// operations may have advanced the tokens beyond that, so the higher value is used.
     pub(super) fn follow(&mut self, applied: LogIndex, former: Timeline, next: Timeline) {
         self.timeline = if next.beginning() == former.beginning() {
             next.with_beginning(self.timeline.beginning())
@@ -52,14 +60,16 @@ impl Numbering {
         };
     }
 
-    /// Returns by how much the last token exceeds the token that the timeline `of_settings` gives
-    /// to the log index `applied`. A bundle causes a surplus: it has one index, but takes a token
-    /// for each of its operations.
+    /// Returns by how much the last fencing token exceeds the one that `of_settings`, the cluster's
+    /// mapping from indices to tokens, gives to the log index `applied`. An entry with several
+    /// operations causes a surplus: it has one index, but takes a token for each operation.
     pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
         self.timeline.token(self.last).saturating_sub(of_settings.token(applied))
     }
 
-    /// The numbers that a snapshot needs beside the timeline of its settings.
+    /// Returns the three values that a snapshot stores. The first is the number of the last
+    /// operation. The others are the number and the fencing token of the first operation since the
+    /// cluster was initialised, restored or recovered.
     pub(super) const fn to_numbers(self) -> [u64; 3] {
         let (first, token) = self.timeline.beginning();
         [self.last, first, token]

@@ -1,4 +1,5 @@
-//! Requests that a service begins before their turn: [`Pipeline`] (protocol.md §5.7).
+//! Requests that a service begins early, before the preceding entries are applied: [`Pipeline`]
+//! (protocol.md §5.7).
 
 use r2p2::wire::Session;
 
@@ -20,9 +21,12 @@ use crate::session::excludes;
 #[derive(Debug)]
 pub(super) struct Pipeline {
     me: NodeId,
-    /// The service's `IN_FLIGHT_MAX`; 0 if it begins no request early.
+    /// Maximum number of requests that the service may have begun and not completed (its
+    /// `IN_FLIGHT_MAX`). It is 0 if the service begins no request before the preceding log entries
+    /// are applied.
     depth: usize,
-    /// [Number](Replicated::number) of the last operation that [`fill`](Self::fill) has passed.
+    /// [Number](Replicated::number) of the last operation that [`fill`](Self::fill) has started
+    /// ahead of its turn, or has passed over because another node executes it.
     begun: u64,
 }
 
@@ -31,13 +35,15 @@ impl Pipeline {
         Self { me, depth, begun: 0 }
     }
 
-    /// Whether the service ever begins requests early.
+    /// Whether the service ever begins a request before the preceding log entries are applied.
     #[inline]
     pub(super) fn is_used(&self) -> bool {
         self.depth > 0
     }
 
-    /// Whether the service begins requests early, and has completed all that it has begun.
+    /// Whether the service can begin further requests before the preceding entries are applied. It
+    /// must support that, and must have completed all requests that it has begun. `executed` is the
+    /// number of the last executed operation.
     #[inline]
     pub(super) fn wants_requests(&self, executed: u64) -> bool {
         self.is_used() && self.begun <= executed
@@ -48,14 +54,16 @@ impl Pipeline {
         self.begun = 0;
     }
 
-    /// Checks the requests in flight after the operation `executed`. Returns the violated invariant.
+    /// Checks that the service has begun at most `IN_FLIGHT_MAX` requests ahead of `executed`, the
+    /// number of the last executed operation. The error names the violated invariant.
     pub(super) fn check(&self, executed: u64) -> Result<(), String> {
         let fits = self.begun <= executed + self.depth as u64;
         invariant!(fits, "at most IN_FLIGHT_MAX requests have begun and are not complete");
         Ok(())
     }
 
-    /// Lets the service begin the requests at the front of `upcoming`.
+    /// Lets the service start on the first requests of `upcoming`, the work that waits for
+    /// execution, before the log entries that precede them are applied.
     pub(super) fn fill(
         &mut self,
         upcoming: &mut dyn Iterator<Item = &Work>,

@@ -14,14 +14,16 @@ pub const ONLY_READS: &str = "the key of this client permits only reads";
 pub(super) const OF_PANIC: &str =
     "the service has panicked when it decoded or classified this request; the log of the leader has the message";
 
-/// Maximum length of the reply to a ClientHello in bytes.
+/// Maximum length in bytes of the rejection text in the reply to a ClientHello (the request that
+/// opens a session).
 const REJECTION_LEN_MAX: usize = 1024;
 
 /// Number of bytes by which the reply to a ClientHello may be longer than the ClientHello. The
 /// client need not have proved its address, so the reply must not amplify its request much.
 const REJECTION_EXCESS_MAX: usize = 256;
 
-/// Reason for a request that is no read, from a client whose key permits only reads.
+/// Returns the refusal text for a request that is not a read, from a client whose key permits only
+/// reads.
 pub(super) fn of_reader(compatibility: Compatibility, in_force: &Descriptor) -> String {
     if !compatibility.is_ahead() {
         return format!("{ONLY_READS}, and the service does not take this request for a read");
@@ -33,13 +35,15 @@ pub(super) fn of_reader(compatibility: Compatibility, in_force: &Descriptor) -> 
     )
 }
 
-/// Reason for each request of a client that does not fit the version in force.
+/// Returns the refusal text for each request of a client that is incompatible with the active
+/// version of the service.
 pub(super) fn of_incompatibility(in_force: &Descriptor) -> String {
     format!("{}; use a client that was built for that", cluster_runs(in_force))
 }
 
-/// The same reason with the `difference`, for the reply to a ClientHello of `len` bytes. The
-/// client reports it in place of [`of_incompatibility`].
+/// Returns the refusal text for an incompatible client, including the `difference` between client
+/// and service. It is truncated for the reply to a ClientHello of `len` bytes. The client reports
+/// it instead of the text of [`of_incompatibility`].
 pub(super) fn of_client_hello(len: usize, difference: &str, in_force: &Descriptor) -> String {
     let mut reason = format!("{}. The difference: {difference}", of_incompatibility(in_force));
     let len_max = (len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);

@@ -28,10 +28,12 @@ use crate::service::{
 use crate::session::{Admission, Compatibility, SessionTable};
 use crate::table::{ByteTable, Summary};
 
-/// Maximum number of probes for one [`Work::Probe`](super::Work::Probe).
+/// Maximum number of clients with unacknowledged messages that one
+/// [`Work::Probe`](super::Work::Probe) probes.
 const PROBES_MAX: usize = 256;
 
-/// Sends a message of the service to a client, given as its address and the number of its key.
+/// Callback that pushes a message from the service to a client. The client is given as its address
+/// and the id of its authentication key.
 pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
 
 /// The service with everything else that a snapshot contains, at one index of the log.
@@ -42,29 +44,33 @@ pub(super) struct Replicated {
     service: Box<dyn Machine>,
     /// Version of the service in this program. It is stored to save a call for each request.
     program: u32,
-    /// Newest format that this program knows.
+    /// Newest version of the data layouts that this program knows.
     format: Format,
     /// Index of the last applied entry.
     applied: LogIndex,
     numbering: Numbering,
-    /// Whether only some operations of the next entry are executed.
+    /// Whether the next entry is partly executed: it is a bundle of several operations, and only
+    /// some have run.
     is_in_bundle: bool,
-    /// The settings in force. They come from the configuration until a log entry sets them.
+    /// The cluster-wide settings at the last applied entry. They come from the configuration until
+    /// a log entry sets them.
     settings: Settings,
     /// Hash of the settings; 0 until a log entry has set them.
     settings_hash: u64,
     sessions: SessionTable,
     /// The pending timers, and the messages that the present entry has caused.
     effects: Effects,
-    /// The messages that clients have not acknowledged yet.
+    /// The messages that the service has pushed to clients, and that those clients have not
+    /// acknowledged yet.
     unacknowledged: Unacknowledged,
-    /// The agreed time of day.
+    /// The time of day on which all replicas agree, because it derives from the log.
     clock: AgreedClock,
     /// Sum of the hashes of all replies to writes and all messages since the first entry. It shows
     /// differences between replicas whose service has no state hash.
     replies_hash: u64,
-    /// The service's state and the settings before the first entry. The state is `None` if the
-    /// service could not write it; only a restart of the node then returns to it.
+    /// The service's serialized state and the settings before the first entry, kept for a reset.
+    /// The state is `None` if the service could not write it; a reset then needs a restart of the
+    /// node.
     initial: (Option<Vec<u8>>, Settings),
 }
 
@@ -72,35 +78,40 @@ pub(super) struct Replicated {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Turn {
     pub(super) index: LogIndex,
-    /// Log time of the entry.
+    /// Timestamp that the leader has written into the entry.
     pub(super) time: Instant,
     /// Whether an operator has skipped the entry. Its timers and callbacks are then dropped.
     pub(super) is_skipped: bool,
 }
 
-/// Work for the leader that follows from the applied state: entries to order, clients to probe.
+/// What the node needs to know about the state after the applied entries. For example, the leader
+/// uses it to append an entry when a timer is due, or to probe clients that have not acknowledged
+/// messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ApplyReport {
     /// Log time at which the next timer fires or the next session expires.
     pub due: Instant,
-    /// The agreed time of day.
+    /// The time of day on which all replicas agree, because it derives from the log.
     pub clock: AgreedClock,
     /// Whether a client has messages to acknowledge.
     pub has_messages: bool,
     /// Whether a timer is pending.
     pub has_timers: bool,
-    /// By how much bundles have raised the tokens above those that follow from the log's indices.
+    /// By how much the service's fencing tokens exceed those derived from log indices. A log entry
+    /// with several operations causes a surplus: it has one index, but takes a token for each
+    /// operation.
     pub token_surplus: u64,
     /// Bytes of changes that the tables of the service have put into memory since this node
     /// started. It is 0 for a service without tables.
     pub table_growth: u64,
-    /// Whether the tables are *cold*: recent reads have waited for the disk.
+    /// Whether the service's tables are *cold*: recent lookups in them have waited for the disk.
     pub is_cold: bool,
 }
 
 impl ApplyReport {
-    /// Whether the node must learn of this apply report at once, if it knows the one `before`. A
-    /// later `due` can wait, because the node wakes at the earlier time anyway.
+    /// Whether the applier must send this report to the node immediately, given that the node has
+    /// the report `before`. If the next timer or session expiry (`due`) has only moved later, the
+    /// report can wait. The node wakes at the earlier time anyway.
     pub fn is_urgent_after(&self, before: &Self) -> bool {
         self.due < before.due
             || (self.clock, self.has_messages, self.has_timers)
@@ -123,7 +134,7 @@ impl Default for ApplyReport {
 }
 
 impl Replicated {
-    /// Creates the state before the first log entry.
+    /// Creates the replicated state as it is before the first log entry is applied.
     pub(super) fn new(service: Box<dyn Machine>, settings: Settings, format: Format) -> Self {
         let write = || {
             let mut state = Vec::new();
@@ -159,7 +170,8 @@ impl Replicated {
         self.numbering.last()
     }
 
-    /// Whether the state lies between two operations of a bundle, and so belongs to no index.
+    /// Whether an entry with several operations (a bundle) is partly executed, so that the state
+    /// belongs to no log index.
     pub(super) fn is_in_bundle(&self) -> bool {
         self.is_in_bundle
     }
@@ -189,13 +201,15 @@ impl Replicated {
         self.service.partitions()
     }
 
-    /// The partitions of a parallel service together with the sessions, which decide whether a
-    /// request may start early.
+    /// Returns the partitions of a parallel service's state, together with the table of client
+    /// sessions. The sessions decide whether a request may start before the preceding log entries
+    /// are applied.
     pub(super) fn partitions_and_sessions(&mut self) -> (&mut dyn Partitions, &mut SessionTable) {
         (self.service.partitions().expect("only a service with partitions has workers"), &mut self.sessions)
     }
 
-    /// Returns the work for the leader that follows from this state.
+    /// Returns what the node needs to know about this state, such as when the next timer or session
+    /// expiry is due.
     pub(super) fn apply_report(&mut self) -> ApplyReport {
         let due = self.sessions.next_expiry().into_iter().chain(self.effects.timers.next()).min();
         ApplyReport {
@@ -226,12 +240,13 @@ impl Replicated {
         }
     }
 
-    /// Whether a log entry has set the settings.
+    /// Whether an applied log entry has set the cluster's settings, including the service version.
     fn has_log(&self) -> bool {
         self.settings.service_version() > 0
     }
 
-    /// Begins the next entry or its next part: advances log time to the entry's time, which ends expired sessions.
+    /// Begins the next entry, or the next operations of a partly executed entry. Advances log time
+    /// to the entry's time, which ends expired sessions.
     ///
     /// Returns log time, which never decreases. The first entry of a term may have time 0, and a
     /// damaged message may name any earlier time.
@@ -240,8 +255,8 @@ impl Replicated {
         self.sessions.advance(time)
     }
 
-    /// Ends what [`begin_entry`](Self::begin_entry) has begun. The entry is applied with its last
-    /// part.
+    /// Finishes one operation of the entry that [`begin_entry`](Self::begin_entry) has begun. The
+    /// applied index advances with the entry's last operation.
     #[inline]
     pub(super) fn end_part(&mut self, part: Part) {
         if part.is_last || !mutated!(BundleSharesIndex) {
@@ -277,7 +292,8 @@ impl Replicated {
         Ok(())
     }
 
-    /// Drops the messages of the sessions that have ended, and tells the service about each.
+    /// For each client session that has ended, drops the messages that its client has not
+    /// acknowledged, and notifies the service.
     pub(super) fn close_sessions(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
         while let Some((client, reason)) = self.sessions.take_ended() {
             self.unacknowledged.forget(client);
@@ -298,7 +314,8 @@ impl Replicated {
         id
     }
 
-    /// Tells the service about the session `client`, unless that is hidden from it.
+    /// Tells the service that the session `client` has opened. Does nothing for a hidden session:
+    /// one that is anonymous, or whose client has never been compatible with the service.
     pub(super) fn announce_session(&mut self, turn: Turn, client: u64) -> Result<(), Panic> {
         if self.sessions.is_hidden(client) {
             return Ok(());
@@ -306,8 +323,9 @@ impl Replicated {
         self.run(turn, Cause::SessionStart, |service, context| service.session_opened(ClientId(client), context))
     }
 
-    /// Judges the clients of all sessions again, if the present entry has replaced the version
-    /// `former`. Tells the service about the sessions that fit for the first time.
+    /// Checks the compatibility of all sessions' clients again, if the current entry has replaced
+    /// the service version `former`. Announces to the service the sessions that are compatible for
+    /// the first time.
     pub(super) fn judge_sessions(&mut self, turn: Turn, former: &Descriptor) -> Result<(), Panic> {
         if *former == *self.settings.service {
             return Ok(());
@@ -343,7 +361,8 @@ impl Replicated {
         true
     }
 
-    /// Corrects the agreed time of day. `zero` is the time of day at log time 0.
+    /// Corrects the replicated time of day. `zero` is the time of day at log time 0. The time may
+    /// move backwards only if `goes_back`.
     pub(super) fn correct_clock(&mut self, turn: Turn, zero: UnixTime, goes_back: bool) {
         // Mode `unreplicated` has no settings in a log. Its timeline begins with its process.
         if !self.has_log() && !self.clock.is_set() {
@@ -353,8 +372,9 @@ impl Replicated {
         self.clock.correct(turn.time, zero, goes_back);
     }
 
-    /// Executes the entry at `index`, which sets the settings. Sessions end if they exceed the new
-    /// limits, belong to a revoked key, or belong to an earlier timeline.
+    /// Applies the log entry at `index`, which changes the cluster settings. Sessions end if they
+    /// exceed the new limits or belong to a revoked key. All sessions end if the entry begins a new
+    /// timeline, as after a restore or a recovery.
     pub(super) fn change_settings(&mut self, index: LogIndex, settings: Settings) -> Result<(), Panic> {
         self.change_version(&settings.service).map_err(|message| Panic { cause: Cause::Upgrade, message })?;
         if !mutated!(SettingsOfConfig) {
@@ -369,7 +389,8 @@ impl Replicated {
         Ok(())
     }
 
-    /// Checks that this program can execute the version and the format of a snapshot.
+    /// Checks that this program supports the service version and the data format that a snapshot
+    /// names in `in_force`.
     pub(super) fn check_fit(&self, in_force: &Descriptor) -> Result<(), RestoreError> {
         let versions = self.service.versions(in_force.name()).map_err(RestoreError::Service)?;
         Ok(versions.with_format(self.format).check(in_force)?)
@@ -386,19 +407,21 @@ impl Replicated {
         }
     }
 
-    /// Puts the settings of a log entry or a snapshot into force.
+    /// Makes `settings`, which come from a log entry or a snapshot, the current cluster settings of
+    /// this replica, and updates their hash.
     fn adopt(&mut self, settings: Settings) {
         self.settings = settings;
         self.settings_hash = if self.has_log() { mix_bytes(&self.settings.emit()) } else { 0 };
     }
 
-    /// Marks the session of a request as used by the entry at `index`. Returns it, unless it is unknown.
+    /// Marks the session of a request as used by the entry at `index`, and returns its handle.
+    /// `None` if the request has no session, or the session is unknown.
     pub(super) fn enter(&mut self, index: LogIndex, request: &RequestHead) -> Option<Handle> {
         self.sessions.enter(request.session?, index, (request.client, request.key))
     }
 
-    /// Decides whether an operation is executed, and marks it in the session that its entry has
-    /// [entered](Self::enter).
+    /// Decides whether an operation is executed, and records its sequence number in its session.
+    /// `entered` is the session handle that `enter` has returned for the entry.
     #[inline(always)]
     pub(super) fn admit(&mut self, entered: Option<Handle>, entry: &Entry) -> Admission {
         match (entry.request.session, entered) {
@@ -408,7 +431,8 @@ impl Replicated {
         }
     }
 
-    /// Lets the service begin a later operation, and returns whether it has done so.
+    /// Lets the service begin an operation early, before the preceding entries are applied. Returns
+    /// whether the service has begun it.
     pub(super) fn begin(&mut self, number: u64, time: Instant, entry: &Entry, body: &Bytes) -> bool {
         let class = if entry.read_only { Class::Read } else { Class::Write };
         let context = self.context(number, time, self.sessions.caller(&entry.request));
@@ -422,8 +446,9 @@ impl Replicated {
             .map_err(|message| Panic { cause: Cause::Write, message })
     }
 
-    /// Takes the timers and messages of a write that a worker has executed on these partitions.
-    /// `effects` has one timer for each partition: the next one of that partition.
+    /// Merges the timers and client messages of a write into the replicated state. A worker thread
+    /// has executed that write on these `partitions` of the service's state. `effects` has only the
+    /// next timer of each partition.
     pub(super) fn take_effects(&mut self, partitions: impl Iterator<Item = u64>, effects: &mut Effects) {
         for partition in partitions {
             self.effects.timers.follow(partition, effects.timers.get(partition));
@@ -443,14 +468,16 @@ impl Replicated {
         self.replies_hash = self.replies_hash.wrapping_add(hash);
     }
 
-    /// Whether the present entry has caused messages to clients that are not posted yet.
+    /// Whether the current entry has caused messages to clients that `post` has not numbered and
+    /// queued yet.
     #[inline]
     pub(super) fn has_new_messages(&self) -> bool {
         !self.effects.messages.is_empty()
     }
 
     /// Numbers the messages that the entry at `index` has caused, and keeps them until their
-    /// clients acknowledge them. Only the entry's replier passes `deliver` (protocol.md §5.10).
+    /// clients acknowledge them. Only the node chosen to reply to the entry passes `deliver`, which
+    /// sends them (protocol.md §5.10).
     #[inline(never)]
     pub(super) fn post(
         &mut self,
@@ -491,8 +518,9 @@ impl Replicated {
         });
     }
 
-    /// Retransmits the messages that a numbered SACK lacks, if `key` owns the session `client`.
-    /// They go to the address that the log has for the session, and not to the SACK's source.
+    /// Retransmits the messages that a client's SACK reports as missing, if `key` owns the session
+    /// `client`. They go to the address that the log has for the session, and not to the SACK's
+    /// source.
     pub(super) fn retransmit(
         &mut self,
         now: Instant,
@@ -510,13 +538,16 @@ impl Replicated {
         self.hash_of_service().map(|service| mix(&[service, self.hash_without_service()]))
     }
 
-    /// A panic counts as no hash. It would otherwise end every replica, and again after a restart.
+    /// Returns the service's own state hash. `None` if it has none, or panics while computing it.
+    /// Such a panic would otherwise stop every replica, also after each restart.
     fn hash_of_service(&self) -> Option<u64> {
         catch(|| self.service.state_hash()).ok()?
     }
 
-    /// The summary of the tables, if replicas compare these. While an older version is in force they do in
-    /// any case, because the service's own hash may contain new fields.
+    /// Returns the summary of the service's key-value tables, with their hash, if replicas compare
+    /// the tables to detect divergence; otherwise `None`. They always do while the cluster runs an
+    /// older service version than this program's. The service's own state hash may then include new
+    /// fields.
     fn tables(&self) -> Option<Summary> {
         catch(|| self.service.tables(self.is_ahead())).ok()?
     }
@@ -525,12 +556,16 @@ impl Replicated {
         (1..self.program).contains(&self.settings.service_version())
     }
 
-    /// Names a pair of a table that the program of the version in force could not decode.
+    /// Describes a key-value pair in the service's tables that an older program, built for the
+    /// cluster's active service version, could not decode. `None` if there is no such pair, or if
+    /// this program is not newer than that version.
     pub(super) fn premature_pair(&self) -> Option<String> {
         self.is_ahead().then(|| self.tables()?.premature)?
     }
 
-    /// The hashes that replicas compare, and a [premature pair](Self::premature_pair).
+    /// Returns the state hashes that replicas compare to detect divergence. The second value
+    /// describes a table row, if any, that the older program of the cluster's active service
+    /// version could not decode (a [premature pair](Self::premature_pair)).
     pub(super) fn digest(&self) -> (StateDigest, Option<String>) {
         let tables = self.tables();
         let digest = StateDigest {
@@ -556,8 +591,9 @@ impl Replicated {
         ])
     }
 
-    /// Returns a copy of the whole state, which another thread can write as a snapshot. The copy
-    /// keeps `origin` for its checkpoint.
+    /// Returns a copy of the whole replicated state, which another thread can write as a snapshot.
+    /// The copy keeps `origin` in case it is saved as an incremental checkpoint. `origin` has the
+    /// bytes of table changes so far, and a count of how often the state was replaced.
     pub(super) fn freeze(&self, origin: (u64, u64)) -> Frozen {
         let sections = Sections {
             applied: self.applied,
@@ -585,7 +621,7 @@ impl Replicated {
         }
     }
 
-    /// Gives up everything but the service.
+    /// Returns the service, and drops the rest of the replicated state.
     pub(super) fn into_service(self) -> Box<dyn Machine> {
         self.service
     }

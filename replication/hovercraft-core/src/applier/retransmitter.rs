@@ -2,13 +2,13 @@
 //! (protocol.md §5.10).
 //!
 //! The leader retransmits a message only because a SACK names it, so a silent client gets none. The
-//! retransmissions for one SACK are a *round*, and their packets have its label. A SACK returns
-//! the latest label that has arrived. That gives the round trip, and shows that a missing message of
-//! an earlier round is lost and not on its way. So no timeout can retransmit a long message that
-//! still crosses a narrow link.
+//! retransmissions for one SACK are a *round*, and their packets carry the round's label. A SACK
+//! echoes the latest label that has arrived. That gives the round-trip time, and shows that a
+//! missing message of an earlier round is lost and not still in transit. So no timeout can
+//! retransmit a long message that is still crossing a slow link.
 //!
-//! A SACK may lie, so the window does not bound the leader's work. A [`Budget`] does, with limits
-//! for the SACKs in a period and for the messages in a round.
+//! A client may send false SACKs, so the congestion window does not bound the leader's work. A
+//! [`Budget`] does, together with limits on the SACKs in a period and on the messages in a round.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -20,56 +20,68 @@ use r2p2::wire::{Sack, Session};
 
 use crate::flow::Queueing;
 
-/// Limits of the window, in bytes. A loss costs the window one message, and a round trip adds one
-/// unit. So at a loss of 5 % it still has 20 units.
+/// Limits of the congestion window for retransmissions, in bytes. A loss shrinks the window by one
+/// message, and a round trip adds one unit. So at a loss rate of 5 % it still has 20 units.
 const WINDOW: WindowLimits = WindowLimits { unit: 8 << 10, initial: 16 << 10, min: 8 << 10, max: 4 << 20 };
 
-/// Minimum time after a round until a SACK causes a probe. Each probe causes a SACK.
+/// Minimum time after the last retransmission or probe before the leader answers a client's
+/// selective acknowledgement (SACK) with a probe. A probe is an empty packet that makes the client
+/// send another SACK, so the exchange needs this limit.
 const PROBE_AFTER: Duration = Duration::from_millis(5);
 
-/// The bits of a round's number that its label has. The highest bit is set, because 0 is no label.
+/// Mask for the bits of a retransmission round's number that its packets carry as a label. The
+/// label's highest bit is always set, because 0 means no label.
 const LABEL_BITS: u16 = 0x7fff;
 
-/// Maximum number of messages in one round. The applier executes no entry meanwhile.
+/// Maximum number of messages that are retransmitted for one SACK. The applier executes no entry
+/// while it sends them.
 const ROUND_MAX: usize = 1024;
 
-/// Maximum number of retransmissions in flight. Each SACK is compared with them.
+/// Maximum number of retransmitted messages in flight to one client. The leader compares each of
+/// that client's SACKs with them.
 const FLIGHTS_MAX: usize = 8 * ROUND_MAX;
 
-/// Maximum number of SACKs that are followed in one [`PERIOD`]. A client sends half as many.
+/// Maximum number of a client's SACKs that the leader processes in one [`PERIOD`]. A client sends
+/// half as many.
 const SACKS_MAX: u32 = 8;
 
-/// Time in which SACKs are counted. A client retransmits a SACK only after a longer time.
+/// Length of the period for the rate limit on a client's SACKs. A client retransmits a SACK only
+/// after a longer time.
 const PERIOD: Duration = Duration::from_millis(4);
 
-/// Number of retransmissions that a message adds to the budget. At a loss of 30 %, a message of 1
-/// MiB needs six.
+/// Each new message adds this multiple of its size to the client's retransmission budget. At a loss
+/// rate of 30 %, a message of 1 MiB needs six retransmissions.
 const REPEATS: usize = 8;
 
-/// Bytes that a second adds to the budget, so that a repair ends at any loss.
+/// Bytes added to a client's retransmission budget each second, so that all messages eventually
+/// arrive at any loss rate.
 const BYTES_PER_SECOND: f64 = 128_000.0;
 
 /// The bytes that the leader may still retransmit to one client.
 #[derive(Clone, Debug)]
 struct Budget {
-    /// It is negative after a message that cost more than was left.
+    /// Remaining budget in bytes. It is negative after a message that cost more than was left.
     bytes: f64,
-    /// Number of the first message that has not added to it.
+    /// Number of the first message to this client whose size has not yet been added to its
+    /// retransmission budget.
     next: u64,
-    /// Time up to which it has grown.
+    /// Time at which the budget of bytes that the leader may retransmit to this client was last
+    /// refilled.
     at: Instant,
 }
 
 impl Budget {
-    /// Adds the shares of new messages and of the time. It saves at most [`REPEATS`] times the
-    /// `bytes` of the `kept` messages.
+    /// Refills the byte budget for retransmissions to a client, in proportion to the new messages
+    /// and the elapsed time. The budget is capped at [`REPEATS`] times the `bytes` of the
+    /// unacknowledged messages, whose numbers are in `kept`.
     fn grow(&mut self, now: Instant, (kept, bytes): &(Range<u64>, usize), cost_of: impl Fn(u64) -> usize) {
         let new: usize = (self.next.max(kept.start)..kept.end).map(cost_of).sum();
         let added = (REPEATS * new) as f64 + now.since(self.at).as_secs_f64() * BYTES_PER_SECOND;
         *self = Self { bytes: (self.bytes + added).min((REPEATS * bytes) as f64), next: kept.end, at: now };
     }
 
-    /// Pays for a message. Returns whether anything was left.
+    /// Deducts `cost` bytes and returns `true` if the budget is positive. Otherwise returns
+    /// `false`, and deducts nothing.
     fn spend(&mut self, cost: usize) -> bool {
         let is_left = self.bytes > 0.0;
         if is_left {
@@ -79,26 +91,31 @@ impl Budget {
     }
 }
 
-/// The retransmissions to one client that are in flight, and their window. It is not replicated.
+/// The leader's state for retransmitting messages to one client: the retransmissions in flight, and
+/// their congestion window. It is not replicated.
 #[derive(Clone, Debug)]
 pub(super) struct Retransmitter {
     window: Window,
     path: PathDelay,
-    /// The retransmissions in flight, in the order of their rounds.
+    /// The retransmitted messages that are in flight to the client, oldest round first. A round is
+    /// the retransmissions sent at one time.
     flights: VecDeque<Flight>,
-    /// Numbers of the messages in `flights`.
+    /// Sequence numbers of the messages whose retransmissions are in flight, as listed in
+    /// `flights`.
     numbers: BTreeSet<u64>,
-    /// Cost of the messages in `flights`, in bytes.
+    /// Total size in bytes of the retransmitted messages in `flights`, including a fixed overhead
+    /// for each.
     bytes: usize,
-    /// Number of the latest round.
+    /// Number of the latest round. A round is the retransmissions or the probe sent at one time.
     round: u64,
-    /// Time of the latest round.
+    /// Time at which the latest retransmissions or probe were sent; `None` before the first.
     sent: Option<Instant>,
-    /// Number of the latest round whose label a SACK has returned.
+    /// Number of the latest round of retransmissions that has reached the client, according to the
+    /// label that its SACKs echo.
     arrived: u64,
-    /// Number of the latest SACK.
+    /// Serial number of the latest selective acknowledgement (SACK) from the client.
     sack: Option<u32>,
-    /// Start of the period, and the number of SACKs that were followed in it.
+    /// Start of the current rate-limit period, and the number of SACKs processed in it.
     period: (Instant, u32),
     budget: Budget,
 }
@@ -112,12 +129,14 @@ struct Flight {
     cost: usize,
 }
 
-/// The packets with which the leader follows a SACK.
+/// The leader's response to a client's selective acknowledgement (SACK) of the messages that the
+/// service has pushed to it.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Round {
-    /// The messages with these numbers.
+    /// Retransmit the service's messages with these numbers, which the client lacks.
     Messages(Vec<u64>),
-    /// A probe.
+    /// A probe: a packet without a message, which makes the client send another selective
+    /// acknowledgement (SACK) of the messages that the service has pushed to it.
     Probe,
 }
 
@@ -127,7 +146,7 @@ impl Retransmitter {
         Self::after_round(now, now.as_nanos() >> 10)
     }
 
-    /// Creates a retransmitter whose first round follows the one with the number `round`.
+    /// Creates a retransmitter that numbers its rounds of retransmissions from `round + 1`.
     pub(super) fn after_round(now: Instant, round: u64) -> Self {
         Self {
             window: Window::new(WINDOW),
@@ -144,9 +163,11 @@ impl Retransmitter {
         }
     }
 
-    /// Takes the SACK `number`, and returns the next round with its label, if one is needed.
-    /// `kept` has the numbers of the messages that the nodes keep, and their cost in bytes. `cost_of`
-    /// returns the cost of one of them.
+    /// Processes the client's SACK with this `number`. Returns the retransmissions or the probe to
+    /// send, with the label for their packets, or `None` if nothing is due.
+    ///
+    /// `kept` has the numbers of the messages that the nodes keep, and their total cost in bytes.
+    /// `cost_of` returns the cost of one message.
     pub(super) fn follow(
         &mut self,
         now: Instant,
@@ -191,13 +212,16 @@ impl Retransmitter {
         Some((label, Round::Messages(chosen.into_iter().map(|(number, _)| number).collect())))
     }
 
-    /// Begins a round, and returns its label. A probe is a round without messages.
+    /// Begins a round of retransmissions of the service's messages to this client. Returns the
+    /// label that the round's packets carry and the client's SACK echoes. A probe, which only asks
+    /// for a SACK, is a round without messages.
     pub(super) fn begin_round(&mut self, now: Instant) -> u16 {
         (self.round, self.sent) = (self.round + 1, Some(now));
         self.round as u16 | !LABEL_BITS
     }
 
-    /// Ends the flights that `sack` shows to be received or lost, and adjusts the window.
+    /// Removes the retransmissions in flight that `sack` shows to be received or lost, and adjusts
+    /// the congestion window.
     fn end_flights(&mut self, now: Instant, sack: &Sack) {
         let age = u64::from((self.round as u16).wrapping_sub(sack.label) & LABEL_BITS);
         let mut queue = Queueing::None;
@@ -227,8 +251,10 @@ impl Retransmitter {
         arriving.into_iter().rev().for_each(|flight| self.flights.push_front(flight));
     }
 
-    /// Returns the oldest missing messages that are not in flight, with their costs, as far as the
-    /// window, the client and the budget have room.
+    /// Chooses which of the service's messages to retransmit to a client: the oldest ones that
+    /// `sack` reports missing and that are not in flight. The congestion window, the client's
+    /// buffer and its retransmission budget limit the choice. Returns the sequence number and the
+    /// cost in bytes of each message.
     fn choose(
         &mut self,
         now: Instant,
@@ -257,7 +283,9 @@ impl Retransmitter {
         chosen
     }
 
-    /// Checks the sums against the flights. Returns the violated invariant.
+    /// Checks the bookkeeping of the messages being retransmitted to one client. The byte total,
+    /// the set of message numbers and the order of retransmission rounds must agree with the
+    /// retransmissions in flight. The error names the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
         let bytes: usize = self.flights.iter().map(|flight| flight.cost).sum();
         invariant!(bytes == self.bytes && self.flights.len() == self.numbers.len(), "each retransmission counts once");

@@ -17,16 +17,18 @@ use crate::id::LogIndex;
 use crate::mixing::{mix, mix_bytes};
 use crate::session::SnapshotError;
 
-/// Maximum size of all unacknowledged messages, in bytes. Each counts with its body and
-/// [`MESSAGE_COST`]. Beyond it, the oldest messages of all sessions are dropped, also of those
-/// that have used little. So dead clients shorten the time that all others have for a repair.
+/// Maximum total size of all unacknowledged messages, in bytes. Each counts with its body plus
+/// [`MESSAGE_COST`]. Beyond the limit the oldest messages are dropped, even those of sessions that
+/// use little space. So dead clients shorten the time in which other clients can get lost messages
+/// retransmitted.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Time without an acknowledgement until the first probe. An acknowledgement takes 10 ms and two
-/// round trips.
+/// Time for which a message from the service may stay unacknowledged before the leader first probes
+/// the client for an acknowledgement. An acknowledgement normally takes 10 ms and two round trips.
 const PROBE_AFTER_MIN: Duration = Duration::from_millis(50);
 
-/// Maximum time between two probes.
+/// Maximum time between two probes that the leader sends to a client which has not acknowledged
+/// messages from the service.
 const PROBE_AFTER_MAX: Duration = Duration::from_secs(2);
 
 /// The unacknowledged messages of all sessions.
@@ -44,17 +46,22 @@ pub(super) struct Unacknowledged {
 /// The messages of one session. It exists from the first message until the session ends.
 #[derive(Clone, Debug)]
 struct Queue {
-    /// The client has taken or missed all messages up to this number.
+    /// The client has acknowledged all messages up to this number: it has received them, or learnt
+    /// that it missed them.
     acknowledged: u64,
     /// Number of the next message. The first one has number 1.
     next: u64,
-    /// The kept messages, which are the newest ones.
+    /// The session's unacknowledged messages that have not been dropped, oldest first. They are
+    /// always the newest ones.
     kept: VecDeque<Handle>,
-    /// Cost of the kept messages, in bytes.
+    /// Memory charged for this session's unacknowledged messages, in bytes: their bodies plus a
+    /// fixed overhead for each.
     bytes: usize,
-    /// Local time of the next probe, and the wait after that probe.
+    /// Local time of the next probe, which asks the client which of the service's messages it has
+    /// received, and the wait after that probe.
     probe: (Instant, Duration),
-    /// The retransmissions of this node, from the first SACK until all messages are acknowledged.
+    /// This node's state for retransmissions to the client. It exists from the first SACK until all
+    /// messages are acknowledged.
     retransmitter: Option<Box<Retransmitter>>,
 }
 
@@ -65,8 +72,8 @@ pub(super) struct Message {
     pub(super) number: u64,
     /// Index of the entry that caused the message.
     pub(super) index: LogIndex,
-    /// The contents; `None` if the client misses this message, because it was too long or the
-    /// client is outdated.
+    /// Body of the message. `None` if the client does not get it, because it was too long or the
+    /// client is incompatible with the current service version.
     pub(super) body: Option<Bytes>,
     hash: u64,
 }
@@ -75,21 +82,27 @@ pub(super) struct Message {
 /// messages is in exactly one of the two sets.
 #[derive(Clone, Debug, Default)]
 struct Probes {
-    /// Sessions without a time for the next probe.
+    /// Sessions with unacknowledged messages from the service, whose client's next probe has not
+    /// been scheduled yet.
     fresh: BTreeSet<u64>,
-    /// Sessions by the local time of their next probe.
+    /// Ids of the sessions with unacknowledged messages, ordered by the local time at which the
+    /// leader next probes their clients.
     due: BTreeSet<(Instant, u64)>,
 }
 
-/// A message or a probe on its way to a client.
+/// A message that the service pushes to a client, or a probe, which only tells the client which
+/// messages are kept for it.
 #[derive(Debug)]
 pub(super) struct Outgoing<'a> {
     pub(super) client: u64,
-    /// Label that the client returns in its next SACK; 0 for none.
+    /// Label of the round of retransmissions to which this packet belongs; 0 for none. The client
+    /// echoes it in its next SACK.
     pub(super) label: u16,
-    /// Number of the message; 0 for a probe.
+    /// Sequence number of the message within the client's session. It is 0 for a probe, which only
+    /// tells the client which messages are kept for it.
     pub(super) number: u64,
-    /// Number of the oldest message that is kept for this client, which misses all earlier ones.
+    /// Number of the oldest message from the service that is still kept for this client. Earlier
+    /// messages can no longer be retransmitted.
     pub(super) first: u64,
     pub(super) index: LogIndex,
     pub(super) body: Option<&'a [u8]>,
@@ -100,18 +113,21 @@ impl Queue {
         Self { acknowledged, next, kept: VecDeque::new(), bytes: 0, probe: Default::default(), retransmitter: None }
     }
 
-    /// Returns the kept message `number`.
+    /// Returns this client's unacknowledged message with the sequence number `number`. `messages`
+    /// stores the messages of all clients.
     fn get<'a>(&self, number: u64, messages: &'a OrderedSlab<Message>) -> &'a Message {
         messages.get(self.kept[(number - self.first()) as usize])
     }
 
-    /// Passes a probe to `send`. It states the numbers of the oldest and of the newest message.
+    /// Passes a probe to `send`: a packet with the numbers of the oldest and the newest message
+    /// kept for this client. It lets the client detect lost messages.
     fn send_probe(&self, client: u64, label: u16, send: &mut dyn FnMut(&Outgoing<'_>)) {
         let newest = (self.next - 1).to_be_bytes();
         send(&Outgoing { client, label, number: 0, first: self.first(), index: 0, body: Some(&newest) });
     }
 
-    /// Number of the oldest message that is kept.
+    /// Sequence number of the oldest message to this session's client that is still kept for
+    /// retransmission.
     fn first(&self) -> u64 {
         self.next - self.kept.len() as u64
     }
@@ -131,7 +147,8 @@ impl Message {
         self.body.as_ref().map_or(0, Bytes::len) + MESSAGE_COST
     }
 
-    /// Returns the message for a client whose oldest kept message is `first`.
+    /// Prepares this message for sending. `first` is the number of the oldest message kept for its
+    /// client, and `label` names the round of retransmissions, or is 0.
     fn outgoing(&self, first: u64, label: u16) -> Outgoing<'_> {
         let Self { client, number, index, .. } = *self;
         Outgoing { client, label, number, first, index, body: self.body.as_deref() }
@@ -166,8 +183,9 @@ impl Unacknowledged {
         dropped
     }
 
-    /// Returns the newest message of a session, unless its client may lack the room for it. The
-    /// client then gets the message when a SACK asks for it.
+    /// Returns the newest message of a session for its first transmission. Returns `None` if the
+    /// client's buffer may lack room for it. The client then gets the message when a SACK asks for
+    /// it.
     pub(super) fn first_copy(&self, client: u64) -> Option<Outgoing<'_>> {
         let queue = self.queues.get(&client)?;
         // Dropped messages are missing from `bytes`, but may still fill the client's room.
@@ -176,7 +194,8 @@ impl Unacknowledged {
         queue.kept.back().filter(|_| has_room).map(|newest| self.messages.get(*newest).outgoing(queue.first(), 0))
     }
 
-    /// Removes the messages up to `number`, which the client has taken or missed.
+    /// Removes the messages of session `client` up to `number`, which the client has acknowledged
+    /// as received or missed.
     pub(super) fn acknowledge(&mut self, client: u64, number: u64) {
         let Some(queue) = self.queues.get_mut(&client) else { return };
         let number = number.min(queue.next - 1);
@@ -221,9 +240,9 @@ impl Unacknowledged {
         !self.probes.fresh.is_empty() || !self.probes.due.is_empty()
     }
 
-    /// Passes the messages that the SACK of `client` lacks to `send`, as far as the session's
-    /// window has room. `sack` comes with its number. For `rounds_after` see
-    /// [`ApplierConfig::rounds_after`](super::ApplierConfig::rounds_after).
+    /// Retransmits through `send` the messages that `client` reports as missing, as far as the
+    /// session's congestion window permits. `sack` is the SACK's number and its contents. For
+    /// `rounds_after` see [`ApplierConfig::rounds_after`](super::ApplierConfig::rounds_after).
     pub(super) fn retransmit(
         &mut self,
         now: Instant,
@@ -252,8 +271,9 @@ impl Unacknowledged {
         queue.retransmitter = Some(retransmitter);
     }
 
-    /// Passes the probes that are due at `now` to `send`, at most `budget`. With `all`, the probes of
-    /// all sessions with unacknowledged messages are due.
+    /// Passes at most `budget` of the probes that are due at `now` to `send`. A probe asks a client
+    /// which of the service's pushed messages it has received. With `all`, a probe is due for every
+    /// session with unacknowledged messages.
     pub(super) fn probe(&mut self, now: Instant, all: bool, budget: usize, send: &mut dyn FnMut(&Outgoing<'_>)) {
         let wait = if all { Duration::ZERO } else { PROBE_AFTER_MIN };
         for client in std::mem::take(&mut self.probes.fresh) {
@@ -286,7 +306,9 @@ impl Unacknowledged {
         }
     }
 
-    /// Hash of the replicated part; 0 if no session has ever received a message.
+    /// Returns a hash of the service's messages that clients have not acknowledged yet, and of
+    /// their sequence numbers. Both are replicated state. It is 0 if no session has ever received a
+    /// message.
     pub(super) fn hash(&self) -> u64 {
         self.sum
     }
@@ -296,12 +318,15 @@ impl Unacknowledged {
         (self.messages.len(), self.bytes)
     }
 
-    /// The sessions that have received a message and have not ended.
+    /// Returns the ids of the open client sessions to which the service has sent at least one
+    /// message.
     pub(super) fn clients(&self) -> impl Iterator<Item = u64> {
         self.queues.keys().copied()
     }
 
-    /// Checks the sums and the schedule against the messages. Returns the violated invariant.
+    /// Checks the bookkeeping of the service's messages that clients have not acknowledged yet. The
+    /// running hash, the byte counts and the schedule for probing the clients must agree with the
+    /// stored messages. The error names the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
         let queues = self.queues.iter().map(|(client, queue)| queue.hash(*client));
         let sum = queues.chain(self.messages.iter().map(|message| message.hash)).fold(0, u64::wrapping_add);
@@ -338,7 +363,8 @@ impl Unacknowledged {
         self.sum = self.sum.wrapping_sub(message.hash);
     }
 
-    /// Encodes the queues and messages.
+    /// Serializes the state of each client's message queue, and the service's messages that the
+    /// clients have not acknowledged yet.
     pub(super) fn emit(&self, to: &mut Vec<u8>) {
         to.put_u64(self.queues.len() as u64);
         for (client, queue) in &self.queues {
@@ -355,7 +381,7 @@ impl Unacknowledged {
         }
     }
 
-    /// Decodes what [`Self::emit`] has written. Any bytes are safe.
+    /// Decodes the output of [`Self::emit`]. It is safe to call with arbitrary bytes.
     pub(super) fn parse(from: &mut &[u8]) -> Result<Self, SnapshotError> {
         let damaged = SnapshotError::Damaged("a message to a client is out of order");
         let mut table = Self::default();

@@ -12,14 +12,18 @@ use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
-/// Time after which a driver that has more work sends the waiting replies, and serves its network.
+/// Time for which a driver executes work without a pause. It then sends the buffered replies and
+/// handles network I/O, even if more work is waiting.
 pub const SLICE: Duration = Duration::from_micros(50);
-/// The same time for writes in bundles. Replies that leave together let the next bundles be larger.
+/// Time for which a driver executes bundles of writes before it sends the buffered replies. It is
+/// longer than `SLICE`, because replies that leave together let clients form larger bundles.
 const SLICE_OF_BUNDLES: Duration = Duration::from_micros(500);
 
-/// A committed entry with its body, or the operations of a bundle that are not executed yet.
+/// A committed entry with its body. For a bundle (an entry with several operations), it may stand
+/// for only the operations that are not executed yet.
 ///
-/// A single [operation](Self::operations) of a bundle has the same form, with its own head and body.
+/// A single [operation](Self::operations) of a bundle has the same form, with its own head and
+/// body.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
     /// Index of the entry.
@@ -36,33 +40,36 @@ pub struct Committed {
     /// retransmitted the request, and a sessionless client may use the RPC id for another request
     /// by now.
     pub replayed: bool,
-    /// Place of the first operation that is left. A bundle always reaches to the end of its entry.
+    /// Position in the entry of the first operation that is not executed yet. For a bundle, all
+    /// later operations of the entry are included.
     pub part: Part,
 }
 
-/// Place of an operation in its entry.
+/// Position of an operation in its log entry, which may hold several operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part {
-    /// Number of the operations before it.
+    /// Number of operations that precede this one in the entry.
     pub position: u8,
-    /// Whether the entry is applied with it.
+    /// Whether this is the entry's last operation, with which the entry counts as applied.
     pub is_last: bool,
 }
 
 impl Part {
-    /// All of an entry.
+    /// The position that stands for a whole entry: it starts at the first operation, and includes
+    /// the last.
     pub const WHOLE: Self = Self { position: 0, is_last: true };
 }
 
 impl Committed {
-    /// Number of the operations that are left. An entry that is no bundle counts as one.
+    /// Returns the number of the entry's operations that are not executed yet. It is 1 unless the
+    /// entry is a bundle of several operations.
     #[inline]
     pub const fn count(&self) -> u8 {
         if let Bundling::Bundle { count, .. } = self.entry.request.bundling { count - self.part.position } else { 1 }
     }
 
-    /// Number of the operations that are left and that the service of `node` executes, unless their
-    /// session refuses them.
+    /// Returns how many of the remaining operations `node` executes, unless their session refuses
+    /// them. Every node executes writes, but only the node chosen to reply executes reads.
     pub fn count_for(&self, node: NodeId) -> u8 {
         match self.entry.request.bundling {
             _ if self.entry.kind != EntryKind::Request => 0,
@@ -75,7 +82,7 @@ impl Committed {
         }
     }
 
-    /// Returns a cursor before the first operation that is left.
+    /// Returns a cursor over the client operations in this entry that have not been executed yet.
     #[inline]
     pub fn operations(&self) -> Operations<'_> {
         let (position, request) = (self.part.position, &self.entry.request);
@@ -93,31 +100,33 @@ impl Committed {
         Operations { whole: self, position, bundle: Some(Bundle { items, count, reads, refused, first_seq, present }) }
     }
 
-    /// Returns the operations that are left, each as work of its own.
+    /// Returns the operations of this committed log entry that are not executed yet, each as a
+    /// separate work item.
     pub fn split(&self) -> impl Iterator<Item = Self> {
         let mut operations = self.operations();
         std::iter::from_fn(move || operations.advance().cloned())
     }
 
-    /// Time after which a driver that has executed this sends the waiting replies, and serves its
-    /// network (protocol.md §3.8).
+    /// Returns for how long a driver that has executed this entry may go on executing. It must then
+    /// send the buffered replies and handle network I/O (protocol.md §3.8).
     #[inline]
     pub fn slice(&self) -> Duration {
         if self.entry.read_only || self.entry.request.bundling == Bundling::Alone { SLICE } else { SLICE_OF_BUNDLES }
     }
 
-    /// The timing that the reply to the entry's request states.
+    /// Returns the congestion control data for the response: the request's arrival time, and the
+    /// mark that encodes its queueing delay. `None` if the entry is not a request.
     pub(super) fn timing(&self) -> Option<Timing> {
         self.entry.is_request().then(|| Timing::of_response(self.received, self.entry.mark))
     }
 }
 
-/// A cursor over the operations of an entry. It changes one [`Committed`] in place, because the
-/// operations of a bundle differ in a few fields only.
+/// A cursor over the client operations in one log entry. It changes one [`Committed`] in place,
+/// because the operations of an entry differ in a few fields only.
 #[derive(Debug)]
 pub struct Operations<'a> {
     whole: &'a Committed,
-    /// Position of the next operation.
+    /// Position of the next operation within the log entry, which may hold several operations.
     position: u8,
     bundle: Option<Bundle<'a>>,
 }
@@ -128,14 +137,16 @@ struct Bundle<'a> {
     count: u8,
     /// One bit for each operation that is a read.
     reads: u32,
-    /// One bit for each operation that every replica refuses.
+    /// Bit mask of the operations in this log entry that every replica refuses to execute, lowest
+    /// bit first.
     refused: u32,
     first_seq: u64,
     present: Committed,
 }
 
 impl Operations<'_> {
-    /// Moves to the next operation, and returns it.
+    /// Moves to the next operation of the log entry, which may hold several, and returns it. `None`
+    /// after the last one.
     #[inline(always)]
     pub fn advance(&mut self) -> Option<&Committed> {
         let (whole, position) = (self.whole, self.position);
@@ -161,7 +172,8 @@ impl Operations<'_> {
 /// A piece of work for the applier, or for the driver's snapshot store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
-    /// Execute the next entry, or the next operations of a bundle.
+    /// Execute the next committed log entry. If the entry holds several operations (a bundle),
+    /// execute the next of them.
     Apply(Committed),
     /// Do not execute these parts of the entry at this index, which comes next. The client of a
     /// skipped operation gets an error reply. This is how an operator gets a cluster past an entry
@@ -175,13 +187,15 @@ pub enum Work {
         /// Head of the retransmitted request.
         request: RequestHead,
     },
-    /// Send packets of a long reply that this node has begun (protocol.md §3.2).
+    /// Send the packets of a long reply that a client asks for, after this node has sent the first
+    /// ones (protocol.md §3.2).
     Pull {
-        /// Head of the pull.
+        /// Header of the request in which the client asks for further packets of a long reply.
         request: RequestHead,
-        /// The entry index that the reply states.
+        /// The log index in the header of the multi-packet reply whose packets the client asks for.
+        /// It identifies that reply.
         index: LogIndex,
-        /// The packets.
+        /// The packets of the reply that the client asks for.
         pull: Pull,
     },
     /// Take a snapshot at this point: call [`Applier::freeze`](super::Applier::freeze), and write
@@ -190,18 +204,20 @@ pub enum Work {
     /// Take a checkpoint at this point: call [`Applier::freeze`](super::Applier::freeze), and write
     /// the result with [`Frozen::save`](super::Frozen::save) while the applier continues.
     Checkpoint(SnapshotWanted),
-    /// Replace the state by a snapshot from the snapshot store, with
-    /// [`Applier::restore`](super::Applier::restore), or by the checkpoint, with
-    /// [`Applier::resume`](super::Applier::resume). Later
-    /// work refers to the new state.
+    /// Replace the replicated state. Either load a snapshot from the snapshot store with
+    /// [`Applier::restore`](super::Applier::restore), or reopen the state saved in this node's
+    /// on-disk tables with [`Applier::resume`](super::Applier::resume). Later work refers to the
+    /// new state.
     Install(SnapshotInfo),
-    /// Name this epoch of the membership in replies, unless they already name a later one. It
-    /// follows the installation of a snapshot, whose membership the applier does not read.
+    /// Report this membership epoch (version number) in replies, unless they already report a later
+    /// one. This work follows the installation of a snapshot, whose membership the applier does not
+    /// read.
     Epoch(u64),
-    /// Answer the entry with this index at this address, and not at the one that the entry states
-    /// (protocol.md §7.16).
+    /// Send the reply for the entry with this index to this address, because a NAT has changed the
+    /// client address that the entry contains (protocol.md §7.16).
     AnswerAt(LogIndex, Address),
-    /// Send FEEDBACK to these gateways and routers from now on.
+    /// From now on, report finished requests to the gateways and routers at these addresses, in
+    /// FEEDBACK packets.
     Forwarders(Vec<Address>),
     /// Hash the state, for [`Applier::take_digest`](super::Applier::take_digest).
     Digest,
@@ -210,30 +226,34 @@ pub enum Work {
     Probe {
         /// The time, on the clock of this node.
         now: Instant,
-        /// Whether to probe every client with messages at once, because a replier may have failed
-        /// before it sent them.
+        /// Whether to tell every client with unacknowledged messages immediately which messages are
+        /// kept for it. The node that had to send those messages may have failed before it sent
+        /// them.
         all: bool,
     },
     /// Retransmit the messages that a client lacks. Only the leader does so.
     Retransmit {
         /// Time at which the SACK arrived, on the clock of this node.
         now: Instant,
-        /// The client's session, and the key with which the client has proved itself.
+        /// The id of the client's session, and the number of the key with which the client has
+        /// authenticated.
         client: (u64, u32),
-        /// The client's number for the SACK. It has 31 bits.
+        /// Sequence number that the client has given this SACK, its selective acknowledgement of
+        /// the service's messages. It has 31 bits.
         number: u32,
-        /// The client's statement about its messages.
+        /// The client's selective acknowledgement, which lists the messages that it lacks.
         sack: Sack,
     },
     /// Execute and answer a read that has no log entry of its own, on the present state.
     Query {
-        /// Head of the read.
+        /// All fields of the read request except its body.
         request: RequestHead,
         /// Body of the read.
         body: Bytes,
         /// Time at which the first packet of the read arrived, on the clock of this node.
         received: Instant,
-        /// The standing queue that the read has met on this node.
+        /// Congestion mark for the reply. It says whether the read met a standing queue on this
+        /// node, and how long that queue is.
         mark: Mark,
     },
 }
@@ -248,14 +268,16 @@ impl Work {
         )
     }
 
-    /// See [`Committed::slice`].
+    /// Returns for how long a driver that has executed this work may go on executing before it
+    /// sends the buffered replies. See [`Committed::slice`].
     #[inline]
     pub fn slice(&self) -> Duration {
         if let Self::Apply(committed) = self { committed.slice() } else { SLICE }
     }
 
-    /// The timing that the reply to this work states. A reply from the session's cache has none,
-    /// because it may belong to any copy of its request.
+    /// Returns the timing data (arrival time and congestion mark) for the response to this work. A
+    /// reply from the session's cache has none, because it may answer any retransmission of its
+    /// request.
     pub(super) fn timing(&self) -> Option<Timing> {
         match self {
             Self::Apply(committed) => committed.timing(),

@@ -30,17 +30,17 @@ impl Receivers {
     }
 }
 
-/// The present nodes, and addresses of earlier ones.
+/// A client's list of the group's current nodes, and the addresses of former ones.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Directory {
     epoch: u64,
-    /// The voters, each with the address for requests to it alone.
+    /// The voters, each with its unicast address for requests.
     nodes: Vec<(NodeId, Address)>,
     group: Receivers,
     group_stays: bool,
     /// The addresses in the client's configuration. They are the last resort, and never removed.
     seeds: Vec<Address>,
-    /// Other addresses, in the order in which they were learnt.
+    /// Node addresses that are not among `seeds`, in the order in which the client learnt them.
     learnt: VecDeque<Address>,
     /// Host names and ports of the members.
     names: Vec<String>,
@@ -113,7 +113,8 @@ impl Directory {
         }
     }
 
-    /// Accepts any next membership, because it is that of another cluster.
+    /// Resets the membership epoch, so that the next membership is accepted whatever its epoch.
+    /// This is needed when it belongs to another cluster.
     pub(super) fn forget_epoch(&mut self) {
         self.epoch = 0;
     }
@@ -126,7 +127,7 @@ impl Directory {
         &self.nodes
     }
 
-    /// Addresses for requests to a single node.
+    /// Returns the unicast request address of each voter.
     pub(super) fn addresses(&self) -> Vec<Address> {
         self.nodes.iter().map(|(_, address)| *address).collect()
     }
@@ -152,10 +153,12 @@ impl Directory {
     }
 }
 
-/// Returns where a member gets this client's requests for all nodes (protocol.md §7.16).
+/// Returns the address at which a member receives this client's unicast copy of a request for all
+/// nodes (protocol.md §7.16).
 ///
-/// A node replies from `requests`, so a symmetric NAT would drop each reply to a request for
-/// `group_requests`. Only loopback is certainly free of NAT.
+/// It is `group_requests` only on loopback, which is certainly free of NAT, and otherwise
+/// `requests`. A node replies from `requests`, so a symmetric NAT would drop each reply to a
+/// request sent to `group_requests`.
 fn group_address(of: Addresses) -> Address {
     of.group_requests.filter(|at| at.ip().is_loopback()).unwrap_or(of.requests)
 }

@@ -29,16 +29,16 @@ pub struct Endpoint {
     directory: Directory,
     search: Search,
     seen: Observations,
-    /// Whether the latest output was a completion, and no question of the search is in flight. Further
-    /// completions then leave without any other work.
+    /// Whether the latest output was a completion, and no request for the membership is in flight.
+    /// `poll_output` then returns further completions on a fast path.
     is_completing: bool,
 }
 
 /// Initial knowledge of a client about its group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Contacts {
-    /// Epoch of the membership to which the other fields belong. 0 if they may be incomplete: the
-    /// client then asks for the members as soon as it receives a reply.
+    /// Epoch (version number) of the membership to which the other fields belong. 0 if they may be
+    /// incomplete: the client then asks for the members as soon as it receives a reply.
     pub epoch: u64,
     /// Nodes with their addresses for requests to a single node. One running node is sufficient.
     pub nodes: Vec<(NodeId, Address)>,
@@ -69,7 +69,8 @@ pub enum EndpointOutput {
 /// Receiver of a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Recipient {
-    /// All [addresses](Receivers::addresses) of [`Endpoint::group`] at this time.
+    /// The whole replica group: the packet goes to all [addresses](Receivers::addresses) that
+    /// [`Endpoint::group`] has at this time.
     Group,
     /// One node.
     Address(Address),
@@ -99,7 +100,8 @@ impl Endpoint {
         Self { core: Client::new(config, seed), directory, search, seen: Observations::default(), is_completing: false }
     }
 
-    /// See [`Client::submit`].
+    /// Accepts an operation, and returns the ticket that identifies its completion. See
+    /// [`Client::submit`].
     ///
     /// # Errors
     /// See [`Client::submit`].
@@ -107,7 +109,8 @@ impl Endpoint {
         self.core.submit(now, kind, body)
     }
 
-    /// See [`Client::submit_since`].
+    /// Accepts an operation whose timeout counts from the earlier time `since`. See
+    /// [`Client::submit_since`].
     ///
     /// # Errors
     /// See [`Client::submit`].
@@ -121,7 +124,8 @@ impl Endpoint {
         self.core.submit_since(now, since, kind, body)
     }
 
-    /// See [`Client::submit_admin`].
+    /// Sends an admin request, such as a status request, to the node at `node` alone. See
+    /// [`Client::submit_admin`].
     ///
     /// # Errors
     /// See [`Client::submit_admin`].
@@ -134,8 +138,8 @@ impl Endpoint {
         self.core.set_admin_wait(wait);
     }
 
-    /// Handles the addresses that a name server states now for the nodes. The client asks them for
-    /// the members when no node answers.
+    /// Replaces the configured node addresses by the result of a new DNS lookup. The client asks
+    /// these addresses for the members when no node replies.
     pub fn set_seeds(&mut self, seeds: Vec<Address>) {
         if self.directory.set_seeds(seeds) {
             self.search.resume();
@@ -147,8 +151,8 @@ impl Endpoint {
         self.directory.seeds()
     }
 
-    /// The members that have a host name, as `name:port`. Their addresses are for
-    /// [`Self::set_seeds`].
+    /// Returns `name:port` for each member that has a host name. The driver resolves these names,
+    /// and passes the addresses to [`Self::set_seeds`].
     pub fn member_names(&self) -> &[String] {
         self.directory.names()
     }
@@ -158,37 +162,39 @@ impl Endpoint {
         self.directory.set_frontend(frontend);
     }
 
-    /// See [`Client::cancel`].
+    /// Gives up an operation, and returns whether it was outstanding. See [`Client::cancel`].
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
         self.core.cancel(now, ticket)
     }
 
-    /// See [`Client::poll_event`].
+    /// Takes the next event, such as a message from the service. See [`Client::poll_event`].
     pub fn poll_event(&mut self) -> Option<Event> {
         self.core.poll_event()
     }
 
-    /// See [`Client::has_event`].
+    /// Returns whether `poll_event` has an event to return. See [`Client::has_event`].
     pub fn has_event(&self) -> bool {
         self.core.has_event()
     }
 
-    /// See [`Client::close`].
+    /// Ends the client's session, if there is one. See [`Client::close`].
     pub fn close(&mut self, now: Instant) {
         self.core.close(now);
     }
 
-    /// See [`Client::abandon`].
+    /// Ends the client's session, and lets the service see it as expired instead of closed. See
+    /// [`Client::abandon`].
     pub fn abandon(&mut self, now: Instant) {
         self.core.abandon(now);
     }
 
-    /// See [`Client::renew`].
+    /// Keeps the session alive now, and opens one if there is none. See [`Client::renew`].
     pub fn renew(&mut self, now: Instant) {
         self.core.renew(now);
     }
 
-    /// See [`Client::session_until`].
+    /// Returns the time until which the session certainly exists, if that is known. See
+    /// [`Client::session_until`].
     pub fn session_until(&self) -> Option<Instant> {
         self.core.session_until()
     }
@@ -199,43 +205,49 @@ impl Endpoint {
         self.core.key_refusal().map_or_else(|| self.seen.last_error(now), LastError::Key)
     }
 
-    /// See [`Client::refuse_key`].
+    /// Ends all operations and the session, because the nodes refuse the client's key. See
+    /// [`Client::refuse_key`].
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
         self.core.refuse_key(refusal);
     }
 
-    /// See [`Client::begin_key_change`].
+    /// Holds back new operations for a change of the client's key. Returns whether no operation is
+    /// in flight any more. See [`Client::begin_key_change`].
     pub fn begin_key_change(&mut self) -> bool {
         self.core.begin_key_change()
     }
 
-    /// See [`Client::end_key_change`].
+    /// Continues under the new key. The session ends unless the new key owns it too
+    /// (`owns_session`). See [`Client::end_key_change`].
     pub fn end_key_change(&mut self, owns_session: bool) {
         self.core.end_key_change(owns_session);
     }
 
-    /// See [`Client::handle_datagram`].
+    /// Processes a UDP payload from `from`. See [`Client::handle_datagram`].
     pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
         self.handle_waiting_datagram(now, now, from, packet);
     }
 
-    /// See [`Client::handle_waiting_datagram`].
+    /// Processes a UDP payload that has waited in its socket since it `arrived`. See
+    /// [`Client::handle_waiting_datagram`].
     pub fn handle_waiting_datagram(&mut self, now: Instant, arrived: Instant, from: Address, packet: &[u8]) {
         self.seen.note_packet(now);
         self.core.handle_waiting_datagram(now, arrived, from, packet);
     }
 
-    /// See [`Client::is_held_back`].
+    /// Returns whether congestion control is holding operations back. See [`Client::is_held_back`].
     pub fn is_held_back(&self) -> bool {
         self.core.is_held_back()
     }
 
-    /// See [`Client::handle_timeout`].
+    /// Processes everything that is due at `now`, such as retransmissions. See
+    /// [`Client::handle_timeout`].
     pub fn handle_timeout(&mut self, now: Instant) {
         self.core.handle_timeout(now);
     }
 
-    /// See [`Client::poll_output`].
+    /// Returns the next action for the driver: a packet to send, a completed operation, or the next
+    /// timeout. See [`Client::poll_output`].
     #[inline]
     pub fn poll_output(&mut self, now: Instant) -> EndpointOutput {
         match self.is_completing.then(|| self.core.poll_completion()).flatten() {
@@ -244,7 +256,7 @@ impl Endpoint {
         }
     }
 
-    /// Runs the search and the client core until there is an output.
+    /// Runs the membership discovery and the R2P2 client until there is an output.
     fn advance(&mut self, now: Instant) -> EndpointOutput {
         self.is_completing = false;
         loop {
@@ -313,12 +325,13 @@ impl Endpoint {
         &self.core
     }
 
-    /// Counters of the client core. They include the questions about members.
+    /// Returns the counters of the underlying R2P2 client. They include the endpoint's own requests
+    /// for the membership.
     pub fn counters(&self) -> &ClientCounters {
         self.core.counters()
     }
 
-    /// Counters of the search for members.
+    /// Counters of the queries with which this client finds the current members of the group.
     pub fn search_counters(&self) -> &SearchCounters {
         self.search.counters()
     }

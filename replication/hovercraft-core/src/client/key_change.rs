@@ -25,8 +25,9 @@ impl KeyChange {
         self.drained_at.is_some()
     }
 
-    /// Returns the time at which [`is_drained`](Self::is_drained) is due although nothing else
-    /// happens.
+    /// Returns the time at which the caller must call [`is_drained`](Self::is_drained) again, even
+    /// if nothing else happens. It is in the far future until the change waits for operations in
+    /// flight.
     pub fn due(&self) -> Instant {
         self.drained_at.unwrap_or(Instant::FAR_FUTURE)
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use r2p2::Instant;
 use r2p2::client::KeyRefusal;
 
-/// Time for which an observation describes the present. A client without replies asks the nodes for
-/// the members about once a second.
+/// Time for which a packet or report from a node counts when the client explains missing replies. A
+/// client without replies asks the nodes for the members about once a second.
 const RECENT: Duration = Duration::from_secs(3);
 
 /// Reason why a client gets no replies. The message says what the client has seen, and what to do.
@@ -16,14 +16,14 @@ pub enum LastError {
     /// The nodes refuse the client's key.
     #[error(transparent)]
     Key(KeyRefusal),
-    /// No packet of a node has arrived. Nodes ignore a key that they do not know, so the client
-    /// cannot tell that from nodes that are down.
+    /// No packet from a node has arrived recently. Either the nodes are down, or they do not know
+    /// the client's key and ignore it; the client cannot tell which.
     #[error(
         "no node answers; check with `hovercraft status` that a majority of the nodes is running, and that the key of \
          this client belongs to this cluster and was not replaced"
     )]
     NoNode,
-    /// Only nodes without data answer.
+    /// The only nodes that answer have no data yet: they still wait to become members of a cluster.
     #[error("the nodes that answer have no data, and wait for their cluster; `hovercraft status` says what to do")]
     NoCluster,
     /// Nodes answer, and none of them knows a leader.
@@ -53,7 +53,7 @@ impl Observations {
         *if has_leader { &mut self.with_leader } else { &mut self.without_leader } = Some(now);
     }
 
-    /// Notes that a node has answered that it has no identity yet.
+    /// Records that a node has replied that it has no data, and is not a member yet.
     pub(super) const fn note_waiting(&mut self, now: Instant) {
         self.without_data = Some(now);
     }

@@ -1,8 +1,9 @@
-//! The search for the members of a group: when a client asks, and which node.
+//! A client's search for the members of its group: when it queries the membership, and at which
+//! node.
 //!
-//! The replies also name the cluster (protocol.md §3.4). A client adopts the first one that has a
-//! leader, before it sends any operation to all nodes. It changes to another one only if no node of
-//! its own cluster answers any longer.
+//! The replies also name the cluster (protocol.md §3.4). A client adopts the first cluster that has
+//! a leader, before it sends any operation to all nodes. It changes to another cluster only if no
+//! node of its own cluster answers any longer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,21 +15,23 @@ use super::directory::Directory;
 use super::last_error::Observations;
 use crate::admin::{AdminCommand, AdminReply, MembersReport};
 
-/// Time that a node has to answer before another one is asked.
+/// Time that a node has to answer a membership query before the client asks another node.
 const TIMEOUT: Duration = Duration::from_millis(100);
 /// Time without any reply after which the client asks all nodes that it has ever known. It is
 /// longer than most changes of leader. For a client with a long retransmission timeout it is
 /// [`SILENCE_TIMEOUTS`] times that timeout.
 const SILENCE: Duration = Duration::from_millis(250);
 const SILENCE_TIMEOUTS: u32 = 4;
-/// Initial pause after an unsuccessful question. It doubles each time.
+/// Initial pause after an unsuccessful membership query. The pause doubles after each query.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// Maximum pause after an unsuccessful question.
+/// Maximum pause after an unsuccessful membership query.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Maximum pause while operations wait because the cluster is not known, and a node answers.
+/// Maximum pause between membership queries while the client's operations wait for the cluster id,
+/// provided that some node answers the queries.
 const PAUSE_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
-/// Number of silences after which another cluster is accepted although nodes of the own one still
-/// answer. They have no leader then, and the operator has replaced them.
+/// Number of silence periods (see `silence`) without a reply to any request after which the client
+/// adopts another cluster, although nodes of its own cluster still answer membership queries. Those
+/// nodes have no leader then, and the operator has replaced them.
 const SILENCES_WITHOUT_LEADER: u32 = 12;
 /// Maximum number of nodes asked at a time.
 const ASKED_MAX: usize = 8;
@@ -37,45 +40,49 @@ r2p2::counters! {
     /// Counters of the search for members.
     pub struct SearchCounters;
 
-    /// Nodes asked because a reply contained a newer epoch.
+    /// Membership queries that the client sent because a reply named a newer membership version
+    /// (epoch).
     asked_for_newer,
-    /// Nodes asked because no node answered any request.
+    /// Membership queries that the client has sent because no node answered any request.
     asked_in_silence,
-    /// Nodes asked because the cluster was not known.
+    /// Membership queries sent to nodes because the client did not know the id of its cluster.
     asked_for_cluster,
     /// Replies of another cluster, ignored.
     other_cluster,
-    /// Times that another cluster has taken the place of the former one.
+    /// Times that the client found its cluster replaced by one with another cluster id.
     clusters_replaced,
-    /// Answers with a newer membership.
+    /// Replies to the client's membership queries that had a newer membership than the client knew.
     found,
-    /// Answers without a newer membership.
+    /// Answers to the client's membership queries that had no newer membership than it already
+    /// knew.
     nothing_new,
-    /// Questions that were not answered in time.
+    /// Membership queries of the client that were not answered in time.
     unanswered,
     /// Replies that could not be decoded.
     unreadable,
 }
 
-/// Asks for the members when necessary.
+/// Queries nodes for the membership when a reply names a newer membership epoch, when no node
+/// answers requests, or when the cluster id is unknown.
 #[derive(Debug)]
 pub(super) struct Search {
     enabled: bool,
-    /// The questions in flight, each with the time at which it is given up.
+    /// The membership queries in flight, each with the time at which the client cancels it.
     asked: BTreeMap<Ticket, Instant>,
-    /// When the last question was sent.
+    /// When the last membership query was sent.
     asked_at: Option<Instant>,
-    /// Time before which no question is sent.
+    /// Earliest time for the next membership query.
     not_before: Instant,
     pause: Duration,
     turn: usize,
-    /// When a node of this cluster last answered a question.
+    /// When a node of the client's own cluster last answered a membership query.
     own_heard: Instant,
     counters: SearchCounters,
 }
 
 impl Search {
-    /// Creates a search. If `enabled` is false, it never asks.
+    /// Creates the state of a client's search for the members of its group. If `enabled` is false,
+    /// the client never queries the membership.
     pub(super) fn new(enabled: bool) -> Self {
         Self {
             enabled,
@@ -89,8 +96,8 @@ impl Search {
         }
     }
 
-    /// Sends the questions that are due. Returns the time of the next call, if nothing happens
-    /// before.
+    /// Sends the membership queries that are due. Returns when to call this method again, if
+    /// nothing happens before.
     pub(super) fn advance(&mut self, now: Instant, core: &mut Client, directory: &Directory) -> Option<Instant> {
         if !self.enabled {
             return None;
@@ -149,8 +156,8 @@ impl Search {
         self.asked.values().copied().min().or(Some(self.not_before))
     }
 
-    /// Handles the end of an operation. If it was a question of this search, uses the reply.
-    /// Otherwise returns the completion.
+    /// Consumes `completion` and returns `None` if it belongs to a membership query of this search.
+    /// Returns the completion of any other operation to the caller.
     pub(super) fn take(
         &mut self,
         now: Instant,
@@ -213,8 +220,8 @@ impl Search {
         None
     }
 
-    /// Whether a report is of the client's cluster. Adopts the cluster if none is known, or if the
-    /// former one has ended.
+    /// Returns whether `report` comes from the client's cluster. First adopts the report's cluster
+    /// if the client knows none, or if its former cluster has ended.
     fn follow_cluster(
         &mut self,
         now: Instant,
@@ -247,19 +254,19 @@ impl Search {
         true
     }
 
-    /// Ends the pause, because there are new addresses to ask.
+    /// Ends the pause between membership queries, because there are new addresses to ask.
     pub(super) fn resume(&mut self) {
         (self.not_before, self.pause) = (Instant::ZERO, PAUSE_MIN);
         self.end_long_waits(self.asked_at.unwrap_or(Instant::ZERO));
     }
 
-    /// Lets no question in flight wait longer than [`TIMEOUT`] after `from`.
+    /// Makes every membership query in flight time out at most [`TIMEOUT`] after `from`.
     fn end_long_waits(&mut self, from: Instant) {
         let waiting = self.asked.values_mut().filter(|until| **until != Instant::FAR_FUTURE);
         waiting.for_each(|until| *until = (*until).min(from + TIMEOUT));
     }
 
-    /// Number of questions in flight.
+    /// Number of membership queries in flight.
     pub(super) fn outstanding(&self) -> usize {
         self.asked.len()
     }
@@ -275,7 +282,7 @@ impl Search {
         }
     }
 
-    /// Asks a node for the members. Returns false if the client core has no room for the question.
+    /// Asks a node for the members. Returns false if the client core has no room for the query.
     fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
         let Ok(ticket) = core.submit_admin(now, node, AdminCommand::Members.encode()) else { return false };
         // Without the cluster nothing else is in flight, so a late reply is the only way on.

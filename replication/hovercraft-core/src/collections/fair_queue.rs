@@ -1,44 +1,48 @@
-//! A queue in which client keys take turns, so that a greedy client only delays itself (protocol.md
-//! §3.5). Among the items of one key, short ones pass long ones (§9). A bundle takes a turn for
-//! each of its operations (§3.8).
+//! A queue that serves client keys (the credentials of clients) round-robin, so that a greedy
+//! client only delays itself (protocol.md §3.5). Among the items of one key, those that fit in one
+//! packet overtake longer ones (§9). A bundle (a request with several operations) counts once for
+//! each operation (§3.8).
 
 use std::collections::{BTreeMap, VecDeque};
 
 use r2p2::congestion::Turns;
 use r2p2::wire::PAYLOAD_MAX;
 
-/// Items by the key of their client. The short ones of a key keep their order, and so do the long
-/// ones.
+/// A queue that serves client keys round-robin. Within one key, the short (single-packet) items
+/// keep their order, and so do the long items.
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
-    /// The next items, in their final order. While all items are short and of one key, they are all
-    /// here.
+    /// The next items in their final order, each with its number of operations. While all items are
+    /// short (one packet) and have the same client key, they are all here.
     front: VecDeque<(u8, T)>,
-    /// That key, until a long item or one of another key comes.
+    /// The client key that all items share. `None` once a multi-packet item or an item of another
+    /// key arrives.
     sole: Option<u32>,
-    /// The other items. None of these queues is empty.
+    /// The items that are not in `front` yet, by client key. None of these queues is empty.
     behind: BTreeMap<u32, Lanes<T>>,
     behind_len: usize,
-    /// The keys of `behind`, in the order of their turns.
+    /// The client keys (numbers that identify credentials) that have items queued in `behind`, in
+    /// the round-robin order in which they are served.
     turns: VecDeque<u32>,
 }
 
-/// The bytes and the operations of an item.
+/// The size of a queued item: its length in bytes, and its number of operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Size {
     pub(crate) len: usize,
     pub(crate) operations: u8,
 }
 
-/// The waiting items of one key.
+/// The waiting items of one client key, split into single-packet and multi-packet items.
 #[derive(Debug)]
 struct Lanes<T> {
-    /// The short items, each with its number of operations.
+    /// The single-packet items, each as (number of operations, item).
     short: VecDeque<(u8, T)>,
-    /// The long items, each with its numbers of packets and of operations.
+    /// The multi-packet items, each as (number of packets, (number of operations, item)).
     long: VecDeque<(usize, (u8, T))>,
     turns: Turns,
-    /// Number of turns that the key leaves out for its last bundle.
+    /// Number of round-robin turns that this client key (credential) must skip, because its last
+    /// dequeued request had several operations.
     debt: u8,
 }
 
@@ -77,18 +81,18 @@ impl<T> FairQueue<T> {
         self.len() == 0
     }
 
-    /// Whether no waiting item is older than those that [`get`](Self::get) has returned.
+    /// Whether no waiting item is older than the items that [`get`](Self::get) has returned.
     pub(crate) fn is_in_order(&self) -> bool {
         self.behind_len == 0
     }
 
-    /// Adds a short item.
+    /// Adds an item that has one operation and fits in one packet.
     #[inline]
     pub(crate) fn push(&mut self, key: u32, item: T) {
         self.push_sized(key, Size { len: 0, operations: 1 }, item);
     }
 
-    /// Adds an item of this size.
+    /// Adds an item with the given length and number of operations under the client key `key`.
     #[inline]
     pub(crate) fn push_sized(&mut self, key: u32, Size { len, operations }: Size, item: T) {
         let item = (operations, item);
@@ -118,7 +122,8 @@ impl<T> FairQueue<T> {
         self.behind_len += 1;
     }
 
-    /// Returns the item at this position. That fixes the order up to there until the next `push`.
+    /// Returns the item at position `at`. The order of the items up to that position then stays
+    /// fixed until the next `push`.
     #[inline]
     pub(crate) fn get(&mut self, at: usize) -> Option<&T> {
         while self.front.len() <= at {

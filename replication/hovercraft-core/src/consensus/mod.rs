@@ -44,7 +44,7 @@ const DOUBLINGS_MAX: u32 = 4;
 /// Exclusive upper bound on election timeouts, in ticks.
 const ELECTION_TICKS_MAX: usize = (2 * Timing::ELECTION_TICKS) << DOUBLINGS_MAX;
 
-/// Context by which the `raft` crate recognises a vote request that the leader caused.
+/// Context by which the `raft` crate recognises a vote request that results from a leader transfer.
 const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
 /// Role of a node in its term.
@@ -72,7 +72,8 @@ pub struct Consensus {
     leaderless: u32,
     /// A term, and the highest index known to match the log of that term's leader (protocol.md §1).
     verified: (Term, LogIndex),
-    /// Contents of the entries of the last step, and the index of the first of them.
+    /// The index of the first entry of the last Raft step, and the contents of that step's entries.
+    /// The `raft` crate sees only their terms and indices.
     staged: (LogIndex, Vec<AppendEntry>),
 }
 
@@ -257,7 +258,8 @@ impl Consensus {
         }
     }
 
-    /// Drops the entries up to `index` that only the journal has, executed or not.
+    /// Drops the entries up to `index` that are only in the on-disk journal, whether or not they
+    /// were executed.
     pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
         self.log_mut().forget_journal_up_to(index);
         // Before an election the crate reads all entries behind its applied index, and panics if one is gone.
@@ -265,7 +267,8 @@ impl Consensus {
         self.raft.raft_log.applied = self.raft.raft_log.applied.max(forgotten);
     }
 
-    /// Whether the log has every entry that the `raft` crate may read.
+    /// Whether the log still holds all entries after the applied index, which the `raft` crate may
+    /// read.
     pub(crate) fn has_unapplied_entries(&self) -> bool {
         self.raft.raft_log.applied + 1 >= self.log().oldest()
     }
@@ -282,7 +285,8 @@ impl Consensus {
         messages
     }
 
-    /// Takes back the empty vector of [`Self::take_messages`], before the next step.
+    /// Returns the drained vector from [`Self::take_messages`] to the `raft` crate, which reuses
+    /// its allocation. Must be called before the next step.
     pub(crate) fn reuse(&mut self, messages: Vec<Message>) {
         verify!(messages.is_empty() && self.raft.msgs.is_empty(), "no message is sent twice, and none is dropped");
         self.raft.msgs = messages;
@@ -300,8 +304,8 @@ impl Consensus {
         self.after_step();
     }
 
-    /// Sets the crate's window for every peer to 0, so that it sends nothing to followers in state
-    /// Replicate.
+    /// Sets the `raft` crate's limit on Appends in flight to 0 for every peer. The crate then sends
+    /// nothing by itself to followers in its progress state `Replicate`.
     fn hold_windows(&mut self) {
         let peers: Vec<u64> = self.raft.prs().iter().map(|(id, _)| *id).collect();
         for peer in peers {
@@ -337,7 +341,8 @@ impl Consensus {
 
 /// Appends, heartbeats and acknowledgements.
 impl Consensus {
-    /// Appends entries, whose bodies this node must have, or answers that they do not fit the log.
+    /// Appends entries, whose bodies this node must have, or queues a rejection if they do not
+    /// match the log.
     pub(crate) fn step_append(&mut self, from: MemberId, term: Term, append: Append) {
         let count = append.entries.0.len() as u64;
         let entry = |index| RaftEntry { term: append.entries_term, index, ..RaftEntry::default() };
@@ -355,8 +360,8 @@ impl Consensus {
         });
     }
 
-    /// Handles a heartbeat of the leader of `term`. It carries no commit index, since the crate
-    /// would neither limit it nor compare terms.
+    /// Handles a heartbeat of the leader of `term`. No commit index is passed to the `raft` crate,
+    /// which would neither limit it nor compare terms.
     pub fn step_heartbeat(&mut self, from: MemberId, term: Term) {
         self.step(Message { msg_type: MessageType::MsgHeartbeat, from: from.raft(), term, ..Message::default() });
     }
@@ -382,7 +387,8 @@ impl Consensus {
         self.step(message);
     }
 
-    /// Handles a probed peer's reply to a heartbeat: the crate may retransmit the probe.
+    /// Handles the heartbeat reply of a follower that is being probed. The `raft` crate may then
+    /// retransmit the probe.
     pub fn step_heartbeat_ack(&mut self, from: MemberId, term: Term) {
         self.step(Message {
             msg_type: MessageType::MsgHeartbeatResponse,
@@ -436,7 +442,7 @@ impl Consensus {
         self.raft.commit_to_current_term()
     }
 
-    /// Records that the log is committed up to `index`, which was known in the term `known_in`.
+    /// Records that the log is committed up to `index`, as some node knew in the term `known_in`.
     ///
     /// A leader of an earlier term may not have these entries, so this node stops following such a
     /// leader.
@@ -468,8 +474,8 @@ impl Consensus {
         self.commit_to(index, Some(self.term()))
     }
 
-    /// Raises the commit index to `index`, if the log has that entry, with `only_in_term` only one
-    /// of that term. Returns whether the commit index rose.
+    /// Raises the commit index to `index` if the log has that entry. If `only_in_term` is given,
+    /// the entry must also have that term. Returns whether the commit index rose.
     fn commit_to(&mut self, index: LogIndex, only_in_term: Option<Term>) -> bool {
         // Beyond the end of the log the crate accepts any term as a match, and panics. See
         // `tests/raft_traps/commit.rs`.
@@ -533,7 +539,7 @@ impl Consensus {
         }
     }
 
-    /// Stops collecting pre-votes, in favour of another candidate.
+    /// Stops collecting pre-votes and becomes a follower, so that another candidate can win.
     pub fn give_way(&mut self) {
         if self.is_asking() {
             self.raft.become_follower(self.term(), INVALID_ID);
@@ -541,8 +547,8 @@ impl Consensus {
         }
     }
 
-    /// The vote request that this node sends to the other voters now, with the term it is for.
-    /// `None` unless it collects votes or pre-votes.
+    /// Returns the vote request to send to the other voters, with the term for which it asks.
+    /// `None` unless this node is collecting votes or pre-votes.
     pub fn request_for_votes(&self, transfer: bool) -> Option<(Term, Vote)> {
         let pre = self.is_asking();
         if !pre && self.raft.state != StateRole::Candidate {
@@ -604,15 +610,15 @@ impl Consensus {
         }
     }
 
-    /// Makes a leader count all followers as heard in the present election timeout.
+    /// Marks all followers as recently active, so that the leader passes its next quorum check.
     pub fn exempt_followers(&mut self) {
         for (_, progress) in self.raft.mut_prs().iter_mut() {
             progress.recent_active = true;
         }
     }
 
-    /// Counts the leader as heard, although neither a heartbeat nor an Append has come. Otherwise
-    /// the crate would let this follower grant votes after an election timeout.
+    /// Resets a follower's election timer, although neither a heartbeat nor an Append has arrived.
+    /// Otherwise the `raft` crate would let this follower grant votes after an election timeout.
     pub fn exempt_leader(&mut self) {
         if self.other_leader().is_some() {
             self.raft.election_elapsed = 0;

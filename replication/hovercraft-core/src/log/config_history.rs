@@ -4,12 +4,14 @@ use std::collections::VecDeque;
 
 use crate::id::LogIndex;
 
-/// The current value, and the earlier ones that return if log entries are replaced.
+/// The current value of a configuration item that log entries set, with its earlier values. An
+/// earlier value applies again if log entries are replaced.
 #[derive(Debug)]
 pub(crate) struct ConfigHistory<T> {
-    /// Value after the last entry that was removed from the front of the log.
+    /// The configuration value as of the last entry that log compaction has removed.
     base: T,
-    /// Index and value of each later entry that set the value.
+    /// Index and new value of each entry still in the log that sets the configuration value, oldest
+    /// first.
     changes: VecDeque<(LogIndex, T)>,
 }
 
@@ -34,8 +36,8 @@ impl<T> ConfigHistory<T> {
         at.map_or(&self.base, |(_, value)| value)
     }
 
-    /// The value at `index` and all later ones, each with the index of the entry that set it.
-    /// `base` is the index of the last entry that was removed from the log.
+    /// Returns the value in force at `index` and all later values, each with the index of the entry
+    /// that set it. `base` is the index of the last entry that was removed from the log.
     pub(crate) fn from(&self, index: LogIndex, base: LogIndex) -> impl Iterator<Item = (LogIndex, &T)> {
         let later = self.changes.partition_point(|(changed, _)| *changed <= index);
         let base = (later == 0).then_some((base, &self.base)).into_iter();
@@ -61,7 +63,8 @@ impl<T> ConfigHistory<T> {
         }
     }
 
-    /// Makes the value at `index` permanent. Called when the entries up to there are removed.
+    /// Drops the history up to the log index `index`, and keeps the value at that index as the
+    /// initial one. Called when the log is compacted up to there.
     pub(crate) fn forget(&mut self, index: LogIndex) {
         while self.changes.front().is_some_and(|(changed, _)| *changed <= index)
             && let Some((_, value)) = self.changes.pop_front()

@@ -26,26 +26,27 @@ pub enum EntryKind {
     /// Sets the membership from this entry on. The body, a [`crate::Membership`], travels and is
     /// stored with the entry.
     Membership = 3,
-    /// Sets everything else that determines replicated state, from this entry on. The body, a
-    /// [`crate::Settings`], travels and is stored with the entry.
+    /// Sets the cluster's settings, such as session and size limits, from this entry on. The body,
+    /// a [`crate::Settings`], travels and is stored with the entry.
     Settings = 4,
-    /// Keeps time and sessions: it fires timers and expires sessions that are due, keeps others
-    /// alive, acknowledges messages and sets the time of day. The body, a
+    /// Advances time and maintains sessions: it fires due timers, expires or keeps alive sessions,
+    /// acknowledges messages and sets the time of day. The body, a
     /// [`crate::log::tick_entry::TickEntry`], travels and is stored with the entry.
     Tick = 5,
 }
 
-/// One record of the log: the request's head, the node that answers it, and the log time.
+/// One record of the log: the request's metadata (not its body), the node that replies to it, and
+/// the leader's timestamp.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// Purpose of the entry.
     pub kind: EntryKind,
     /// Whether the request is a read. The leader decides this with
-    /// [`crate::StateMachine::classify`] (protocol.md §6.3). A bundle is a read if all its operations
-    /// are.
+    /// [`crate::StateMachine::classify`] (protocol.md §6.3). A bundle (a request with several
+    /// operations) is a read if all its operations are reads.
     pub read_only: bool,
-    /// The standing queue that the request has met at the leader. The replier passes it on to the
-    /// client. It never influences replicated state (protocol.md §9).
+    /// Congestion mark: the standing queue that the request met at the leader. The replying node
+    /// passes it on to the client. It never influences replicated state (protocol.md §9).
     pub mark: Mark,
     /// The one node that answers the client. It never changes (protocol.md §6.4).
     pub replier: NodeId,
@@ -56,55 +57,60 @@ pub struct Entry {
     pub time: Instant,
 }
 
-/// Everything about a request except its body: its names, and where the reply goes.
+/// Everything about a request except its body: its identifiers, and where the reply goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestHead {
     /// Address of the client, to which the reply is sent.
     pub client: Address,
     /// The client's request id, repeated in the reply.
     pub rid: u16,
-    /// The client's session and the operation's seq, if the client has a session. `client == 0`
-    /// asks to open one.
+    /// The client's session and the operation's sequence number, if the client has a session.
+    /// `client == 0` asks to open a session.
     pub session: Option<Session>,
-    /// Nonce of a request without a session, which every reply repeats; 0 if it has none.
+    /// Nonce of a request without a session, which every reply echoes; 0 if the request has none.
     pub nonce: u64,
     /// Identity of the request: a keyed hash over the body and the fields listed at [`identity`].
     pub identity: Digest,
     /// Length of the body in bytes.
     pub body_len: u32,
-    /// Number of the key with which the client has proved itself, or 0 without one. The client's
-    /// sessions belong to this key, and the reply is sealed for it.
+    /// Number of the key with which the client has authenticated, or 0 without a key. The client's
+    /// sessions belong to this key, and the reply is encrypted for it.
     pub key: u32,
-    /// Whether that key lacks the right to write. The entry states it, because only the version in
-    /// force at the entry decides whether the request is a write.
+    /// Whether the client's key lacks the right to write. The entry records this, because only the
+    /// service version in force at the entry decides whether the request is a write.
     pub only_reads: bool,
-    /// Whether that key has the right of operators, on which a service may depend.
+    /// Whether the client's key has operator rights. A service may base decisions on this.
     pub operates: bool,
-    /// In an entry: whether the service has panicked when the leader classified this operation. Every
-    /// replica then refuses it (protocol.md §7.9). A bundle has a bit for each operation instead.
+    /// Whether the service panicked when the leader classified this operation; set only in log
+    /// entries. Every replica then refuses the operation (protocol.md §7.9). A bundle has a bit for
+    /// each operation instead.
     pub is_refused: bool,
-    /// Whether the request is a bundle, or was in one.
+    /// Whether the request is a single operation, a bundle of several operations, or an operation
+    /// taken from a bundle.
     pub bundling: Bundling,
 }
 
-/// The relation of a request to a bundle (protocol.md §3.8).
+/// The relation of a request to a bundle, which is one request that carries several operations of a
+/// session (protocol.md §3.8).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bundling {
-    /// The request is one operation, and has come alone.
+    /// The request is a single operation that did not arrive in a bundle.
     Alone,
-    /// The body is a bundle. Rid and seq are those of its first operation.
+    /// The body contains several operations. The head has the request id and the sequence number of
+    /// the first operation.
     Bundle {
-        /// Number of its operations.
+        /// Number of operations in the bundle.
         count: u8,
-        /// In an entry: one bit for each operation that is a read, from the lowest. The leader decides
-        /// that for all replicas, whose programs may classify a request differently during an upgrade.
+        /// Bit mask of the operations that are reads, lowest bit first; set only in log entries.
+        /// The leader decides this for all replicas, whose programs may classify a request
+        /// differently during an upgrade.
         reads: u32,
-        /// In an entry: one bit for each operation that [is refused](RequestHead::is_refused), and so
-        /// is no read.
+        /// Bit mask of the operations that [are refused](RequestHead::is_refused); set only in log
+        /// entries. A refused operation does not count as a read.
         refused: u32,
     },
-    /// The request is one operation from a bundle, so its reply may share a packet. No message or
-    /// record has such a head.
+    /// The request is one operation taken from a bundle, so its reply may share a packet with other
+    /// replies. This variant never appears in a message or a log record.
     Member,
 }
 
@@ -124,8 +130,8 @@ impl RequestHead {
         bundling: Bundling::Alone,
     };
 
-    /// Returns the head of a request from `client` that has these extensions. Identity and length
-    /// of the body are 0.
+    /// Returns the head of a request from `client` with the given header extensions. The fields
+    /// `identity` and `body_len` are 0.
     #[inline]
     pub fn new(client: Address, rid: u16, extensions: &Extensions) -> Self {
         let session = extensions.session;
@@ -143,10 +149,11 @@ impl RequestHead {
         if let Bundling::Bundle { count, .. } = self.bundling { count } else { 1 }
     }
 
-    /// Returns the items of a bundle with this `body`, and `None` for any other request.
+    /// Returns the operations in `body` if the request is a bundle (carries several operations),
+    /// and `None` otherwise.
     ///
-    /// Nodes take only valid bundles from clients. Any other body counts as one operation, which is
-    /// the same on all replicas.
+    /// Nodes accept only valid bundles from clients. Any other body counts as one operation, on all
+    /// replicas alike.
     #[inline]
     pub fn items<'a>(&self, body: &'a [u8]) -> Option<Items<'a>> {
         let Bundling::Bundle { count, .. } = self.bundling else { return None };
@@ -165,14 +172,14 @@ impl RequestHead {
         }
     }
 
-    /// Returns the extensions that name this request in a reply (protocol.md §3.5).
+    /// Returns the header extensions that identify this request in its reply (protocol.md §3.5).
     pub fn name(&self) -> Extensions {
         let entry_index = (self.nonce != 0).then_some(self.nonce);
         Extensions { session: self.session, entry_index, key: ClientKey::of_answer(self.key), ..Extensions::default() }
     }
 
-    /// Returns the number that tells this request from others of its address if it has no session:
-    /// its nonce, or else its rid.
+    /// Returns the number that distinguishes a sessionless request from others of the same client
+    /// address: its nonce, or else its request id.
     pub fn number(&self) -> u64 {
         if self.nonce == 0 { self.rid.into() } else { self.nonce }
     }
@@ -193,9 +200,12 @@ impl RequestHead {
 ///
 /// With a session the hash covers (client id, seq, body), so all retransmissions of an *operation*
 /// have the same identity. Without a session, and while opening one, it covers the client's address
-/// and [`RequestHead::number`] or the nonce of the opening instead. Two clients that send the same
-/// bytes are thus two requests. The client's key is always covered. [A client sends the next
-/// operation of another client's session, and the real one counts as a copy of it.]
+/// and [`RequestHead::number`] or the nonce of the opening instead. The same bytes from two clients
+/// are thus two requests.
+///
+/// The hash always covers `owner`, the number of the client's key. Otherwise a client could send
+/// the next operation of another client's session, and the real operation would count as a
+/// duplicate.
 pub fn identity(
     key: &DigestKey,
     client: Address,
@@ -241,13 +251,15 @@ impl Entry {
         Self { kind: EntryKind::Membership, request, time, ..Self::term_start() }
     }
 
-    /// An entry that sets the settings. `body_len` is the length of the encoded settings in bytes.
+    /// Creates an entry that changes the cluster's settings. `body_len` is the length of the
+    /// encoded settings in bytes.
     pub fn settings(body_len: usize, time: Instant) -> Self {
         Self { kind: EntryKind::Settings, ..Self::membership(body_len, time) }
     }
 
-    /// A tick entry. `replier` answers the clients whose updates it has. `body_len` is the
-    /// length of the encoded contents in bytes.
+    /// Creates a tick entry, which carries time and session updates instead of a request. The node
+    /// `replier` answers the clients that sent the updates. `body_len` is the length of the encoded
+    /// contents in bytes.
     pub fn tick(replier: NodeId, body_len: usize, time: Instant) -> Self {
         Self { kind: EntryKind::Tick, replier, ..Self::membership(body_len, time) }
     }
@@ -269,7 +281,7 @@ impl Entry {
         }
     }
 
-    /// Number of the operations that are reads.
+    /// Number of reads among the operations of this entry.
     pub const fn reads(&self) -> u8 {
         match self.request.bundling {
             Bundling::Bundle { reads, .. } if !self.read_only => reads.count_ones() as u8,
@@ -289,14 +301,15 @@ impl Entry {
         self.is_request() && self.request.body_len > 0
     }
 
-    /// Whether the request is a write of a client without that right, which every replica refuses
-    /// (protocol.md §3.5).
+    /// Whether the request is a write by a client that may only read. Every replica refuses such a
+    /// request (protocol.md §3.5).
     #[inline]
     pub fn is_forbidden(&self) -> bool {
         self.request.only_reads && !self.read_only && self.kind == EntryKind::Request && !mutated!(ReadersWrite)
     }
 
-    /// Whether every replica refuses the operation because of what the entry states.
+    /// Whether every replica refuses the operation: either the client may not write, or the service
+    /// panicked when the leader classified the operation.
     #[inline]
     pub fn is_refused(&self) -> bool {
         self.is_forbidden() || self.request.is_refused
@@ -347,37 +360,41 @@ impl Entry {
 
 const FLAG_READ_ONLY: u8 = 0x01;
 const FLAG_SESSION: u8 = 0x02;
-/// The mark has the other six bits of the flags.
+/// Position of the congestion mark in the flags byte, where it occupies the upper six bits.
 const MARK_SHIFT: u8 = 2;
 
-/// The bit of the encoded body length that says [`RequestHead::only_reads`]. No body is so long.
+/// The bit of the encoded body length that stores [`RequestHead::only_reads`]. No body is long
+/// enough to need this bit.
 const ONLY_READS_BIT: u32 = 1 << 31;
 
-/// The bit of the encoded body length that says [`RequestHead::operates`].
+/// The bit of the encoded body length that stores [`RequestHead::operates`].
 const OPERATES_BIT: u32 = 1 << 29;
 
-/// The bit of the encoded body length that says [`Bundling::Bundle`]. Nodes take no bundle of 64 KiB, so its
-/// length needs only the two low bytes. The third one has the number of its operations.
+/// The bit of the encoded body length that indicates [`Bundling::Bundle`]. Nodes accept only
+/// bundles below 64 KiB, so the length needs only the two low bytes. The third byte holds the
+/// number of operations.
 ///
-/// The first unacknowledged seq of a bundle is encoded as its distance from the seq, in four bytes.
-/// The other four have the bits of its reads.
+/// A bundle encodes its first unacknowledged sequence number in four bytes, as the distance from
+/// its own sequence number. The other four bytes of that field hold the bit mask of its reads.
 const BUNDLE_BIT: u32 = 1 << 30;
 
-/// The bit of the encoded body length that says [`RequestHead::is_refused`], or that a bundle has such
-/// an operation.
+/// The bit of an entry's encoded body length that stores [`RequestHead::is_refused`]. In a bundle
+/// (an entry with several operations), it indicates that at least one operation is refused.
 ///
-/// Each operation of that bundle is a write (0), a read (1) or refused (2). The eight bytes of the
-/// first unacknowledged seq then have a number with these digits in base 3, from the lowest, and
-/// with the distance above them.
+/// Each operation of such a bundle has a digit: 0 for a write, 1 for a read, 2 if refused. The
+/// eight bytes of the first unacknowledged sequence number then hold one number in base 3. Its low
+/// digits describe the operations. The digits above hold the distance between the bundle's own
+/// sequence number and the first unacknowledged one.
 const REFUSED_BIT: u32 = 1 << 28;
 
-/// Maximum distance of a bundle's first unacknowledged seq from its seq.
+/// Maximum distance between the sequence number of a bundle and the first unacknowledged sequence
+/// number of its session.
 pub(crate) const BUNDLE_DISTANCE_MAX: u64 = 1 << 13;
 
 const _: () = assert!(3u64.pow(BUNDLE_MAX as u32).checked_mul(BUNDLE_DISTANCE_MAX + 1).is_some());
 
-/// Length of an encoded [`RequestHead`] in bytes. A flag outside of it says whether the request has
-/// a session.
+/// Length of an encoded [`RequestHead`] in bytes. Whether the request has a session is encoded
+/// separately, in a flag.
 pub(crate) const HEAD_LEN: usize = 68;
 
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);

@@ -35,8 +35,9 @@ use crate::membership::Membership;
 use crate::service::Descriptor;
 use crate::storage::{self, HardState, StoredRecord, Terms};
 
-/// Maximum number of entries that the `raft` crate gets at once. It asks for all unapplied ones
-/// before an election, only to look for changes of the membership, which it never sees in entries.
+/// Maximum number of entries that the `raft` crate gets at once. Before an election the crate asks
+/// for all unapplied entries, only to look for membership changes. It never finds any, because it
+/// sees no entry contents.
 const RAFT_ENTRIES_MAX: u64 = 1024;
 
 /// Limits on the applied entries that stay in memory. Beyond either limit the oldest are removed.
@@ -44,13 +45,14 @@ const RAFT_ENTRIES_MAX: u64 = 1024;
 pub struct Retention {
     /// Maximum number of entries (R).
     pub entries_max: usize,
-    /// Maximum size of entries and bodies in bytes (M).
+    /// Maximum total size in bytes of the log entries and their request bodies that stay in memory
+    /// (M).
     pub bytes_max: usize,
     /// Minimum number of the newest requests that [`Log::find`] finds while they are in memory.
     ///
     /// It is at least the number of entries that may wait for execution. An older request can only
-    /// return as a client's retransmission, which the session table recognises. Followers send no
-    /// ForwardIds messages about requests that may be this old.
+    /// return as a client's retransmission, which the session table recognises. Followers do not
+    /// report requests that may be this old to the leader as unordered (in ForwardIds messages).
     pub requests_min: usize,
 }
 
@@ -69,8 +71,8 @@ pub struct LogRecord {
     pub entry: Entry,
     /// The request's body; empty if there is none.
     pub body: Bytes,
-    /// Time at which the first packet of the request arrived here. If another leader replaces the
-    /// entry, the request returns to the unordered set with this age.
+    /// Time at which the first packet of the request arrived at this node. If another leader
+    /// replaces the entry, the request waits to be ordered again, and keeps this arrival time.
     pub at: Instant,
 }
 
@@ -80,16 +82,19 @@ impl From<&LogRecord> for StoredRecord {
     }
 }
 
-/// The log. See the [module](self).
+/// The Raft log: the newest entries with their bodies in memory, and the terms of older entries
+/// that are only on disk. See the [module](self).
 #[derive(Debug)]
 pub struct Log {
     records: VecDeque<LogRecord>,
-    /// Terms of the entries that only the journal has. They end before the first of `records`.
+    /// Terms of the entries that are only in the on-disk journal. These entries directly precede
+    /// `records`.
     journaled: Terms,
-    /// The journal has the entries behind this index; [`LogIndex::MAX`] if there is no journal.
+    /// The on-disk journal has the entries after this index; [`LogIndex::MAX`] if there is no
+    /// journal.
     journal_base: LogIndex,
     read_cache: ReadCache,
-    /// Log time at the last entry before `records`.
+    /// Log time (the leader's timestamp) of the last entry before `records`.
     compacted_time: Instant,
     bytes: usize,
     /// Highest number of `records` so far.
@@ -131,18 +136,21 @@ impl Log {
         self.initial = (hard_state, commit.max(self.journaled.last()));
     }
 
-    /// Sets the settings that are in force at the start of the log.
+    /// Sets the replicated cluster settings that apply at the start of the log, before any of its
+    /// entries changes them.
     pub fn with_settings(self, base: Settings) -> Self {
         Self { settings: ConfigHistory::new(base), ..self }
     }
 
-    /// Sets whether a journal gets all entries of this empty log.
+    /// Sets whether all entries are also written to an on-disk journal. The log must still be
+    /// empty.
     pub fn with_journal(self, has_journal: bool) -> Self {
         Self { journal_base: if has_journal { self.last() } else { LogIndex::MAX }, ..self }
     }
 
-    /// Adds the entries that the journal has from before this empty log, if it continues them. They have the
-    /// membership and the settings of the start of this log, so they only serve other nodes.
+    /// Prepends the older entries of the on-disk `journal` to this empty log, if the journal has
+    /// the entry after which the log starts. They count as having the log's initial membership and
+    /// settings, so they are only good for sending to other nodes.
     pub fn with_earlier(self, journal: &Terms) -> Self {
         if journal.term_at(self.last()) != Some(self.last_term()) {
             return self;
@@ -152,23 +160,24 @@ impl Log {
         Self { journal_base: journaled.base().0, journaled, ..self }
     }
 
-    /// Sets log time at the start of the log.
+    /// Sets the log time (the timestamp that leaders write into entries) at the start of the log.
     pub fn with_time(self, compacted_time: Instant) -> Self {
         Self { compacted_time, ..self }
     }
 
-    /// Log time at `index`, which must be in memory or just before. The first entry of a term
-    /// has no time of its own.
+    /// Returns the log time (the leader's timestamp) at `index`, which must be in memory or just
+    /// before the first entry there. The first entry of a term has no time of its own, so the
+    /// previous time applies.
     ///
-    /// Replaced entries must not count. They may be far ahead of the log that has replaced them,
-    /// and a leader that continued from there would end all leases at once.
+    /// Replaced entries must not count. Their times may be far ahead of the log that has replaced
+    /// them, and a leader that continued from there would end all leases at once.
     pub fn time_at(&self, index: LogIndex) -> Instant {
         let mut times = (self.first()..=index).rev().filter_map(|at| Some(self.get(at)?.entry.time));
         times.find(|time| *time != Instant::ZERO).unwrap_or(self.compacted_time)
     }
 
-    /// Settings set by the latest entry, committed or not. They are incomplete before the first
-    /// such entry.
+    /// Settings set by the latest settings entry, committed or not. They are incomplete until the
+    /// log has had a settings entry.
     pub fn settings(&self) -> &Settings {
         self.settings.latest()
     }
@@ -184,8 +193,8 @@ impl Log {
         self.settings.since().unwrap_or(self.oldest() - 1)
     }
 
-    /// Whether the first version of the service comes into force only behind `index`. Until then each
-    /// program has its state in its own layout, so no snapshot may stand for these entries.
+    /// Whether the log has not yet named a version of the service at `index`. Until it does, each
+    /// node keeps the state in its own program's layout, so no snapshot may replace these entries.
     pub fn precedes_version(&self, index: LogIndex) -> bool {
         self.settings_at(index).service_version() == 0
     }
@@ -247,8 +256,9 @@ impl Log {
         self.records.get(usize::try_from(at).ok()?)
     }
 
-    /// The entry at `index`, if it is in memory or was read back from the journal. Otherwise, if
-    /// the journal has it, the node reads it, and a later call finds it.
+    /// Returns the entry at `index`, if it is in memory or in the cache of journal reads. If only
+    /// the on-disk journal has it, requests a read and returns `None`; a later call finds the
+    /// entry.
     #[inline]
     pub fn read(&self, index: LogIndex) -> Option<&LogRecord> {
         self.get(index).or_else(|| self.is_only_in_journal(index).then(|| self.read_cache.get(index)).flatten())
@@ -259,7 +269,8 @@ impl Log {
         (self.oldest()..self.first()).contains(&index)
     }
 
-    /// Term of the entry at `index`, from the one before [`Self::oldest`] on.
+    /// Term of the entry at `index`. `None` unless `index` lies between the entry before
+    /// [`Self::oldest`] and the last entry.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index < self.first() { self.journaled.term_at(index) } else { self.get(index).map(|record| record.term) }
     }
@@ -333,8 +344,9 @@ impl Log {
         removed
     }
 
-    /// Whether entries up to `applied` may leave the memory. A follower that lacks them may need a
-    /// snapshot, and none can be taken before the first version.
+    /// Whether entries up to `applied` may be removed from memory. A follower that lacks them may
+    /// need a snapshot. No snapshot can be taken before the log has set the first version of the
+    /// service.
     pub fn may_compact(&self, applied: LogIndex) -> bool {
         self.first() > 1 || !self.precedes_version(applied)
     }
@@ -393,7 +405,7 @@ impl Log {
     }
 }
 
-/// Entries that only the journal has.
+/// Access to entries that are only in the on-disk journal.
 impl Log {
     /// Notes that the entries up to `index` can no longer be read from the journal.
     pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
@@ -404,21 +416,23 @@ impl Log {
         }
     }
 
-    /// Takes the index of an entry that [`Self::read`] has missed.
+    /// Takes the index of an entry that [`Self::read`] did not find in memory, and that the node
+    /// must read from the journal.
     pub(crate) fn take_wish(&mut self) -> Option<LogIndex> {
         let readable = self.oldest()..self.first();
         self.read_cache.take_wish(|index| readable.contains(&index))
     }
 
-    /// Whether [`Self::read`] may have missed an entry without leaving a wish.
+    /// Whether the queue of pending journal reads is full, so that [`Self::read`] may have missed
+    /// an entry without requesting it.
     pub(crate) fn drops_wishes(&self) -> bool {
         self.read_cache.is_full()
     }
 
-    /// Takes the records that the journal has returned from the index `first` on.
+    /// Caches the `records` that were read from the journal, starting at the index `first`.
     ///
     /// # Errors
-    /// [`storage::StorageError::Damaged`] if they are not those that were written.
+    /// [`storage::StorageError::Damaged`] if the records differ from those that were written.
     pub(crate) fn put_in_read_cache(
         &mut self,
         now: Instant,
@@ -438,13 +452,13 @@ impl Log {
         Ok(())
     }
 
-    /// Frees the entries that were read back, if none was used since the last call with this
-    /// counter.
+    /// Frees the cache of entries read from the journal, if it was not used since the last call.
+    /// `uses_before` keeps the cache's use count between calls.
     pub(crate) fn drop_read_cache_if_idle(&mut self, uses_before: &mut u64) {
         self.read_cache.drop_if_idle(uses_before);
     }
 
-    /// Number of runs of entries that were read back and are still in memory.
+    /// Number of runs (sequences of consecutive entries) in the cache of journal reads.
     pub(crate) fn read_cache_runs(&self) -> usize {
         self.read_cache.len()
     }

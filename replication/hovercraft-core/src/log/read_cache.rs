@@ -1,9 +1,9 @@
-//! Entries that were read back from the journal, because the log in memory no longer has them
-//! (protocol.md §7.4).
+//! Cache of entries that were read back from the journal, because the log in memory no longer has
+//! them (protocol.md §7.4).
 //!
-//! A lookup that misses leaves a wish, for which the node reads a run of entries. The caller tries
-//! again when that has come. Lookups need only a shared reference, because all parts of a node see
-//! the log that way.
+//! A lookup that misses queues a read request (a *wish*), for which the node reads a *run* of
+//! consecutive entries. The caller tries again when the read has completed. Lookups need only a
+//! shared reference, because all parts of a node see the log that way.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,24 +12,29 @@ use super::{LogRecord, Retention};
 use crate::id::LogIndex;
 use crate::log::entry::ENTRY_LEN;
 
-/// Maximum number of wishes. Further ones are made again after the next read.
+/// Maximum number of pending requests to read from the journal. Further requests are dropped, and
+/// made again after the next read.
 const WISHES_MAX: usize = 16;
 
-/// Maximum number of runs: two for the node itself and for each follower, and some to spare.
+/// Maximum number of cached runs of consecutive entries: two for the node itself and for each
+/// follower, and some to spare.
 pub(crate) const RUNS_MAX: usize = 32;
 
-/// Number of runs that are kept however long their bodies are.
+/// Number of runs of consecutive entries that stay cached however large their bodies are.
 const RUNS_MIN: usize = 4;
 
-/// Maximum length of the entries and bodies of a run, apart from its last entry.
+/// Maximum size in bytes of one cached run of consecutive log entries, including their request
+/// bodies. The run's last entry is not counted.
 const RUN_BYTES_MAX: usize = 256 << 10;
 
-/// The runs of entries that were read lately, and the wishes for others.
+/// The runs of consecutive entries that were recently read from the journal, and the pending
+/// requests to read more.
 #[derive(Debug, Default)]
 pub(super) struct ReadCache {
     runs: Vec<Run>,
     wishes: RefCell<VecDeque<LogIndex>>,
-    /// Number of uses so far, which orders the runs by their last use.
+    /// Number of cache uses so far. It serves as the clock for evicting the least recently used
+    /// run.
     uses: Cell<u64>,
 }
 
@@ -54,8 +59,9 @@ pub(crate) fn run_bytes(retention: &Retention) -> usize {
 }
 
 impl ReadCache {
-    /// The entry at `index`. In the second half of a run this wishes for the next run, so that a
-    /// reader in sequence does not wait for the disk.
+    /// Returns the cached entry at `index`, or requests a read of it and returns `None`. A hit in
+    /// the middle of a run prefetches the next run, so that a sequential reader does not wait for
+    /// the disk.
     pub(super) fn get(&self, index: LogIndex) -> Option<&LogRecord> {
         let Some(run) = self.run_of(index) else {
             self.wish(index);
@@ -69,12 +75,14 @@ impl ReadCache {
         run.records.get(at)
     }
 
-    /// Whether a further wish would be dropped.
+    /// Whether the queue of requests to read from the journal is full, so that a further request
+    /// would be dropped.
     pub(super) fn is_full(&self) -> bool {
         self.wishes.borrow().len() >= WISHES_MAX
     }
 
-    /// Takes the oldest wish for an entry that is still missing and that `is_readable`.
+    /// Takes the oldest pending request to read a log entry from disk whose entry is still not
+    /// cached and passes `is_readable`. Returns the entry's index.
     pub(super) fn take_wish(&mut self, is_readable: impl Fn(LogIndex) -> bool) -> Option<LogIndex> {
         while let Some(index) = self.wishes.get_mut().pop_front() {
             if is_readable(index) && self.run_of(index).is_none() {
@@ -84,7 +92,8 @@ impl ReadCache {
         None
     }
 
-    /// Adds a run, in place of those that were used longest ago.
+    /// Caches a run of consecutive entries that starts at `first`, and evicts the least recently
+    /// used runs if necessary.
     pub(super) fn insert(&mut self, first: LogIndex, records: Vec<LogRecord>) {
         let bytes = records.iter().map(LogRecord::bytes).sum();
         self.runs.sort_by_key(|run| std::cmp::Reverse(run.used.get()));
@@ -97,14 +106,15 @@ impl ReadCache {
         self.runs.truncate(fit.count().clamp(RUNS_MIN, RUNS_MAX));
     }
 
-    /// Drops all runs if none was used since the last call.
+    /// Empties the cache if it was not used since the last call. `uses_before` keeps the use count
+    /// between calls.
     pub(super) fn drop_if_idle(&mut self, uses_before: &mut u64) {
         if std::mem::replace(uses_before, self.uses.get()) == self.uses.get() {
             self.runs = Vec::new();
         }
     }
 
-    /// Number of runs.
+    /// Number of cached runs of consecutive entries.
     pub(super) fn len(&self) -> usize {
         self.runs.len()
     }

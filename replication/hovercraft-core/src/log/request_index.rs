@@ -33,7 +33,8 @@ impl RequestIndex {
         self.young.get(identity).or_else(|| self.old.get(identity)).copied()
     }
 
-    /// Drops the older generation when the younger one has `span` requests.
+    /// Forgets old requests once the newer of this index's two maps holds `span` requests. The
+    /// older map is dropped as a whole, and the newer one takes its place.
     pub(crate) fn forget_old(&mut self, span: usize) {
         if self.young.len() >= span {
             std::mem::swap(&mut self.young, &mut self.old);

@@ -13,14 +13,14 @@ use crate::id::{ClusterId, LogIndex};
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, Timeline};
 pub use crate::storage::MESSAGE_LEN_MAX;
 
-/// Maximum number of skipped entries.
+/// Maximum number of log entries that operators may mark as skipped (not to be executed).
 pub const SKIPPED_MAX: usize = 1024;
 
 /// Maximum number of revoked client keys.
 pub const REVOKED_MAX: usize = 512;
 
-/// Upper bound on the length of encoded settings, in bytes: a descriptor, and 32 KiB for the
-/// skipped entries, the revoked keys and the other values.
+/// Upper bound on the length of encoded settings, in bytes: a service descriptor, and 32 KiB for
+/// the skipped entries, the revoked keys and the other values.
 pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 
 /// Upper bound on the setting `timing.lease_wait_s`: 30 days.
@@ -33,12 +33,13 @@ pub const REPLY_COST: usize = 128;
 /// the log sets them ([`Settings`]).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionLimits {
-    /// Maximum number of sessions, at least 1. One more ends the least recently used session. A
-    /// session takes `seq_window / 8` bytes and about 200 more.
+    /// Maximum number of sessions, at least 1. Opening a further session ends the least recently
+    /// used one. A session takes `seq_window / 8` bytes and about 200 more.
     pub sessions_max: usize,
-    /// Log time after which an unused session expires.
+    /// Time after which an unused session expires, measured by the timestamps in log entries.
     pub session_expiry: Duration,
-    /// Number of seqs, from the first unacknowledged one on, that a session accepts. At least 1.
+    /// Number of sequence numbers that a session accepts, starting at its first unacknowledged one.
+    /// At least 1.
     pub seq_window: u64,
     /// Memory for the cached replies of all sessions in bytes. Each reply counts with its body and
     /// [`REPLY_COST`].
@@ -58,9 +59,9 @@ impl Default for SessionLimits {
 
 /// Settings of a cluster.
 ///
-/// A log entry sets them, and all nodes execute the entries behind it with these values. The
-/// configuration of the first leader provides the initial values, and those of all other nodes have
-/// no effect.
+/// A log entry sets them, and all nodes execute the following entries with these values. The
+/// configuration of the first leader provides the initial values; the configurations of other nodes
+/// have no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
     /// Identity of the cluster.
@@ -68,10 +69,11 @@ pub struct Settings {
     /// The version of the service that is in force. Its number is 0 before the first entry that
     /// sets it.
     pub service: Arc<Descriptor>,
-    /// Index of the entry that has changed the version of the service or the format last; 0 if the
-    /// cluster began with both.
+    /// Index of the entry that last changed the version of the service or the format; 0 if neither
+    /// has changed since the cluster began.
     pub version_since: LogIndex,
-    /// Whether an operator holds the next change of the version back (protocol.md §7.11).
+    /// Whether an operator has put the next change of the service's version on hold (protocol.md
+    /// §7.11).
     pub is_upgrade_held: bool,
     /// Limits of the session table.
     pub sessions: SessionLimits,
@@ -79,42 +81,53 @@ pub struct Settings {
     pub reply_max: usize,
     /// Maximum length of a request in bytes.
     pub request_max: usize,
-    /// Seed from which, with the index of an entry, the seeds for the service derive.
+    /// Base seed for the service's random numbers. The seed for each entry is derived from it and
+    /// the entry's index.
     pub seed: u64,
-    /// The entries of which no node executes some part, by index (protocol.md §7.9).
+    /// The log entries that all nodes skip wholly or in part: the skipped parts by index
+    /// (protocol.md §7.9).
     pub skipped: BTreeMap<LogIndex, Skip>,
     /// Numbers of the revoked client keys, in ascending order (protocol.md §3.5).
     pub revoked: Vec<u32>,
-    /// Where the timeline of this cluster begins (protocol.md §3.7).
+    /// Where this cluster's timeline (the part of the log that it has written itself) begins
+    /// (protocol.md §3.7).
     pub timeline: Timeline,
 }
 
-/// The parts of one entry that no node executes (protocol.md §7.9). The default is none.
+/// The parts of one log entry that all nodes skip on an administrator's command (protocol.md §7.9).
+/// A part is one operation, or the entry's timer and session callbacks. The default is none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Skip(u64);
 
 impl Skip {
-    /// The timers and session callbacks that come with the entry.
+    /// Skips the calls of the service that executing the entry triggers besides its operations:
+    /// timers that fire, and session callbacks.
     pub const CALLBACKS: Self = Self(1);
-    /// The callbacks and the first operation, which is all of an entry that is no bundle.
+    /// Skips the execution of a log entry's first operation, and of the timers and session
+    /// callbacks that come with the entry. That is the whole entry, unless it is a bundle of
+    /// several operations.
     pub const FIRST: Self = Self(0b11);
 
-    /// The operation at `position` of a bundle.
+    /// Returns the value that excludes one operation of a log entry from execution: the one at
+    /// `position` among the entry's bundled operations.
     pub const fn operation(position: u8) -> Self {
         Self(2 << (position % BUNDLE_MAX))
     }
 
-    /// The part that every decision to skip the operation at `position` contains.
+    /// Returns the least that is skipped of a log entry when an operator skips its operation at
+    /// `position`. For position 0 that is the entry's timers and session callbacks; otherwise it is
+    /// the operation.
     pub const fn least(position: u8) -> Self {
         if position == 0 { Self::CALLBACKS } else { Self::operation(position) }
     }
 
-    /// Whether all parts of `other` are skipped.
+    /// Whether `self` excludes from execution every part of a log entry that `other` excludes.
     pub const fn covers(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// The parts of both.
+    /// Combines two decisions to skip parts of a log entry. The result skips every part that `self`
+    /// or `other` skips.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -268,15 +281,15 @@ impl Settings {
         }
     }
 
-    /// These settings, with which no node executes these parts of the entry at `index` either;
-    /// `None` if too many entries are skipped.
+    /// Returns these settings with the parts `skip` of the entry at `index` added to the skipped
+    /// parts; `None` if too many entries would be skipped.
     pub fn skipping(&self, index: LogIndex, skip: Skip) -> Option<Self> {
         let mut next = self.clone();
         next.skipped.insert(index, self.skip(index).and(skip));
         (next.skipped.len() <= SKIPPED_MAX).then_some(next)
     }
 
-    /// These settings, with which the client key with this number is revoked, or with `undo` valid
+    /// Returns these settings with the client key number `key` revoked, or with `undo` made valid
     /// again.
     ///
     /// # Errors
@@ -292,7 +305,7 @@ impl Settings {
         if next.revoked.len() > REVOKED_MAX { Err(SettingError::TooManyRevoked) } else { Ok(next) }
     }
 
-    /// Whether some part of the entry at `index` is skipped.
+    /// Whether these settings exclude some part of the log entry at `index` from execution.
     pub fn skips(&self, index: LogIndex) -> bool {
         self.skipped.contains_key(&index)
     }
@@ -315,7 +328,7 @@ pub enum SettingError {
     /// There is no such setting.
     #[error("there is no setting `{name}`; choose one of {}", KEYS.map(|key| key.name).join(", "))]
     Unknown {
-        /// The name.
+        /// The unknown name of the setting.
         name: String,
     },
     /// The value is out of range.
@@ -323,21 +336,21 @@ pub enum SettingError {
     OutOfRange {
         /// Name of the setting.
         name: &'static str,
-        /// The smallest value.
+        /// The smallest allowed value.
         min: u64,
-        /// The largest value.
+        /// The largest allowed value.
         max: u64,
     },
-    /// The key is not that of one client.
+    /// The key cannot be revoked, because it does not belong to a single client.
     #[error("key {key} does not belong to a single client; to end its access, use `hovercraft key replace`")]
     Irrevocable {
-        /// Number of the key.
+        /// Numeric id of the key (credential) that cannot be revoked.
         key: u32,
     },
     /// The list of revoked keys is full.
     #[error("{REVOKED_MAX} keys are revoked already; take expired or replaced ones off the list with --undo")]
     TooManyRevoked,
-    /// The value is the same for the whole life of a cluster.
+    /// The setting is fixed for the whole life of a cluster.
     #[error("`{name}` is fixed when the cluster starts; only a new cluster can have another value")]
     Fixed {
         /// Name of the setting.
@@ -358,7 +371,8 @@ struct Key {
 const CACHE: &str = "limits.reply_cache_bytes_max";
 const CACHE_MAX: u64 = 1 << 36;
 
-/// The bounds are those of the configuration.
+/// The settings that an operator can change. Their bounds are the same as in the configuration
+/// file.
 const KEYS: [Key; 7] = [
     Key {
         name: "limits.request_max",
@@ -411,14 +425,16 @@ const KEYS: [Key; 7] = [
     },
 ];
 
-/// Upper bound on [`SessionLimits::seq_window`]. An entry could not hold the bundles of a wider window.
+/// Upper bound on [`SessionLimits::seq_window`]. With a wider window, a log entry could not encode
+/// a bundle's first unacknowledged sequence number.
 const SEQ_WINDOW_MAX: u64 = super::entry::BUNDLE_DISTANCE_MAX;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct SettingsMessage {
     #[prost(fixed64, tag = "1")]
     cluster: u64,
-    /// Encoded by [`Descriptor::emit`].
+    /// The descriptor of the service version that the cluster runs, encoded by
+    /// [`Descriptor::emit`].
     #[prost(bytes = "bytes", tag = "2")]
     service: Bytes,
     #[prost(uint64, tag = "3")]
@@ -437,10 +453,12 @@ struct SettingsMessage {
     seed: u64,
     #[prost(uint64, repeated, tag = "10")]
     skipped: Vec<u64>,
-    /// The skipped entries that lose only their timers and callbacks.
+    /// Indices of those entries in `skipped` whose request is still executed. Only the timers and
+    /// session callbacks that are due at these entries are skipped.
     #[prost(uint64, repeated, tag = "11")]
     spared: Vec<u64>,
-    /// The [`Skip`] of each skipped entry, if one of them is about a later operation of a bundle.
+    /// For each log entry in `skipped`, the [`Skip`] bits that say which of its parts no node
+    /// executes. Empty unless some entry with several operations skips one other than the first.
     #[prost(uint64, repeated, tag = "12")]
     skipped_parts: Vec<u64>,
     #[prost(fixed32, repeated, tag = "15")]

@@ -1,4 +1,5 @@
-//! The contents of a tick entry, by which the leader keeps time and sessions (protocol.md §5.9).
+//! The contents of a tick entry: an entry without a request, with which the leader advances time
+//! and maintains sessions (protocol.md §5.9).
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_multicast::message::NUMBER_MAX;
@@ -6,46 +7,52 @@ use r2p2::Address;
 
 use crate::service::{SessionEnd, UnixTime};
 
-/// Maximum number of session updates in one entry. It fits the messages between nodes.
+/// Maximum number of session updates in one entry. An entry with that many still fits in a message
+/// between nodes.
 pub const UPDATES_MAX: usize = 256;
 
-/// The contents of a tick entry. Even without contents it advances log time, so that timers fire
-/// and sessions expire.
+/// The contents of a tick entry (a log entry without a request). Even an empty one advances log
+/// time, so that timers fire and sessions expire.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TickEntry {
-    /// The agreed time of day at log time 0, if the entry corrects it.
+    /// The cluster's corrected time of day, expressed as the Unix time at log time 0. `None` if the
+    /// entry makes no correction.
     pub clock: Option<UnixTime>,
-    /// Whether an operator has allowed that the agreed time goes back with this correction.
+    /// Whether an operator has allowed the correction in `clock` to set the cluster's time of day
+    /// back.
     pub goes_back: bool,
-    /// At most [`UPDATES_MAX`] updates, each of another session, ordered by session and key.
+    /// At most [`UPDATES_MAX`] session updates, strictly ordered by session id and client key.
     pub updates: Vec<SessionUpdate>,
 }
 
 /// A client keeps its session alive, acknowledges messages, or ends the session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionUpdate {
-    /// The session.
+    /// Id of the session.
     pub client: u64,
-    /// The key with which the client has proved itself; 0 without keys. Only the owner of the
-    /// session can update it.
+    /// Number of the key with which the client has authenticated; 0 without keys. Only the owner of
+    /// the session can update it.
     pub key: u32,
-    /// The application of the client has taken all messages up to this number.
+    /// The client's application has consumed all messages from the service up to this number.
     pub acknowledged: u64,
-    /// The reason that the service learns if the session ends: `Closed`, or `Expired` if the client
-    /// abandons it.
+    /// Set if the update ends the session, to the reason that the service is given: `Closed`, or
+    /// `Expired` if the client abandons the session.
     pub end: Option<SessionEnd>,
     /// Address of the client, to which the reply and later messages are sent.
     pub address: Address,
     /// The client's request id, repeated in the reply.
     pub rid: u16,
-    /// The client's number for this update, repeated in the reply. It has 31 bits.
+    /// The number that the client gave to this session update (a keep-alive, acknowledgement or end
+    /// of session). It has 31 bits, and is repeated in the reply.
     pub number: u32,
 }
 
-/// The values of [`SessionUpdate::end`] by their codes, in entries and in the updates of clients.
+/// The possible values of [`SessionUpdate::end`], indexed by their wire codes in entries and in the
+/// updates of clients.
 pub(crate) const ENDS: [Option<SessionEnd>; 3] = [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
-/// The bit of the time of day that encodes [`TickEntry::goes_back`].
+/// Flag in the encoded wall-clock time of a tick entry (a log entry that advances time). It is the
+/// highest bit, and stores [`TickEntry::goes_back`].
 const GOES_BACK: u64 = 1 << 63;
 
 const HEAD_LEN: usize = 8;

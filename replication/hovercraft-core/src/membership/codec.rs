@@ -37,7 +37,8 @@ struct MemberProto {
     requests: u64,
     #[prost(fixed64, optional, tag = "5")]
     group_requests: Option<u64>,
-    /// The IPv6 addresses among those three, 16 bytes each.
+    /// The IPv6 addresses among `peers`, `requests` and `group_requests`, in that order, 16 bytes
+    /// each.
     #[prost(bytes = "vec", tag = "6")]
     ipv6: Vec<u8>,
     #[prost(string, optional, tag = "7")]
@@ -121,14 +122,15 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     complete.then_some(membership)
 }
 
-/// Marks a word that has only the port of an IPv6 address.
+/// Flag in an encoded address word: the address is IPv6, and the word holds only its port.
 const IPV6: u64 = 1 << 48;
 
 fn address_word(address: Address) -> u64 {
     if address.ipv4().is_some() { address.word() } else { IPV6 | u64::from(address.port()) }
 }
 
-/// Decodes [`address_word`]. An IPv6 address is the next one of `ipv6`.
+/// Decodes a word written by [`address_word`]. For an IPv6 address, takes the 16 bytes from the
+/// next item of `ipv6`.
 fn address_of<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> Option<Address> {
     match u32::try_from(word >> 16) {
         Ok(ip) => Some(Address::v4(Ipv4Addr::from(ip), word as u16)),

@@ -13,17 +13,19 @@ pub enum ChangeError {
     /// The node is a member already.
     #[error("{0:?} is a member already; remove it first, or choose another id")]
     AlreadyMember(MemberId),
-    /// A node that is no member asks to be added, and its operator has not demanded that.
+    /// A node that is not a member asks to be added, but was not started with `--join`.
     #[error("{0} is no member; to add it, run `hovercraft cluster add {id}`, or start it with `--join`", id = .0.0)]
     NotListed(NodeId),
-    /// A node asks for the place of a member on another machine, and its operator has not demanded
-    /// that.
+    /// A node asks to replace a member on another machine, but was not started with `--join`. The
+    /// fields are that member and its address.
     #[error("the member {0:?} has the address {1}; if this machine is to replace it, start the node with `--join`")]
     Elsewhere(MemberId, Address),
-    /// A node asks for the place of a member that runs.
+    /// A node asks to replace a member that is still running. The fields are that member and its
+    /// address.
     #[error("the leader still hears {0:?} at {1}; stop that process if this one is to replace it")]
     StillRuns(MemberId, Address),
-    /// A node asks for the place of an incarnation that another one has replaced since.
+    /// A node's request to join is outdated, because the group has added or removed an incarnation
+    /// of that node id since.
     #[error("the group has added or removed {0} meanwhile")]
     Outdated(NodeId),
     /// Another member has the same address.
@@ -35,7 +37,8 @@ pub enum ChangeError {
     /// The group would have no voter left.
     #[error("{0:?} is the last voter, and a group needs at least one; add another voter first")]
     LastVoter(MemberId),
-    /// The leader would not hear from a majority of the remaining voters.
+    /// The leader would not hear from a majority of the remaining voters. The fields are the member
+    /// concerned, the number of voters heard, and the number of remaining voters.
     #[error(
         "without {0:?} the leader would hear from only {heard} of the {voters} remaining voters, which is no majority; \
          start the other nodes first",

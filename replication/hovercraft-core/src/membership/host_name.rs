@@ -5,10 +5,10 @@
 pub struct HostName(Box<str>);
 
 impl HostName {
-    /// The limit of DNS, with a final dot.
+    /// Maximum length of a host name in bytes: the limit of DNS, including a final dot.
     const LEN_MAX: usize = 254;
 
-    /// Returns `None` if the bytes are no host name.
+    /// Parses a host name. Returns `None` if the bytes are not a valid one.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let is_valid = (1..=Self::LEN_MAX).contains(&bytes.len())
             && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(byte));

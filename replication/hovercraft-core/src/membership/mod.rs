@@ -39,21 +39,23 @@ pub struct Membership {
     pub epoch: u64,
     /// The members by identity.
     pub members: BTreeMap<MemberId, Member>,
-    /// Last incarnation of each removed node. If the node joins again, it gets a later one.
+    /// Last incarnation (generation of the node's storage) of each removed node. If the node joins
+    /// again, it gets a later incarnation.
     pub removed: BTreeMap<NodeId, Incarnation>,
-    /// Nodes that have lost their state and are on their way back as new members. The set tells
-    /// operators that the members are not complete, and delays a change of the service's version.
+    /// Nodes that have lost their state and are expected to rejoin as new members. The set shows
+    /// operators that the membership is incomplete, and delays a change of the service's version.
     pub awaited: BTreeSet<NodeId>,
-    /// Host names of the members that have one. Each stands for the IP address in
+    /// Host names of the members that have one. Each name resolves to the IP address in
     /// [`Addresses::peers`].
     pub names: BTreeMap<MemberId, HostName>,
-    /// The boot id of the one process that may take each identity, or [`UNCLAIMED`]. The first
-    /// members of a restored cluster have none, because they get their identities with their data.
+    /// For each member, the boot id (random id of a process or its store) that may act as this
+    /// member, or [`UNCLAIMED`]. The first members of a restored cluster have none, because they
+    /// get their identities with their data.
     pub boot_ids: BTreeMap<MemberId, u64>,
 }
 
-/// The boot id of a member for which no process has asked yet. An operator has added such a member
-/// before its start, or has begun the cluster without it.
+/// Placeholder boot id of a member whose identity no process has claimed yet. An operator has added
+/// the member before starting it, or has initialised the cluster without it.
 pub const UNCLAIMED: u64 = 0;
 
 /// Role and addresses of a member.
@@ -70,13 +72,15 @@ pub struct Member {
 pub enum MemberRole {
     /// The member votes.
     Voter,
-    /// The member is becoming a voter. It counts in the majority after the present change.
+    /// The member is becoming a voter. During the joint consensus it counts only in the majority of
+    /// the new configuration.
     Joining,
-    /// The member is leaving the group. It counts in the majority before the present change.
+    /// The member is leaving the group. During joint consensus it votes in the old configuration,
+    /// but not in the new one.
     Leaving,
     /// The member receives the log and does not vote.
     Learner {
-        /// Whether it becomes a voter when it has caught up.
+        /// Whether the learner becomes a voter when it has caught up.
         promote: bool,
     },
 }
@@ -84,11 +88,14 @@ pub enum MemberRole {
 /// Addresses of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Addresses {
-    /// Address at which it receives messages from other nodes, and from which it sends to them.
+    /// Address at which the node receives messages from other nodes, and from which it sends to
+    /// them.
     pub peers: Address,
-    /// Address at which it receives requests for itself alone, and from which it answers clients.
+    /// Address at which the node receives requests meant for it alone, and from which it answers
+    /// clients.
     pub requests: Address,
-    /// Address at which it receives requests for all nodes, if the network has no multicast.
+    /// Address at which the node receives requests meant for all nodes, if the network has no
+    /// multicast.
     pub group_requests: Option<Address>,
 }
 
@@ -110,12 +117,14 @@ impl MemberRole {
         }
     }
 
-    /// Whether the member votes after the present change, or votes at all if there is none.
+    /// Whether the member is a voter in the new configuration of a joint consensus. Without a
+    /// change in progress: whether it is a voter.
     pub fn is_incoming(self) -> bool {
         matches!(self, Self::Voter | Self::Joining)
     }
 
-    /// Whether the member votes before the present change, or votes at all if there is none.
+    /// Whether the member is a voter in the old configuration of a joint consensus. Without a
+    /// change in progress: whether it is a voter.
     pub fn is_outgoing(self) -> bool {
         matches!(self, Self::Voter | Self::Leaving)
     }
@@ -128,8 +137,8 @@ impl Membership {
         Self { epoch: 1, members: voters.into_iter().map(member).collect(), ..Self::default() }
     }
 
-    /// Returns this first membership for the processes with these boot ids. `None` unless they are
-    /// those of exactly its nodes.
+    /// Returns this initial membership with each member reserved for the process that has the given
+    /// boot id. `None` unless `boot_ids` lists exactly the nodes of the membership.
     pub fn of_processes(&self, boot_ids: &BTreeMap<NodeId, u64>) -> Option<Self> {
         let has_same_nodes = self.members.keys().map(|id| id.node()).eq(boot_ids.keys().copied());
         let boot_ids = self.members.keys().copied().zip(boot_ids.values().copied()).collect();
@@ -156,12 +165,14 @@ impl Membership {
         self.with_role(|role| !matches!(role, MemberRole::Learner { .. }))
     }
 
-    /// The voters after the present change, or all voters if there is none.
+    /// The voters of the new configuration during joint consensus, or all voters if no change is in
+    /// progress.
     pub fn incoming(&self) -> impl Iterator<Item = MemberId> {
         self.with_role(MemberRole::is_incoming)
     }
 
-    /// The voters before the present change, or all voters if there is none.
+    /// The voters of the old configuration during joint consensus, or all voters if no change is in
+    /// progress.
     pub fn outgoing(&self) -> impl Iterator<Item = MemberId> {
         self.with_role(MemberRole::is_outgoing)
     }
@@ -186,7 +197,8 @@ impl Membership {
         incoming > 0 && outgoing > 0
     }
 
-    /// Whether the member may lead: only if it votes after the present change.
+    /// Whether the member `id` may be the leader: only if it is a voter once any change in progress
+    /// has completed.
     pub fn may_lead(&self, id: MemberId) -> bool {
         self.get(id).is_some_and(|member| member.role.is_incoming())
     }
@@ -210,8 +222,9 @@ impl Membership {
         }
     }
 
-    /// The membership as it is sent to `node`: without names, boot ids and awaited nodes, and without
-    /// removed nodes other than `node`. This bounds its length, so that it fits a datagram.
+    /// Returns a reduced copy of the membership to send to `node`, of bounded length so that it
+    /// fits a datagram. It omits names, boot ids, the nodes expected to rejoin, and all removed
+    /// nodes other than `node`.
     #[must_use]
     pub fn as_sent_to(&self, node: NodeId) -> Self {
         let removed = self.removed.get(&node).map(|was| (node, *was)).into_iter().collect();
@@ -242,11 +255,12 @@ mod tests;
 /// membership in the log and in a datagram.
 pub const MEMBERS_MAX: usize = 16;
 
-/// Increase of the epoch when a member continues alone.
+/// Increase of the membership's epoch when an operator lets one member continue alone, or founds a
+/// new group from a snapshot.
 const RECOVERY_EPOCHS: u64 = 1 << 32;
 
-/// Increase of the incarnations when a new group is founded from a snapshot. The old group may have
-/// continued since, with later incarnations.
+/// Increase of the nodes' incarnation numbers when a new group is founded from a snapshot. The old
+/// group may have continued since the snapshot, and used later incarnations.
 const REFOUNDED_INCARNATIONS: u32 = 1 << 16;
 
 /// The possible steps from one membership to the next. Each returns a complete membership with the
@@ -309,7 +323,8 @@ impl Membership {
     }
 
     /// Removes a learner, or starts to remove a voter. In the second case the result is joint, and
-    /// [`Self::settled`] completes the change. An awaited node is no longer awaited afterwards.
+    /// [`Self::settled`] completes the change. Also removes `node` from the nodes that are expected
+    /// to rejoin.
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -394,12 +409,13 @@ impl Membership {
         Some(next)
     }
 
-    /// The membership with which a node continues alone after the other members were lost for ever.
-    /// A group cannot decide this step; an operator does.
+    /// Returns the membership with which the member `id` continues alone after the other members
+    /// were lost for ever. A group cannot decide this step; an operator does. `None` if `id` is not
+    /// a member.
     ///
-    /// The others may have continued to later epochs without this node, so the new epoch is far
-    /// beyond theirs. The members that it has `heard` in those epochs count as removed too, so that
-    /// no new node gets one of their identities.
+    /// The lost members may have reached later epochs without this node, so the new epoch is far
+    /// beyond theirs. The members that this node has `heard` from in those epochs count as removed
+    /// too, so that no new node gets one of their identities.
     pub fn alone(&self, id: MemberId, heard: impl IntoIterator<Item = MemberId>) -> Option<Self> {
         let mut alone = Self { epoch: self.epoch + RECOVERY_EPOCHS, ..self.clone() };
         for other in self.members.keys().filter(|other| **other != id) {
@@ -415,7 +431,7 @@ impl Membership {
         Some(alone)
     }
 
-    /// The first membership of a new group that starts with the state of this one.
+    /// Returns the first membership of a new group that starts from this group's state.
     ///
     /// Each node gets an incarnation that the old group has not known.
     #[must_use]

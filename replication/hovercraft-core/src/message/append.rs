@@ -11,37 +11,40 @@ use crate::log::entry::{ENTRY_LEN, Entry};
 /// changes within a range of the log, the leader sends several Appends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Append {
-    /// Index of the entry before the first one.
+    /// Index of the entry that precedes the first entry of this Append.
     pub prev: LogIndex,
-    /// Term of that entry.
+    /// Term of the entry at `prev`.
     pub prev_term: Term,
     /// The leader's commit index.
     pub commit: LogIndex,
     /// Index up to which the leader itself has persisted its log, as the durability policy demands.
     pub persisted: LogIndex,
-    /// Receiver of the acknowledgement: the leader if 0, otherwise the aggregator that was armed
-    /// with this id.
+    /// Selects the receiver of the acknowledgement: the leader if 0, otherwise the aggregator that
+    /// the leader has set up (armed) under this id.
     pub arm: u64,
     /// Term of all entries.
     pub entries_term: Term,
     /// The entries.
     pub entries: AppendEntries,
-    /// The questions whose read index is the last of the entries. The leader has proposed it after
-    /// they arrived (protocol.md §5.8). There are none with an arm id, and none without entries.
+    /// The followers' read index requests that this Append answers. Their read index is the last
+    /// entry, which the leader proposed after they arrived (protocol.md §5.8). Empty if `arm` is
+    /// not 0, or if there are no entries.
     pub read_indexes: Vec<ReadIndex>,
 }
 
 /// Length of a [`ReadIndex`] in bytes.
 pub const READ_INDEX_LEN: usize = 2 + 4 + 8;
 
-/// A follower's question for a read index.
+/// Identifies a follower's request for a read index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadIndex {
-    /// The follower.
+    /// The follower that has requested the read index.
     pub node: NodeId,
-    /// Random number of its process. A restarted process numbers its questions anew.
+    /// Random id that the follower's process has drawn at its start. It is needed because a
+    /// restarted process numbers its read index requests from the start again.
     pub process: u32,
-    /// Number of the question, ascending from 1. The reply also applies to all earlier questions.
+    /// Number of the read index request, ascending from 1. The reply also applies to all earlier
+    /// requests.
     pub number: u64,
 }
 
@@ -54,8 +57,9 @@ pub struct AppendEntries(pub Vec<AppendEntry>);
 pub struct AppendEntry {
     /// The entry.
     pub entry: Entry,
-    /// The body of the request in mode `raft`, and of a membership or settings in every mode. In
-    /// the other modes only a follower that has missed the request gets its body here.
+    /// The entry's body, if it travels in the Append. That holds for requests in mode `raft`, and
+    /// for membership, settings and tick entries in every mode. In the other modes, a request's
+    /// body is included only for a follower that has missed it.
     pub body: Option<Bytes>,
 }
 
@@ -65,8 +69,10 @@ impl Append {
         self.prev + self.entries.0.len() as u64
     }
 
-    /// Whether a follower reports the arrival of this Append, because it evidently serves to catch
-    /// up. No shared Append has only committed entries, or bodies of requests if `is_spread`.
+    /// Whether a follower reports the arrival of this Append to the leader, because it is evidently
+    /// catch-up traffic. One sign is that all its entries are committed. The other is that its
+    /// first entry carries a request body, although clients send bodies to all nodes themselves
+    /// (`is_spread`). The regular Append that goes to all followers shows neither sign.
     pub(crate) fn is_reported(&self, is_spread: bool) -> bool {
         let brings_body = |first: &AppendEntry| first.body.is_some() && first.entry.is_request() && is_spread;
         self.entries.0.first().is_some_and(|first| self.commit >= self.last() || brings_body(first))

@@ -20,21 +20,21 @@ pub const ITEMS_MAX: usize = 48;
 /// link whose queue holds 30 kB.
 pub const PIECE_LEN: usize = 4096;
 
-/// Request for missing bodies. The receiver always answers, also if it has none of them.
+/// Request for missing request bodies. The receiver always answers, even if it has none of them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// The missing pieces.
+    /// The pieces of request bodies that the sender lacks and asks for.
     pub items: Vec<FetchItem>,
 }
 
-/// One piece of a missing body.
+/// Names one piece of a request body that a node lacks and asks another node for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchItem {
-    /// Index of its log entry; 0 if unknown. The receiver looks there first.
+    /// Index of the request's log entry; 0 if unknown. The receiver looks for the body there first.
     pub index: LogIndex,
-    /// Identity of the request.
+    /// Hash that identifies the client request whose body is missing.
     pub identity: Digest,
-    /// Number of the piece, from 0.
+    /// Number of the requested piece of the missing request body, from 0.
     pub piece: u32,
 }
 
@@ -43,7 +43,7 @@ pub struct FetchItem {
 pub struct Bodies {
     /// The pieces of the bodies that the sender has.
     pub found: Vec<Piece>,
-    /// The identities of which the sender has no body.
+    /// Identities of the requests whose bodies the sender does not have.
     pub missing: Vec<Digest>,
 }
 
@@ -52,19 +52,20 @@ pub struct Bodies {
 pub struct Piece {
     /// The request without its body.
     pub head: RequestHead,
-    /// Number of the piece, from 0.
+    /// Position of this piece among the pieces of the request's body, from 0.
     pub number: u32,
     /// The bytes of the body from `number * PIECE_LEN` on.
     pub bytes: Bytes,
 }
 
 impl Piece {
-    /// Cuts a piece out of a body. It is empty if the body ends before it.
+    /// Returns piece `number` of a request's `body`, which nodes send each other in pieces of a
+    /// fixed length. The piece is empty if the body is too short to reach it.
     pub fn of(head: RequestHead, body: &Bytes, number: u32) -> Self {
         Self { head, number, bytes: body.slice(Self::range(body.len(), number)) }
     }
 
-    /// The place of a piece in a body of `len` bytes.
+    /// Returns the byte range of the piece with this `number` in a body of `len` bytes.
     pub fn range(len: usize, number: u32) -> Range<usize> {
         let start = (number as usize).saturating_mul(PIECE_LEN).min(len);
         start..len.min(start + PIECE_LEN)
@@ -81,19 +82,20 @@ impl Piece {
     }
 }
 
-/// Length of the fields before the bytes of a piece.
+/// Length in bytes of the header that precedes each piece of a request body that one node sends to
+/// another.
 const PIECE_HEAD_LEN: usize = 1 + HEAD_LEN + CHECKSUM_LEN + 4;
 
-/// Length of the checksum of a request's head, in bytes. The identity covers the body, the client
-/// and the seq. It does not cover the first unacknowledged seq, and a damaged one would fence off
-/// operations that the client still wants.
+/// Length of the checksum of a request's head, in bytes. The request's identity hash covers the
+/// body, the client and the sequence number, but not the first unacknowledged sequence number.
+/// Damage to that field would make replicas reject operations that the client still waits for.
 const CHECKSUM_LEN: usize = 8;
 
-/// Requests that have been unordered at a follower for too long. The leader may never have received
-/// them.
+/// A follower's report to the leader of requests that have had no log entry for too long. The
+/// leader may never have received them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ForwardIds {
-    /// Identities of the requests.
+    /// The keyed hashes that identify the requests for which the follower has seen no log entry.
     pub identities: Vec<Digest>,
 }
 

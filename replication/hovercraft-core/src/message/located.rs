@@ -9,11 +9,11 @@ use crate::membership::{Addresses, HostName};
 /// A member's proof that it receives messages at a new address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Located {
-    /// The number that was sent to the address.
+    /// The challenge number from the Locate message that was sent to the new address.
     pub proof: u64,
     /// The addresses at which others reach the member.
     pub addresses: Addresses,
-    /// Its host name, if its configuration has one.
+    /// The member's host name, if its configuration has one.
     pub name: Option<HostName>,
 }
 

@@ -38,7 +38,7 @@ use crate::membership::Membership;
 pub use crate::storage::hashes::StateHash;
 use crate::storage::starts::{STARTS_MAX, Start, Starts};
 
-/// Room for most messages after their envelope, in bytes.
+/// Buffer size in bytes that is enough for most messages, not counting their envelope.
 const USUAL_LEN: usize = 80;
 
 /// A message between nodes.
@@ -62,30 +62,33 @@ pub enum Message {
     Fetch(Fetch),
     /// Reply to a Fetch.
     Bodies(Bodies),
-    /// Requests that have been unordered at a follower for too long.
+    /// A follower reports requests that have had no log entry for too long, because the leader may
+    /// have missed them.
     ForwardIds(ForwardIds),
     /// Request for the current membership. It also introduces the sending process.
     MembersQuery(MembersQuery),
     /// The latest committed membership that the sender knows.
     Members(Membership),
-    /// The sender knows of no promise that the receiving process has forgotten (§7.5).
+    /// The sender accepts the receiving process: it knows of no vote or acknowledgement that this
+    /// process has forgotten (§7.5).
     PeerHelloAck(PeerHelloAck),
     /// The receiver's messages are refused, because its identity, its boot id or its data is not
     /// the expected one (§7.5).
     Refused(Refused),
-    /// A member talks from an unknown address. It proves itself there by returning the number
-    /// (§7.14).
+    /// Challenge to a member that sends from an unknown address. The member proves that it receives
+    /// there by echoing the number (§7.14).
     Locate(u64),
-    /// Reply to a Locate.
+    /// Reply to a Locate, the challenge that verifies a member's new address. It echoes the
+    /// challenge number.
     Located(Located),
-    /// Tests whether a datagram with so many bytes of padding arrives (§7.17).
+    /// Tests whether a datagram with the given number of padding bytes arrives (§7.17).
     Probe(u16),
-    /// Reply to a Probe.
+    /// Reply to a Probe, with the number of padding bytes that arrived.
     Probed(u16),
-    /// A leader hands over because it is deaf to clients. The value is the number of recent
-    /// transfers for that reason, this one included.
+    /// The leader is transferring leadership because it does not receive the clients' multicast.
+    /// The value is the number of recent transfers for that reason, this one included.
     Deaf(u8),
-    /// The receiver needs a snapshot.
+    /// Tells the receiver that it is too far behind to catch up from the log, and needs a snapshot.
     Behind(Behind),
     /// Hash of the sender's replicated state.
     StateHash(StateHash),
@@ -95,9 +98,10 @@ pub enum Message {
     SnapshotChunk(SnapshotChunk),
     /// The sender does not have the requested snapshot, or not yet.
     SnapshotMissing(SnapshotMissing),
-    /// The sender needs the log for a snapshot, or reports on its room.
+    /// The sender needs log entries kept while it installs a snapshot, or reports on its free disk
+    /// space.
     DiskReport(DiskReport),
-    /// The sender has everything up to a committed entry.
+    /// The sender has all state up to a committed entry, for example after installing a snapshot.
     Installed(Installed),
     /// Request for entries that the sender's disk has lost.
     RepairFetch(RepairFetch),
@@ -105,7 +109,8 @@ pub enum Message {
     RepairReply(RepairReply),
     /// The leader asks the aggregator to combine acknowledgements.
     Arm(Arm),
-    /// The aggregator confirms an Arm.
+    /// The aggregator confirms the leader's `Arm` message, which has asked it to combine the
+    /// followers' acknowledgements.
     Armed(Armed),
     /// The aggregator announces the index that a majority has acknowledged.
     AggCommit(AggCommit),
@@ -114,24 +119,26 @@ pub enum Message {
 /// Sign of life from the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Heartbeat {
-    /// Whether it is a copy for a single follower, which multicast may not reach.
+    /// Whether this is a unicast copy of the heartbeat, for a follower that multicast may not
+    /// reach.
     pub is_copy: bool,
-    /// Whether a follower that has acknowledged entries since the last heartbeat need not answer.
-    /// Never set in a copy.
+    /// Whether a follower may skip its reply if it has acknowledged entries since the last
+    /// heartbeat. Never set in a unicast copy.
     pub is_optional: bool,
     /// The leader's last index. A follower that is behind answers with the index up to which its
     /// log matches.
     pub last: LogIndex,
     /// The leader's commit index.
     pub commit: LogIndex,
-    /// Log time when the leader has sent this. The next leader continues from there.
+    /// Log time (the clock that leaders write into entries) at which the leader sent this
+    /// heartbeat. The next leader continues from this time.
     pub time: Instant,
 }
 
 /// The leader's commit index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CommitNotice {
-    /// The index.
+    /// The leader's commit index.
     pub commit: LogIndex,
 }
 
@@ -140,12 +147,12 @@ pub struct CommitNotice {
 pub struct Vote {
     /// Whether it is a pre-vote: the receiver only says whether it would vote for the sender.
     pub pre: bool,
-    /// Whether the leader caused this election. The receiver then votes although it still knows a
-    /// leader.
+    /// Whether the election results from a leader transfer. The receiver then votes although it
+    /// still knows a leader.
     pub transfer: bool,
     /// Index of the candidate's last entry.
     pub last: LogIndex,
-    /// Term of that entry.
+    /// Term of the candidate's last entry.
     pub last_term: Term,
     /// The candidate's commit index.
     pub commit: LogIndex,
@@ -164,39 +171,44 @@ pub struct VoteReply {
     pub commit: LogIndex,
     /// Term of the entry at the commit index.
     pub commit_term: Term,
-    /// Boot id of the candidate that has asked.
+    /// Boot id (random id of the process or its store) of the candidate that requested the vote.
     pub boot_id: u64,
-    /// Process number of that candidate. A durable node keeps its boot id when it restarts.
+    /// Random number of the candidate's process. It is needed because a durable node keeps its boot
+    /// id when it restarts.
     pub process: u32,
 }
 
 /// Request for the current membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MembersQuery {
-    /// The starts in the sender's data. The last one is that of the sending process.
+    /// The latest starts of the sending node's process, as recorded on its disk, oldest first. The
+    /// last one is that of the running process.
     pub starts: Starts,
 }
 
-/// Reply to the PeerHello of a process that the sender accepts.
+/// Tells a process that has introduced itself (with a PeerHello) that the sender accepts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerHelloAck {
-    /// Boot id of the accepted process.
+    /// Boot id of the accepted process: the random id that a node draws when it starts without
+    /// data, and then keeps with its data.
     pub boot_id: u64,
-    /// Random number of the accepted process.
+    /// Random id that the accepted node process drew when it started. It distinguishes that process
+    /// from earlier runs of the same node.
     pub process: u32,
 }
 
-/// Refusal of a process's messages.
+/// A message that tells a process of another node that the sender refuses its messages, and why.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Refused {
     /// Reason of the refusal.
     pub reason: Refusal,
     /// Boot id of the refused process. A process with another boot id ignores the message.
     pub boot_id: u64,
-    /// Random number of the refused process.
+    /// Random id that the refused node process drew when it started. It distinguishes that process
+    /// from earlier runs of the same node.
     pub process: u32,
-    /// Number of the last batch that this member had stored, as far as the sender knows. It matters
-    /// only for [`Refusal::StaleStore`].
+    /// Number of the last journal batch that the refused member had stored, as far as the sender
+    /// knows. It matters only for [`Refusal::StaleStore`].
     pub stored: u64,
 }
 
@@ -210,10 +222,10 @@ pub enum Refusal {
     OtherIncarnation = 2,
     /// The node was removed from the group.
     Removed = 3,
-    /// The node continues from a stale store.
+    /// The node's data directory has returned to an earlier state than the sender remembers.
     StaleStore = 4,
-    /// The sender remembers another process of this durable node. The present process has to
-    /// introduce itself with a Members query.
+    /// The sender remembers a different process of the refused durable node. The refused process
+    /// must first introduce itself, by sending a query for the membership (Members).
     NoPeerHello = 5,
 }
 
@@ -261,7 +273,7 @@ impl Message {
         self.emit_behind(0, envelope)
     }
 
-    /// Encodes the message behind so many bytes of room for the header of its packet.
+    /// Encodes the message, and leaves `room` bytes in front of it for the packet header.
     pub(crate) fn emit_behind(&self, room: usize, envelope: &Envelope) -> Vec<u8> {
         // A vector that is exactly full becomes a packet without a second allocation.
         let len = match self {
@@ -525,12 +537,14 @@ impl Message {
 /// The bytes of a message that is being parsed.
 struct Source<'a> {
     bytes: &'a [u8],
-    /// The same bytes, once a result shares them.
+    /// A reference-counted copy of `bytes`, created when the parsed message first needs to keep a
+    /// part of them.
     shared: OnceCell<Bytes>,
 }
 
 impl Source<'_> {
-    /// Returns a `part` of the bytes that outlasts them.
+    /// Returns `part`, a slice of the message, as reference-counted `Bytes` that outlive the
+    /// borrowed datagram.
     fn slice_ref(&self, part: &[u8]) -> Bytes {
         let start = part.as_ptr().addr() - self.bytes.as_ptr().addr();
         self.shared.get_or_init(|| Bytes::copy_from_slice(self.bytes)).slice(start..start + part.len())

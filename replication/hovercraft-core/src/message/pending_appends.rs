@@ -12,12 +12,12 @@ use crate::message::{Append, AppendEntry, PIECE_LEN, Reject};
 /// Limits of [`PendingAppends`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingAppendLimits {
-    /// Maximum number of Appends. The last ones in the log are dropped, and the leader retransmits
-    /// them.
+    /// Maximum number of buffered Appends. Beyond it, the Appends with the highest indices are
+    /// dropped, and the leader retransmits them.
     pub count_max: usize,
-    /// Maximum number of entries in them.
+    /// Maximum number of entries in all buffered Appends.
     pub entries_max: usize,
-    /// Maximum size of them with their bodies, in bytes.
+    /// Maximum size of all buffered Appends with their bodies, in bytes.
     pub bytes_max: usize,
     /// Time before a missing Append counts as lost. Multicast packets that were only reordered
     /// arrive within this time.
@@ -30,7 +30,8 @@ impl Default for PendingAppendLimits {
     }
 }
 
-/// The Appends that wait, all of one term.
+/// A follower's reorder buffer: the Appends that wait for an earlier Append or for a request body.
+/// All are of one term.
 #[derive(Debug)]
 pub struct PendingAppends {
     limits: PendingAppendLimits,
@@ -38,8 +39,8 @@ pub struct PendingAppends {
     held: BTreeMap<LogIndex, (Instant, Append)>,
     entries: usize,
     bytes: usize,
-    /// Arrival time and `prev` of the Appends that have arrived behind a gap which is not reported
-    /// yet, oldest first.
+    /// Arrival time and `prev` of each Append that follows a gap which is not reported to the
+    /// leader yet, oldest first.
     unreported: VecDeque<(Instant, LogIndex)>,
 }
 
@@ -83,8 +84,8 @@ impl PendingAppends {
         has_room
     }
 
-    /// Drops the Appends that have waited since before `oldest`, and do not bring all their short
-    /// bodies.
+    /// Drops the buffered Appends that arrived before `oldest` and omit a short request body (at
+    /// most `PIECE_LEN` bytes) that one of their entries needs.
     pub fn drop_without_bodies(&mut self, oldest: Instant) {
         let is_left_out = |item: &AppendEntry| {
             item.body.is_none() && item.entry.needs_body() && item.entry.request.body_len as usize <= PIECE_LEN
@@ -106,13 +107,13 @@ impl PendingAppends {
         self.held.range(..prev).next_back().map(|(_, (_, append))| append)
     }
 
-    /// The Append that has the entry behind `index`.
+    /// Returns the buffered Append that contains the entry after `index`.
     pub fn following(&self, index: LogIndex) -> Option<&Append> {
         self.before(index + 1).filter(|append| append.last() > index)
     }
 
-    /// Returns the gaps that have been open for too long, and were not returned before. `end` is
-    /// index and term of the last entry of the log.
+    /// Returns a `Reject` for each gap before a buffered Append that has timed out and was not
+    /// returned before. `end` is the index and term of the log's last entry.
     pub fn take_new_gaps(&mut self, now: Instant, term: Term, end: (LogIndex, Term)) -> Vec<Reject> {
         let due = self.unreported.partition_point(|(at, _)| now.since(*at) >= self.limits.timeout);
         let starts: Vec<LogIndex> = self.unreported.drain(..due).map(|(_, prev)| prev).collect();
@@ -136,7 +137,7 @@ impl PendingAppends {
         (hint < prev).then_some(Reject { index: prev, hint, hint_term })
     }
 
-    /// Time at which [`Self::take_new_gaps`] may return a gap behind `last`, the end of the log.
+    /// Time at which [`Self::take_new_gaps`] may return a gap after `last`, the end of the log.
     pub fn next_new_gap(&self, last: LogIndex) -> Option<Instant> {
         self.unreported.iter().find(|(_, prev)| *prev > last).map(|(at, _)| *at + self.limits.timeout)
     }
@@ -178,18 +179,19 @@ impl PendingAppends {
         self.held.len()
     }
 
-    /// Number of entries in these Appends.
+    /// Number of entries in the buffered Appends.
     pub fn entries(&self) -> usize {
         self.entries
     }
 
-    /// Size of these Appends in bytes.
+    /// Size of the buffered Appends in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Time at which the first gap has been open for too long. An Append that starts at or before
-    /// `last` waits for a body and is not behind a gap.
+    /// Time at which the gap before the first buffered Append times out. `None` if the buffer is
+    /// empty, or if that Append starts at or before `last`: it then waits for a body, and there is
+    /// no gap.
     pub fn next_overdue(&self, last: LogIndex) -> Option<Instant> {
         let (&prev, (at, _)) = self.held.first_key_value()?;
         (prev > last).then(|| *at + self.limits.timeout)

@@ -9,13 +9,15 @@ use crate::id::{LogIndex, Term};
 /// Request for the log from one entry on. Index and term identify an entry in every log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RepairFetch {
-    /// Number that the reply repeats. It differs between processes, and between their polls.
+    /// Number that the reply echoes. It differs between processes, and between the rounds in which
+    /// one process asks the members.
     pub poll: u64,
-    /// Index of the entry.
+    /// Index of the first requested entry.
     pub index: LogIndex,
-    /// Term of the entry.
+    /// Term of the first requested entry.
     pub term: Term,
-    /// Number of bytes of its [record](crate::storage::StoredRecord::head) that the sender has.
+    /// Number of bytes of the entry's [record](crate::storage::StoredRecord::head) that the sender
+    /// already has.
     pub offset: u32,
     /// Whether the sender has lost a snapshot that ended with this entry, which is thus committed.
     pub ends_snapshot: bool,
@@ -24,24 +26,26 @@ pub struct RepairFetch {
 /// Reply to a [`RepairFetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RepairReply {
-    /// The request.
+    /// The request that this reply answers.
     pub fetch: RepairFetch,
-    /// The sender's part of the entry.
+    /// How much the sender has of the requested entry.
     pub holding: Holding,
 }
 
-/// The part of a requested entry that a node has.
+/// How much a node has of an entry that another node has requested for a repair.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Holding {
-    /// The next bytes of the entry's record and of the records behind it; at most [`PIECE_LEN`].
+    /// The node has the requested log entry. These are the next bytes of its journal record and of
+    /// the following records; at most [`PIECE_LEN`].
     Records(Bytes),
-    /// The node has a snapshot that reaches this index, or can take the requested one.
+    /// The answering node offers a snapshot instead of log records. It has one that covers the
+    /// requested index, or can take the requested snapshot.
     Compacted,
     /// The node had the entry, and cannot read it.
     Unreadable,
     /// The log does not have the entry.
     Absent {
-        /// Term of the last entry in that log.
+        /// Term of the last entry in the replying node's log.
         last_term: Term,
         /// Whether the node knows a leader, which may still send it the entry.
         has_leader: bool,

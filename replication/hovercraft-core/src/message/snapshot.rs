@@ -43,7 +43,8 @@ pub struct SnapshotMissing {
     /// Number of bytes that the sender has written of the snapshot that it is taking, as far as it
     /// knows. The receiver waits for as long as this number rises.
     pub written: u64,
-    /// Whether the sender is taking such a snapshot. The receiver should then ask again shortly.
+    /// Whether the sender is currently taking a suitable snapshot. The receiver should then ask
+    /// again shortly.
     pub soon: bool,
 }
 
@@ -54,16 +55,20 @@ pub struct Behind {
     pub min: LogIndex,
 }
 
-/// What a member needs of the disks of the others, and the state of its own (protocol.md §7.19).
+/// A member's report to other members: which log entries it needs them to keep, and the state of
+/// its own disk (protocol.md §7.19).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DiskReport {
-    /// The sender receives a snapshot or catches up from one, and needs the log behind this index.
+    /// Set while the sender receives a snapshot or catches up from one: it needs the log entries
+    /// after this index.
     pub needs_after: Option<LogIndex>,
-    /// Index of the sender's newest checkpoint; 0 unless its tables are intact, as far as it knows.
+    /// Log index of the sender's newest checkpoint, the incrementally saved state of the service on
+    /// its disk. It is 0 unless the sender's stored tables are intact, as far as it knows.
     pub checkpoint: LogIndex,
-    /// Whether the sender has no room for a snapshot, and asks for the reports of the others.
+    /// Whether the sender has no disk space for a snapshot, and asks the other members for their
+    /// disk reports.
     pub asks: bool,
-    /// Whether the sender takes no new entries for lack of room.
+    /// Whether the sender accepts no new entries for lack of disk space.
     pub is_full: bool,
     /// Whether the sender is running out of disk space for the data that it keeps for other
     /// members. It will soon drop that data, unless the leader slows clients down.
@@ -83,15 +88,15 @@ impl DiskReport {
     }
 }
 
-/// The sender has everything up to a committed entry, from a snapshot or otherwise.
+/// Reports that the sender has all state up to a committed entry, from a snapshot or otherwise.
 ///
-/// This does not mean that its log matches the leader's. The leader itself checks whether it has
-/// this entry.
+/// This does not mean that the sender's log matches the leader's. The leader itself checks whether
+/// it has this entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Installed {
-    /// Index of the entry.
+    /// Index of the committed log entry up to which the sender has the state.
     pub index: LogIndex,
-    /// Term of the entry.
+    /// Term of the committed entry up to which the sender has all state.
     pub term: Term,
 }
 

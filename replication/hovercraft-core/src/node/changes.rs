@@ -36,8 +36,8 @@ use crate::log::settings::{SettingError, Settings, Skip};
 use crate::membership::{ChangeError, MemberRole, Membership, UNCLAIMED};
 use crate::message::AppendEntry;
 
-/// Number of terms that a node skips when it continues alone. The members that it lost may have
-/// elected leaders in the meantime.
+/// Number of terms that a node skips when an operator lets it continue alone. The lost members may
+/// have elected leaders in the meantime.
 const RECOVERY_TERMS: u64 = 1 << 20;
 
 /// Role of a learner that becomes a voter as soon as it has caught up.
@@ -55,16 +55,17 @@ pub enum CommandError {
         /// The leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// The leader was elected only just now, or is transferring leadership.
+    /// The leader has only just been elected, or is transferring leadership.
     #[error("this node has only just been elected, or is transferring leadership; try again")]
     NotNow,
-    /// The log of this node is incomplete.
+    /// The log of this node is incomplete, because its disk is damaged at the given index.
     #[error(
         "the disk of this node is damaged at entry {0}, and no other member has replaced that yet; use another node, \
          or restore a backup"
     )]
     Damaged(LogIndex),
-    /// The node has not found the end of its intact log yet.
+    /// The node is still reading its damaged on-disk log, and does not know yet where the intact
+    /// part ends.
     #[error("this node is still reading its damaged journal, so nothing was changed; try again")]
     Reading,
     /// The membership does not permit the change.
@@ -76,18 +77,19 @@ pub enum CommandError {
     /// The entry cannot be skipped.
     #[error("entry {index} cannot be skipped: {reason}")]
     CannotSkip {
-        /// Index of the entry.
+        /// Index of the log entry that cannot be skipped.
         index: LogIndex,
         /// The reason, as a sentence for the operator.
         reason: String,
     },
-    /// The version cannot change, even without the nodes that the operator has named.
+    /// The upgrade of the service's version cannot proceed, even when the nodes that the operator
+    /// has named are left out.
     #[error(
         "{0}. The version changes only without nodes that are down and named, and only if all other members run the \
          same newer program and are a majority"
     )]
     CannotRelease(String),
-    /// The group still has a majority.
+    /// Recovery is refused, because the group still has a majority.
     #[error(
         "node {leader} leads, so this group has a majority and there is nothing to recover. Requests that the other \
          nodes acknowledge would be lost. Remove the lost nodes with `hovercraft cluster remove`"
@@ -96,7 +98,7 @@ pub enum CommandError {
         /// The leader that this node follows.
         leader: NodeId,
     },
-    /// The node has no log.
+    /// The node runs in mode `unreplicated`, so it has no group and no log.
     #[error("an unreplicated node has no group")]
     Unreplicated,
 }
@@ -104,7 +106,8 @@ pub enum CommandError {
 /// The action that a node takes for a command, or of its own accord.
 #[derive(Debug)]
 pub(super) enum Change {
-    /// No action, because the demanded state has been reached or is on its way.
+    /// No action, because the requested state has been reached, or the change is already in
+    /// progress.
     None,
     /// No action, because the group has added the joining node as this member.
     Admitted(MemberId),
@@ -115,17 +118,20 @@ pub(super) enum Change {
     /// The leader transfers leadership, if there is a successor, and refuses the command for now. A
     /// leader does not remove itself.
     StepDown(Option<MemberId>),
-    /// The node appends this membership without any other member, and continues alone.
+    /// The node appends this record, a membership with only itself, and continues alone.
     Recover(LogRecord),
-    /// The node follows the clocks although they have jumped.
+    /// The node accepts a jump of the time of day that it would otherwise refuse.
     AcceptTime,
-    /// The node lets the state of its leader end a dispute between the replicas.
+    /// The node accepts the leader's state as correct, which resolves a divergence between the
+    /// replicas.
     AcceptState,
-    /// The node takes a snapshot, unless the last one has everything, or reaches this index.
+    /// The node takes a snapshot, unless its last snapshot already covers the current state or
+    /// reaches this log index.
     Snapshot(LogIndex),
 }
 
-/// The parts of a node on which changes depend, at one time.
+/// A read-only view of the parts of a node that are needed to decide on changes of membership,
+/// settings or leader.
 pub(super) struct Changes<'a> {
     pub(super) now: Instant,
     pub(super) config: &'a NodeConfig,
@@ -139,10 +145,10 @@ pub(super) struct Changes<'a> {
 /// Commands of operators. A command may be retransmitted, so one that demands the present state is
 /// accepted too.
 impl Changes<'_> {
-    /// Decides on a command.
+    /// Decides which action an operator's command requires.
     ///
     /// # Errors
-    /// The refusal for the operator.
+    /// The refusal to send to the operator.
     pub(super) fn command(&self, command: &AdminCommand) -> Result<Change, AdminReply> {
         let (raft, refused) = (self.raft(), |reason, why| Err(AdminReply::refused(reason, why)));
         let decided = match *command {
@@ -236,7 +242,7 @@ impl Changes<'_> {
         self.replica.raft()
     }
 
-    /// Returns the leader, if this node is one.
+    /// Returns this node's leader state, or an error if the node is not the leader.
     fn must_lead(&self) -> Result<&Leader, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Err(CommandError::Unreplicated);
@@ -245,7 +251,7 @@ impl Changes<'_> {
     }
 }
 
-/// The membership and the leader.
+/// Decisions on membership changes and leader transfers.
 impl Changes<'_> {
     /// Takes the next step in adding a node as a learner (protocol.md §7.5). If an earlier
     /// incarnation is still a member, that is removed first.
@@ -277,7 +283,8 @@ impl Changes<'_> {
         }
     }
 
-    /// Checks that the process of `applicant` may take the place of the member `id`.
+    /// Checks that `applicant`, a process that asks to join the cluster, may take the place of the
+    /// existing member `id`.
     fn may_replace(&self, id: MemberId, applicant: &Applicant) -> Result<(), CommandError> {
         let located = self.peers.located(self.raft().membership());
         let at = located.get(id).ok_or(ChangeError::Unknown(id.node()))?.addresses.peers;
@@ -301,7 +308,8 @@ impl Changes<'_> {
         if node == self.config.me.node() { Ok(Change::StepDown(self.successor())) } else { self.membership(&next) }
     }
 
-    /// Lets this node continue alone, unless it follows a leader.
+    /// Returns the change with which this node continues as the only member, after the majority was
+    /// lost. Fails if the node knows a leader.
     pub(super) fn recover(&self) -> Result<Change, CommandError> {
         if self.config.mode == Mode::Unreplicated {
             return Err(CommandError::Unreplicated);
@@ -336,12 +344,14 @@ impl Changes<'_> {
         }
     }
 
-    /// The follower with the longest log that may lead, if this node leads.
+    /// Returns the best target for a leader transfer: the follower with the longest log among those
+    /// that keep up and may lead. `None` if there is none, or if this node is not the leader.
     pub(super) fn successor(&self) -> Option<MemberId> {
         self.leader?.replicator().successor(self.now, self.raft())
     }
 
-    /// Whether no change of the membership has a next step.
+    /// Whether no membership change needs a further step: the membership is not joint, and no
+    /// learner waits for promotion.
     pub(super) fn is_idle(&self) -> bool {
         let membership = self.raft().membership();
         !membership.is_joint() && !membership.members.values().any(|member| member.role == WANTS_VOTE)
@@ -367,7 +377,8 @@ impl Changes<'_> {
         self.membership(&membership.promoting(*ready).ok()?).ok()
     }
 
-    /// Makes the entry for a membership, if the leader has lately heard a quorum of its voters.
+    /// Returns the proposal of the membership `next`, if the leader has recently heard from a
+    /// quorum of that membership's voters.
     pub(super) fn membership(&self, next: &Membership) -> Result<Change, CommandError> {
         let within = self.config.timing.election_min();
         let (now, leader) = (self.now, self.must_lead()?);
@@ -402,10 +413,10 @@ impl Changes<'_> {
     }
 }
 
-/// The settings.
+/// Decisions on changes of the cluster's settings.
 impl Changes<'_> {
     /// Returns the first settings of a new cluster, which its leader proposes before anything else.
-    /// A cluster that continues from the state of another one keeps the version of that state.
+    /// A cluster that starts from another cluster's state keeps the service version of that state.
     #[inline]
     pub(super) fn founding_settings(&self, time: &Timekeeper) -> Option<Change> {
         let is_founded = self.peers.has_own_settings(self.raft());
@@ -424,8 +435,9 @@ impl Changes<'_> {
         Some(Change::Propose(self.settings_entry(&next, leader)))
     }
 
-    /// Changes to the version and the format of this program, and ends a hold. The caller has
-    /// checked that the members can follow.
+    /// Returns the settings change that upgrades the cluster to this program's service version and
+    /// format, and ends an operator's hold on upgrades. The caller has checked that the members can
+    /// run them.
     pub(super) fn upgrade(&self) -> Result<Change, CommandError> {
         let (current, versions) = (self.raft().settings(), &self.config.service);
         // This node is about to stop at the settings in force, if it does not fit them.
@@ -440,13 +452,15 @@ impl Changes<'_> {
         self.settings(&Settings { service, version_since, is_upgrade_held: false, ..current.clone() })
     }
 
-    /// Keeps the version of the service until an operator releases it.
+    /// Returns the settings change that blocks upgrades of the service's version until an operator
+    /// releases them.
     pub(super) fn hold_upgrade(&self) -> Result<Change, CommandError> {
         self.must_lead()?;
         self.settings(&Settings { is_upgrade_held: true, ..self.raft().settings().clone() })
     }
 
-    /// Ends a hold. If `without` names nodes, changes the version at once although they are silent.
+    /// Ends an operator's hold on upgrades. If `without` names nodes, changes the service's version
+    /// at once, although those nodes do not respond.
     pub(super) fn release_upgrade(&self, without: &[NodeId]) -> Result<Change, CommandError> {
         let (leader, membership) = (self.must_lead()?, self.raft().membership());
         let is_known = |node: NodeId| membership.of_node(node).is_some() || membership.awaited.contains(&node);
@@ -481,7 +495,8 @@ impl Changes<'_> {
     /// Revokes the client key with this number, or with `undo` accepts it again (protocol.md §3.5).
     ///
     /// A node refuses the requests of a revoked key as soon as the entry is in its log, and a
-    /// leader orders none behind it. Every replica ends their sessions when it executes the entry.
+    /// leader orders none after that entry. Every replica ends the key's sessions when it executes
+    /// the entry.
     fn revoke(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
         self.must_lead()?;
         self.settings(&self.raft().settings().revoking(key, undo)?)
@@ -552,15 +567,16 @@ impl Changes<'_> {
         }
     }
 
-    /// Whether this node can execute its log again without the entry at `index`. A durable node can
-    /// do so at least after a restart.
+    /// Whether this node can return to a state before the entry at `index`, and execute its log
+    /// again while skipping that entry. A durable node can do so at least after a restart.
     fn can_restore_before(&self, index: LogIndex) -> bool {
         let (first, at) = (self.raft().log().first(), self.execution.halted().unwrap_or(index));
         let mut trusted = self.execution.trusted(self.snapshots.kept());
         self.config.durable || first == 1 || trusted.any(|info| info.index < at && info.index + 1 >= first)
     }
 
-    /// Makes the entry for the settings `next`, unless the log has them already.
+    /// Returns the proposal of a log entry that changes the cluster's settings to `next`, or no
+    /// change if the log already has these settings.
     pub(super) fn settings(&self, next: &Settings) -> Result<Change, CommandError> {
         if next == self.raft().settings() {
             return Ok(Change::None);
@@ -597,7 +613,7 @@ impl Changes<'_> {
     }
 }
 
-/// The code by which a refusal tells programs the kind of an error.
+/// Maps an error to the machine-readable reason code of a refusal.
 fn reason(error: &CommandError) -> RefusalReason {
     match error {
         CommandError::NotLeader { .. } => RefusalReason::NotLeader,

@@ -8,14 +8,15 @@ use r2p2::Instant;
 use crate::service::{AgreedClock, UnixTime};
 
 /// Longest jump of the time of day that needs no confirmation by an operator. A wrong jump of this
-/// length lets the agreed time stand still for as long.
+/// length makes the cluster's agreed time stand still for equally long.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(30);
 
-/// Difference between the agreed time of day and the median of the members' clocks that the leader
-/// corrects.
+/// Maximum tolerated difference between the cluster's agreed time of day and the median of the
+/// members' clocks. The leader corrects a larger difference.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
 
-/// The clock of this node's machine, without the jumps that the node refuses.
+/// The wall clock of this node's machine, corrected for the sudden jumps that the node has detected
+/// and does not trust.
 #[derive(Debug, Default)]
 pub(super) struct OwnClock {
     /// The trusted time of day at [`Instant::ZERO`] of the node's monotonic clock.
@@ -28,15 +29,17 @@ pub(super) struct OwnClock {
 struct Sample {
     now: Instant,
     uptime: Duration,
-    /// The time of day that the machine has shown.
+    /// The time of day that the machine's clock showed.
     shown: UnixTime,
-    /// The time of day that the node believes.
+    /// The time of day that the node uses. It differs from `shown` while the node refuses a jump of
+    /// the clock.
     trusted: UnixTime,
 }
 
 impl OwnClock {
-    /// Takes the time of day that the machine shows. After a long jump against `uptime`, the time
-    /// from before runs on instead. A jump to the `agreed` time repairs a clock, and is accepted.
+    /// Records `shown`, the time of day on the machine's clock. If it has jumped far relative to
+    /// `uptime`, the node ignores the jump and extrapolates the earlier time. A jump to the
+    /// cluster's `agreed` time repairs the clock, and is accepted.
     pub(super) fn read(&mut self, now: Instant, uptime: Duration, shown: UnixTime, agreed: Option<UnixTime>) {
         let expected = self.last.map_or(shown, |last| last.trusted + uptime.saturating_sub(last.uptime));
         let is_repair = agreed.is_some_and(|agreed| !is_far(agreed, shown));
@@ -44,7 +47,7 @@ impl OwnClock {
         self.keep(Sample { now, uptime, shown, trusted: if is_refused { expected } else { shown } });
     }
 
-    /// Believes the time that the machine has shown last.
+    /// Accepts the last reading of the machine's clock, even if it was refused as a jump.
     pub(super) fn confirm(&mut self) {
         if let Some(last) = self.last {
             self.keep(Sample { trusted: last.shown, ..last });
@@ -56,82 +59,93 @@ impl OwnClock {
         self.last = Some(sample);
     }
 
-    /// Length of the refused jump in seconds; negative for a jump back.
+    /// Size in seconds of the clock jump that the node currently refuses; negative for a jump back.
+    /// `None` if it refuses none.
     pub(super) fn refused_s(&self) -> Option<i64> {
         self.last.filter(|last| last.shown != last.trusted).map(|last| seconds_ahead(last.shown, last.trusted))
     }
 
-    /// The trusted time of day.
+    /// Returns the time of day by this node's clock, leaving out any jumps of the system clock that
+    /// the node has not accepted.
     pub(super) fn time(&self, now: Instant) -> UnixTime {
         self.zero + now.since(Instant::ZERO)
     }
 
-    /// The clock as an acknowledgement states it: nanoseconds, whose lowest bit says whether the
-    /// node refuses a jump.
+    /// Encodes this node's time of day in nanoseconds, for an acknowledgement to the leader. The
+    /// lowest bit says whether the system clock has jumped and the node refuses to follow that
+    /// jump.
     pub(super) fn stated(&self, now: Instant) -> u64 {
         self.time(now).as_nanos() & !1 | u64::from(self.refused_s().is_some())
     }
 }
 
-/// The clock of a member, as the leader knows it.
+/// The wall-clock time of a member, as the leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Reading {
-    /// Time of day at log time 0.
+    /// The member's time of day, converted to log time 0 (the origin of the timestamps in log
+    /// entries).
     zero: UnixTime,
-    /// Whether the member refuses a jump of its machine's clock.
+    /// Whether the member's system clock has jumped, and the member ignores that jump.
     refuses: bool,
 }
 
 impl Reading {
-    /// Decodes the result of [`OwnClock::stated`], which arrives at the log time `time`.
+    /// Decodes a member's reading of its wall clock, as [`OwnClock::stated`] has encoded it. `time`
+    /// is its arrival in log time (the clock that leaders write into entries).
     pub(super) fn new(stated: u64, time: Instant) -> Self {
         // A tick entry has 63 bits for a time.
         let date = UnixTime::from_nanos((stated & !1).min(i64::MAX as u64));
         Self { zero: at_zero(date, time), refuses: stated & 1 == 1 }
     }
 
-    /// The reading of a member that has become silent. It may have stopped, so it objects to
-    /// nothing any more.
+    /// Returns this reading for a member that has become silent. The member may have stopped, so
+    /// its refusal of a clock jump no longer counts.
     pub(super) fn of_silent_member(self) -> Self {
         Self { refuses: false, ..self }
     }
 
-    /// Whether this clock would not correct the `agreed` time.
+    /// Whether this clock is within `CLOCK_ERROR_MAX` of the cluster's `agreed` time of day, so
+    /// that it calls for no correction.
     pub(super) fn confirms(self, agreed: AgreedClock) -> bool {
         agreed.is_set() && distance(agreed.zero, self.zero) <= CLOCK_ERROR_MAX
     }
 }
 
-/// The leader's decision about the agreed time of day. Times are those at log time 0.
+/// The leader's decision about the cluster's agreed time of day. Each `UnixTime` is the time of day
+/// at log time 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
-    /// The agreed time is right.
+    /// The agreed time of day matches the members' clocks, and stays unchanged.
     Keep,
-    /// The agreed time follows the clocks. If they are behind, it stands still.
+    /// The agreed time of day is corrected to the members' clocks. If the clocks are behind, it
+    /// stands still until they catch up.
     Correct(UnixTime),
-    /// The agreed time goes back to the clocks, as an operator has demanded.
+    /// The agreed time of day is set back to the members' clocks, as an operator has demanded.
     GoBack(UnixTime),
-    /// The agreed time runs on, although the clocks are so many seconds ahead of it.
+    /// The agreed time of day is not corrected, although the members' clocks are this many seconds
+    /// ahead of it (negative: behind).
     Refuse(i64),
 }
 
-/// The clocks of a quorum of voters at one log time.
+/// The clock readings of a quorum of voters, compared at one instant of log time.
 #[derive(Debug)]
 pub(super) struct Readings {
-    /// The readings in ascending order; never empty.
+    /// The voters' readings of their wall clocks, in ascending order; never empty.
     all: Vec<Reading>,
     time: Instant,
 }
 
 impl Readings {
-    /// Collects the readings at the log time `time`; `None` if there are none.
+    /// Collects and sorts the voters' wall-clock readings, to compare them at `time` in log time
+    /// (the clock that leaders write into entries). `None` if there are none.
     pub(super) fn new(readings: impl Iterator<Item = Reading>, time: Instant) -> Option<Self> {
         let mut all: Vec<Reading> = readings.collect();
         all.sort_unstable_by_key(|reading| reading.zero);
         (!all.is_empty()).then_some(Self { all, time })
     }
 
-    /// The two clocks in the middle, the earlier one first. They are the same for an odd number.
+    /// The two median readings of the members' wall clocks, the earlier one first. They are the
+    /// same if the number of readings is odd.
     fn middle(&self) -> [Reading; 2] {
         [self.all[(self.all.len() - 1) / 2], self.all[self.all.len() / 2]]
     }
@@ -145,13 +159,15 @@ impl Readings {
         self.date(self.middle()[0])
     }
 
-    /// Whether half of the clocks are far from the other half.
+    /// Whether the members' wall clocks split into two equally large groups whose times are more
+    /// than `CLOCK_JUMP_MAX` apart.
     pub(super) fn is_tied(&self) -> bool {
         let [early, late] = self.middle();
         is_far(early.zero, late.zero)
     }
 
-    /// Compares the clocks with the `agreed` time. With `is_confirmed` no jump is refused.
+    /// Compares the members' clocks with the `agreed` time of day, and decides whether to correct
+    /// it. If an operator has confirmed the clocks (`is_confirmed`), no jump is refused.
     pub(super) fn judge(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
         let (present, [early, late]) = (agreed.at(self.time), self.middle());
         if !agreed.is_set() {

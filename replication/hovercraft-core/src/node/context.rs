@@ -7,8 +7,8 @@ use crate::consensus::Consensus;
 use crate::id::NodeId;
 use crate::message::Message;
 
-/// The time of the input, the state of Raft, and the outbox. A part that has only this cannot let
-/// Raft take a step.
+/// What a component of the node needs to handle one input: the time, the Raft state and the outbox.
+/// The Raft state is read-only, so the component cannot make Raft take a step.
 pub(crate) struct Context<'a> {
     pub(crate) now: Instant,
     pub(crate) raft: &'a Consensus,
@@ -31,7 +31,8 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Borrows a [`Context`] from the parts of a node. A method would borrow all other parts too.
+/// Borrows a [`Context`] from the fields of a node. It is a macro because a method would borrow all
+/// other fields too.
 macro_rules! context {
     ($parts:expr) => {
         context!($parts, $parts.now)

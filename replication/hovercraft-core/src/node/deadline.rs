@@ -2,7 +2,7 @@
 
 use r2p2::Instant;
 
-/// A time, and what is due then.
+/// The expiry time of a node's earliest timer, and a label that says what is due then.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline(pub(crate) Instant, pub(crate) &'static str);
 
@@ -10,7 +10,7 @@ impl Deadline {
     /// The deadline without any timer.
     pub(crate) const NEVER: Self = Self(Instant::FAR_FUTURE, "nothing");
 
-    /// Adds a timer.
+    /// Returns the earlier of this deadline and `timer`, whose label is `why`.
     #[must_use]
     pub(crate) fn or(self, timer: Option<Instant>, why: &'static str) -> Self {
         timer.filter(|at| *at < self.0).map_or(self, |at| Self(at, why))

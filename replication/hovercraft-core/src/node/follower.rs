@@ -34,11 +34,12 @@ use crate::message::{
 use crate::requests::fetcher::{Missing, slowness};
 use crate::requests::repliers::QUEUE_MIN;
 
-/// Maximum number of gaps that a follower reports again after a heartbeat.
+/// Maximum number of gaps (ranges of missing entries) that a follower reports again after a
+/// heartbeat.
 const GAPS_MAX: usize = 16;
 
-/// Number of heartbeats without a new entry in the log after which a follower reports only its
-/// first gap. The leader probably does not hear it, and each gap costs a datagram.
+/// Number of heartbeats without a new log entry after which a follower reports only its first gap.
+/// The leader probably does not receive the reports, and each gap costs a datagram.
 const STALLED_HEARTBEATS: u32 = 16;
 
 /// Interval at which a follower looks for pending Appends that are too old.
@@ -48,12 +49,14 @@ const SWEEP_EVERY: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Follower {
     config: Arc<NodeConfig>,
-    /// Fingerprint of the service in this program, which every acknowledgement states.
+    /// Hash that identifies the version of the replicated service in this program. The follower
+    /// reports it to the leader in its acknowledgements.
     fingerprint: u64,
     /// Appends that wait for an earlier one or for a body.
     pending: PendingAppends,
-    /// When this node last may have missed that requests were ordered long ago: its log was far
-    /// behind the leader's, or requests had waited in its sockets.
+    /// The last time when this node was lagging: its log was far behind the leader's, or requests
+    /// had waited in its sockets. Requests from that time may have been ordered long ago without
+    /// its knowledge.
     behind: Option<Instant>,
     term: InTerm,
 }
@@ -61,52 +64,64 @@ pub(super) struct Follower {
 /// The part of a follower's state that ends with each term or role.
 #[derive(PartialEq, Debug, Default)]
 struct InTerm {
-    /// When the last entry came that the leader has marked as overloaded.
+    /// Arrival time of the last entry with a congestion mark, which shows that the leader is
+    /// overloaded.
     marked_at: Option<Instant>,
-    /// Whether the next batch sends an acknowledgement.
+    /// Whether the follower sends an acknowledgement after the current batch of inputs.
     ack_due: bool,
     /// Whether the next acknowledgement also answers a heartbeat.
     heartbeat_ack_due: bool,
-    /// Whether an unanswered heartbeat has come to the group, and not only as a copy.
+    /// Whether the leader's heartbeat that this follower has yet to answer arrived by multicast,
+    /// and not only as a unicast copy.
     heard_group: bool,
-    /// The index that this node could acknowledge when the last heartbeat came.
+    /// The highest log index that this follower could acknowledge when the leader's last heartbeat
+    /// arrived.
     matched_at_heartbeat: LogIndex,
-    /// Last index of an Append for catching up that has arrived since the last acknowledgement.
+    /// Last index of a catch-up Append that has arrived since the last acknowledgement; 0 if none
+    /// has.
     arrived: LogIndex,
-    /// Whether the next batch reports the gaps that have become overdue.
+    /// Whether the follower reports the newly timed-out gaps in its log after the current batch of
+    /// inputs.
     new_gaps_due: bool,
-    /// Whether the next batch reports the first [`GAPS_MAX`] gaps, new or not.
+    /// Whether the follower reports the first [`GAPS_MAX`] gaps in its log after the current batch
+    /// of inputs, even those that it has reported before.
     all_gaps_due: bool,
     /// Last index of the log at the latest report of all gaps, and the number of such reports in a
     /// row with this index.
     stalled: (LogIndex, u32),
     /// Index up to which the pending Appends were searched for missing bodies.
     searched: LogIndex,
-    /// Last index of each searched Append, and the number of bytes of the bodies that it refers to.
+    /// For each pending Append that was searched for missing bodies: its last index, and the total
+    /// bytes of the bodies that it refers to.
     searched_lens: VecDeque<(LogIndex, usize)>,
-    /// Sum of these numbers.
+    /// Total bytes of the request bodies that buffered Appends refer to, counting only Appends
+    /// already checked for missing bodies. It is the sum of the byte counts in `searched_lens`.
     searched_len: usize,
     /// When to look for pending Appends that are too old.
     sweep_at: Instant,
-    /// Highest commit index that a notice of this term has announced.
+    /// Highest commit index announced in this term by a commit notice, a heartbeat or the
+    /// aggregator.
     notice: LogIndex,
-    /// The last AggCommit of this term that this node could not verify. It is kept for another
-    /// attempt, because it may have overtaken its Append.
+    /// The last AggCommit (the aggregator's commit announcement) of this term that this node could
+    /// not verify. It is kept for another attempt, because it may have overtaken its Append.
     unproved: Option<AggCommit>,
     /// Highest index that the leader of this term has reported persisted.
     leader_persisted: LogIndex,
-    /// Number of sent replies that the leader does not know of yet.
+    /// Number of replies sent to clients that this follower has not reported to the leader yet.
     unreported: usize,
-    /// When the oldest reply was sent that the leader does not know of yet.
+    /// When this follower sent the oldest client reply that it has not reported to the leader yet.
     unreported_since: Option<Instant>,
-    /// Time of the last ForwardIds.
+    /// When this follower last sent a ForwardIds message (a report of requests that are still
+    /// unordered).
     ids_forwarded_at: Option<Instant>,
-    /// When this node last took entries.
+    /// When this node last appended entries to its log.
     appended_at: Option<Instant>,
-    /// Arm id under which acknowledgements go to the aggregator; 0 if they go to the leader.
+    /// Id under which the leader has set up (armed) the aggregator, to which acknowledgements then
+    /// go; 0 if they go to the leader.
     arm: u64,
-    /// Contents of the last acknowledgement to the aggregator: arm id, matched index, applied
-    /// index.
+    /// Contents of the last acknowledgement sent to the aggregator, which merges acknowledgements
+    /// for the leader. The fields are the id of the leader's setup of the aggregator (arm id), the
+    /// matched index and the applied index.
     folded: (u64, LogIndex, LogIndex),
 }
 
@@ -114,15 +129,18 @@ struct InTerm {
 /// entries.
 #[derive(Debug)]
 pub(super) struct PreparedAppend {
-    /// Bodies that came with the Append, and that this node did not have.
+    /// Digests of the request bodies that came inside the Append message, and that this node did
+    /// not have before.
     inline: Vec<Digest>,
     /// The leader's persisted index.
     persisted: LogIndex,
-    /// The arm id from now on, if the Append shows it.
+    /// The follower's new arm id, which selects the aggregator (or with 0 the leader) as the
+    /// receiver of acknowledgements. `None` if the Append is a late copy that does not determine
+    /// it.
     arm: Option<u64>,
 }
 
-/// Appends.
+/// Handling of the leader's Append messages, which carry log entries.
 impl Follower {
     /// Creates the state of a node that has received no Append yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
@@ -135,12 +153,14 @@ impl Follower {
         }
     }
 
-    /// Begins a new term or role, in which nothing is owed to the last leader.
+    /// Clears the per-term state for a new term or role, including pending acknowledgements to the
+    /// former leader.
     pub(super) fn reset(&mut self) {
         self.term = InTerm::default();
     }
 
-    /// Whether this node has learnt nothing from a leader, and owes none anything.
+    /// Whether the per-term state is empty: nothing was learnt from a leader, and no
+    /// acknowledgement is pending.
     pub(super) fn is_reset(&self) -> bool {
         self.term == InTerm::default()
     }
@@ -157,8 +177,9 @@ impl Follower {
         self.term.searched_lens.clear();
     }
 
-    /// Counts an Append of the leader of `term`, and returns whether a leader can have sent it. No
-    /// log has entries of a later term than its leader's, and the `raft` crate does not check that.
+    /// Returns whether an Append from the leader of `term` is plausible, and updates the counters
+    /// of received and ignored messages. A leader never has entries of a later term than its own,
+    /// and the `raft` crate does not check that.
     pub(super) fn admits(term: Term, append: &Append, out: &mut Outbox) -> bool {
         let is_possible = append.entries_term <= term || mutated!(LaterEntriesAccepted);
         out.counters_mut().appends_received += 1;
@@ -166,29 +187,33 @@ impl Follower {
         is_possible
     }
 
-    /// Whether an Append waits for an earlier one or for a body.
+    /// Whether this follower holds back a received Append, because an earlier Append or the body of
+    /// one of its requests is still missing.
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Removes and returns a pending Append that may fit the log now.
+    /// Removes and returns a buffered Append that no longer has a gap between it and the log.
     pub(super) fn take_ready(&mut self, raft: &Consensus) -> Option<Append> {
         self.pending.take_ready(raft.term(), raft.log().last())
     }
 
-    /// Notes that an Append of the leader has arrived. The next acknowledgement names it if it
-    /// serves to catch up.
+    /// Records the arrival of an Append from the leader. If the leader has sent it to let this
+    /// follower catch up, and the log is not full, the next acknowledgement reports the Append's
+    /// last index.
     pub(super) fn note_arrival(&mut self, append: &Append, is_full: impl FnOnce(&Self) -> bool) {
         if append.is_reported(self.config.mode.is_spread()) && !is_full(self) {
             (self.term.arrived, self.term.ack_due) = (self.term.arrived.max(append.last()), true);
         }
     }
 
-    /// Handles the gaps in front of pending Appends that have lasted too long.
+    /// Handles Appends that arrived out of order and have waited too long for the missing entries
+    /// before them.
     ///
-    /// Once the log is known to match the leader's, the next batch reports the gaps. Before that,
-    /// the leader may be probing. The method then returns the first Append without its entries, so
-    /// that Raft rejects it, and drops the others.
+    /// If the log is known to match the leader's, the gaps are reported to the leader after the
+    /// current batch of input. Otherwise the leader may still be probing for the matching index.
+    /// The method then returns the first waiting Append without its entries, so that Raft rejects
+    /// it, and drops the others.
     pub(super) fn take_overdue(&mut self, now: Instant, raft: &Consensus) -> Option<Append> {
         if raft.verified() > 0 {
             self.term.new_gaps_due = true;
@@ -199,7 +224,8 @@ impl Follower {
         Some(Append { entries: AppendEntries::default(), ..append })
     }
 
-    /// Time at which a gap in front of a pending Append has lasted too long.
+    /// Time at which a gap before a buffered Append times out, so that the missing Append counts as
+    /// lost.
     pub(super) fn next_overdue(&self, raft: &Consensus) -> Option<Instant> {
         if self.pending.is_empty() {
             return None;
@@ -208,11 +234,13 @@ impl Follower {
         if raft.verified() > 0 { self.pending.next_new_gap(last) } else { self.pending.next_overdue(last) }
     }
 
-    /// Notes the missing bodies of the pending Appends that follow the log without a gap. Fetching
-    /// them for one Append after the other would take a round trip for each.
+    /// Finds the missing bodies of all buffered Appends that follow the log without a gap, so that
+    /// they are fetched together. Fetching them for one Append after the other would take a round
+    /// trip for each.
     ///
-    /// Fetched bodies bypass the limits of the unordered set. So the search ends when the Appends
-    /// refer to a quarter of its bytes, and goes on when the log has taken some of them.
+    /// Fetched bodies bypass the limits of the unordered set (the bodies outside the log). So the
+    /// search pauses when the Appends refer to a quarter of its bytes, and resumes when the log has
+    /// taken some of them.
     fn search_pending(&mut self, bodies: &mut Bodies, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let mut searched = self.term.searched.max(raft.log().last());
@@ -250,9 +278,11 @@ impl Follower {
         self.term.appended_at.is_some_and(|at| now.since(at) < self.config.timing.tick)
     }
 
-    /// Returns the longest prefix of an Append whose bodies are here, for Raft. The rest becomes a
-    /// pending Append, and its missing bodies are noted. `None` if the log can take nothing. A log or
-    /// a disk that `is_full` takes only entries that change the group.
+    /// Returns the longest prefix of `append` whose bodies this node has, for Raft to append.
+    /// Buffers the rest, and records its missing bodies. `None` if the log can take nothing.
+    ///
+    /// If the log or the disk `is_full`, only settings, memberships and the first entry of a term
+    /// are accepted.
     pub(super) fn prepare(
         &mut self,
         mut append: Append,
@@ -369,8 +399,8 @@ impl Follower {
     }
 
     /// Whether the log is full and cannot be compacted, because a slow service has not executed the
-    /// committed entries. The leader retransmits refused Appends, and does not choose such a node
-    /// as a replier (§5.3, §7.4).
+    /// committed entries. The leader retransmits refused Appends, and assigns no replies to such a
+    /// node (§5.3, §7.4).
     ///
     /// Entries that are not known to be committed do not count. The leader's window limits them,
     /// and the node needs further Appends to learn that they are committed.
@@ -384,10 +414,11 @@ impl Follower {
         behind >= entries_max || behind > 0 && log.bytes() >= bytes_max && log.first() > execution.applied()
     }
 
-    /// Keeps an Append until an earlier one or a body arrives. If too many wait, it is dropped.
+    /// Buffers an Append until an earlier one or a body arrives. If too many wait, an Append is
+    /// dropped.
     ///
-    /// The leader sends old entries again with their bodies. So old Appends without bodies leave,
-    /// or this node would fetch each of these bodies too.
+    /// Also drops old buffered Appends that lack bodies. The leader retransmits old entries with
+    /// their bodies, so this node need not fetch those bodies too.
     fn hold(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
         if now >= self.term.sweep_at {
             self.term.sweep_at = now + SWEEP_EVERY;
@@ -399,7 +430,8 @@ impl Follower {
         }
     }
 
-    /// The pending Appends, with their limits.
+    /// Returns the usage and the limits of the buffer of pending Appends: in Appends, entries and
+    /// bytes.
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits.held;
         [
@@ -421,17 +453,18 @@ impl Follower {
     }
 }
 
-/// The commit index.
+/// Handling of the leader's heartbeats and commit index.
 impl Follower {
-    /// Whether this node answers a heartbeat of its leader. It leaves out an optional one, if it lacks
-    /// nothing and has acknowledged entries since the last one.
+    /// Whether this node must answer a heartbeat of its leader. It skips an optional heartbeat if
+    /// it lacks no entries and has acknowledged entries since the last heartbeat.
     pub(super) fn must_answer(&mut self, heartbeat: &Heartbeat, raft: &Consensus) -> bool {
         let matched = raft.verified().min(raft.persisted());
         let has_acknowledged = std::mem::replace(&mut self.term.matched_at_heartbeat, matched) < matched;
         !(heartbeat.is_optional && has_acknowledged && raft.verified() >= heartbeat.commit && self.pending.is_empty())
     }
 
-    /// Follows a heartbeat of the current leader.
+    /// Handles a heartbeat of the current leader: adopts its commit index, and schedules a new
+    /// report of the gaps in the log.
     pub(super) fn handle_heartbeat(&mut self, now: Instant, heartbeat: &Heartbeat, replica: &mut Replica) {
         self.term.heard_group |= !heartbeat.is_copy;
         self.take_notice(heartbeat.commit, replica);
@@ -441,7 +474,8 @@ impl Follower {
         self.term.all_gaps_due |= raft.verified() > 0;
     }
 
-    /// Handles a commit notice. Only that of the present leader in the present term counts.
+    /// Handles a commit notice (a commit index without entries). It is ignored unless it comes from
+    /// the current leader in the current term.
     pub(super) fn handle_notice(
         &mut self,
         from: MemberId,
@@ -459,18 +493,19 @@ impl Follower {
         }
     }
 
-    /// Commits as much as the highest notice of this term allows now. The rest follows when the log
-    /// has grown.
+    /// Records an announced commit index, and commits up to the highest one of this term, as far as
+    /// the log is verified. The rest is committed when the log has grown.
     fn take_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
         self.term.notice = self.term.notice.max(commit);
         replica.commit_by_notice(self.term.notice);
     }
 
-    /// In a group of three voters, commits the entries that both this node and its leader have
+    /// In a group of three voters, commits the entries that both this follower and its leader have
     /// persisted (§5.6).
     ///
-    /// This node counts its own copy as the leader would count its acknowledgement. So the leader
-    /// must have accepted this process: an earlier one may have voted in a later term.
+    /// The follower counts its own copy as the leader would count its acknowledgement. So the
+    /// leader must have accepted the running process as this member: an earlier process of this
+    /// node may have voted in a later term.
     pub(super) fn commit_early(&self, replica: &mut Replica, peers: &Peers, out: &mut Outbox) {
         let raft = replica.raft();
         if raft.is_leader() {
@@ -487,8 +522,8 @@ impl Follower {
         }
     }
 
-    /// Treats the commit index of an AggCommit as a notice, if it is of the current term and of the
-    /// epoch in this node's log.
+    /// Handles the commit index that the aggregator announces, like a commit notice of the leader.
+    /// Ignores it unless it has the current term and the epoch of this node's membership.
     pub(super) fn handle_agg_commit(
         &mut self,
         term: Term,
@@ -545,11 +580,12 @@ impl Follower {
         (self.term.ack_due, self.term.heartbeat_ack_due) = (true, true);
     }
 
-    /// Notes that `count` more replies were sent to clients.
+    /// Notes that this follower has sent `count` more replies to clients.
     ///
-    /// The leader learns that from the next acknowledgement. If none is due, one is sent at once
-    /// when a quarter of the shortest queue is free, or else a little later, so that reports do
-    /// not double the traffic.
+    /// The leader limits each node's queue of unanswered requests, and learns of the replies from
+    /// the next acknowledgement. If none is due, one is sent at once when the unreported replies
+    /// reach a quarter of the smallest queue limit. Otherwise it is sent a little later, so that
+    /// reports do not double the traffic.
     pub(super) fn note_replies(&mut self, now: Instant, count: usize) {
         let term = &mut self.term;
         term.unreported += count;
@@ -559,18 +595,21 @@ impl Follower {
         self.term.ack_due |= self.would_report(std::iter::empty());
     }
 
-    /// Whether an acknowledgement is due at once when `further` replies have been sent too.
+    /// Whether this follower would have to report its progress to the leader at once if it sent
+    /// further replies to clients. Each item of `further` is a count of such replies.
     pub(super) fn would_report(&self, further: impl Iterator<Item = usize>) -> bool {
         let enough = self.config.limits.replier_queue_max.min(QUEUE_MIN).div_ceil(4);
         self.term.unreported + further.take(enough).sum::<usize>() >= enough
     }
 
-    /// When sent replies must be reported at the latest.
+    /// Deadline for reporting to the leader that this follower has sent replies to clients; `None`
+    /// if none is unreported.
     pub(super) fn report_at(&self) -> Option<Instant> {
         self.term.unreported_since.map(|since| since + self.config.timing.applied_report)
     }
 
-    /// Forgets all acknowledgements that are due.
+    /// Cancels all acknowledgements and reports of log gaps that this follower was due to send to
+    /// the leader.
     pub(super) fn forget_reports(&mut self) {
         let term = &mut self.term;
         (term.ack_due, term.heartbeat_ack_due, term.heard_group) = (false, false, false);
@@ -578,7 +617,8 @@ impl Follower {
         (term.new_gaps_due, term.all_gaps_due) = (false, false);
     }
 
-    /// Returns the gaps to report, if an acknowledgement is due.
+    /// Returns `Some` if an acknowledgement is due, with the gaps in the log that must be reported
+    /// too.
     pub(super) fn take_due(&mut self, peers: &Peers, cx: &Context<'_>) -> Option<Vec<Reject>> {
         let is_report_due = self.report_at().is_some_and(|at| cx.now >= at);
         let gaps = self.take_gaps(cx.now, cx.raft);
@@ -611,8 +651,9 @@ impl Follower {
         }
     }
 
-    /// Returns the gaps whose report is due. They are found only now, because later Appends of the
-    /// same batch may have filled them, and the leader would take those for lost.
+    /// Returns the gaps in the log whose report is due. They are computed only now, because later
+    /// Appends of the same batch may have filled them. The leader would otherwise treat those
+    /// Appends as lost.
     fn take_gaps(&mut self, now: Instant, raft: &Consensus) -> Vec<Reject> {
         let are_new_due = std::mem::take(&mut self.term.new_gaps_due);
         let are_all_due = std::mem::take(&mut self.term.all_gaps_due);
@@ -673,8 +714,9 @@ impl Follower {
         }
     }
 
-    /// Sends an acknowledgement to the aggregator, if the last Append was armed and the leader has
-    /// accepted this process. Returns whether it was sent.
+    /// Sends an acknowledgement to the aggregator, the process that merges acknowledgements for the
+    /// leader. Does so only if the last Append asked for that and the leader has accepted this
+    /// follower's process. Returns whether it was sent.
     fn acknowledge_folded(&mut self, ack: &AppendAck, is_direct: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let arm = self.term.arm;
@@ -710,8 +752,9 @@ impl Follower {
         true
     }
 
-    /// Notes that the requests that arrive now may have been ordered long ago, without the
-    /// knowledge of this node. It sends no ForwardIds messages about them.
+    /// Records that this node is lagging, so the requests that arrive now may have been ordered
+    /// long ago without its knowledge. It does not report them to the leader as unordered (in
+    /// ForwardIds messages).
     pub(super) fn note_behind(&mut self, now: Instant) {
         self.behind = Some(now);
     }
@@ -731,8 +774,8 @@ impl Follower {
         }
     }
 
-    /// Handles the leader's message that its log begins behind the entry `min`. Returns whether
-    /// this node needs a snapshot.
+    /// Handles the leader's message that its log begins after the entry `min`. Returns whether this
+    /// node needs a snapshot.
     pub(super) fn handle_behind(
         &mut self,
         from: MemberId,
@@ -757,26 +800,29 @@ impl Follower {
         true
     }
 
-    /// Returns the leader, and the message for it that this node has everything up to its commit index.
+    /// Returns the leader's id and an Installed message, which reports that this node has
+    /// everything up to its commit index. `None` without a leader, or if that index is not
+    /// persisted.
     pub(super) fn installed(raft: &Consensus) -> Option<(NodeId, Message)> {
         let index = raft.commit();
         let (leader, term) = (raft.other_leader()?, raft.log().term_at(index)?);
         (index > 0 && index <= raft.persisted()).then(|| (leader.node(), Message::Installed(Installed { index, term })))
     }
 
-    /// Sends the leader a ForwardIds message about requests that have waited too long to be
-    /// ordered: the leader may not have received them.
+    /// Sends the leader a ForwardIds message with the identities of requests that have waited too
+    /// long to be ordered. The leader may not have received them.
     ///
-    /// Requests that came while this node was far behind, or late, are left out. They may have been
-    /// ordered without its knowledge, and so long ago that the leader would not recognise them. The
-    /// same holds for bodies that it has fetched for entries which a snapshot has covered since.
+    /// Requests that arrived late, or while this node was far behind, are left out. They may have
+    /// been ordered without its knowledge, and so long ago that the leader would not recognise
+    /// them. The same holds for bodies that it has fetched for entries which a snapshot has covered
+    /// since.
     ///
     /// A leader that marks its entries as overloaded gets no ForwardIds messages. Afterwards, it
     /// gets them for requests from that time only if their clients have retransmitted them.
     ///
-    /// A request stays here if the leader fetches it and then replies from its cache, or refuses
-    /// it. Its ForwardIds messages must end all the same, because each of them moves the whole
-    /// body.
+    /// A request stays in this node's unordered set if the leader fetches it and then replies from
+    /// its cache, or refuses it. This node must still stop reporting the request, because each
+    /// report makes the leader fetch the whole body.
     pub(super) fn send_forward_ids(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
         let now = cx.now;
         let after = self.config.timing.forward_ids_after;
@@ -816,11 +862,13 @@ fn end_of(log: &Log) -> (LogIndex, Term) {
     (log.last(), log.term_at(log.last()).unwrap_or(0))
 }
 
-/// Returns the number of entries at the start of an Append that even a full log takes.
+/// Returns the number of entries at the start of an Append that a follower accepts even if its log
+/// is full.
 ///
-/// The service may wait for the committed decision to skip an entry (§7.9). The window of a halted
-/// leader is full by then. So the decision needs only entries that no window limits: settings,
-/// memberships, and the first entry of a term. All of these are rare.
+/// After the service has panicked on an entry, execution may wait for a committed decision to skip
+/// that entry (§7.9). By then the leader has reached its limit on unapplied entries. So the
+/// decision needs only entries that are exempt from such limits: settings, memberships, and the
+/// first entry of a term. All of these are rare.
 fn taken_when_full(append: &Append, log: &Log) -> usize {
     let is_needed = |(item, index): &(&AppendEntry, LogIndex)| {
         let begins_term = *index == append.prev + 1 && append.prev_term != append.entries_term;
@@ -859,7 +907,7 @@ fn take_inline_body(now: Instant, item: &AppendEntry, log: &Log, bodies: &mut Bo
     is_new.then_some(head.identity)
 }
 
-/// The part of an Append behind its first `taken` entries.
+/// Returns `append` without its first `taken` entries.
 fn rest_of(append: &Append, taken: usize) -> Append {
     Append {
         prev: append.prev + taken as u64,

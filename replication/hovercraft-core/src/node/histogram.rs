@@ -13,7 +13,7 @@ const LAST: usize = 23 * STEPS;
 /// from the network may contain any numbers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Histogram {
-    /// The part of the system, a dot, and what is measured.
+    /// Name of the histogram, in the form `component.measurement`.
     #[prost(string, tag = "1")]
     pub name: String,
     /// Number of durations in each bucket, without empty buckets at the end.
@@ -48,7 +48,7 @@ impl Histogram {
         self.sum_ns += nanos as f64 * f64::from(count);
     }
 
-    /// Number of durations.
+    /// Number of recorded durations.
     pub fn count(&self) -> u64 {
         self.count_in(LAST + 1)
     }

@@ -39,63 +39,79 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::message::AppendAck;
 
-/// Length of the periods that are judged one by one.
+/// Length of the periods in which evidence of overload is collected.
 const PERIOD: Duration = Duration::from_millis(250);
-/// Number of periods for which a judgement counts.
+/// Number of recent periods whose evidence counts for the overload verdict.
 const PERIODS_KEPT: u32 = 8;
-/// Weight of a period with marks, refusals or operations that clients have held back. A short
-/// burst touches two periods at most.
+/// Score that a measurement period adds towards declaring the group overloaded. It applies to a
+/// period in which requests were marked as delayed, were refused, or were held back by clients. A
+/// short burst touches two periods at most.
 const WEIGHT_OF_MARKS: u32 = 2;
-/// Weight of a period with reports of a full link. A client repeats its report for a second, so a
-/// short burst touches five periods at most.
+/// Weight that a measurement period adds to the evidence of an overload if clients report a
+/// congested link in it. A client repeats its report for a second, so a short burst touches five
+/// periods at most.
 const WEIGHT_OF_REPORTS: u32 = 1;
-/// Total weight of the kept periods that begins an overload. Half of it keeps one.
+/// Score at which the cluster counts as overloaded. Each recent measurement period with signs of
+/// overload adds its weight to the score. The cluster stays overloaded while the score is at least
+/// half of this.
 const WEIGHT_MIN: u32 = 6;
-/// Number of requests in a period below which marks or reports may be chance.
+/// Minimum number of requests with a congestion mark, or of clients' congestion reports, in one
+/// measurement period. Fewer may be chance, and do not indicate overload.
 const REQUESTS_MIN: u64 = 4;
-/// Minimum share of marked or refused requests, in percent. Clients drain the queue after the first
-/// marks, so most requests of an overload have none.
+/// Minimum percentage of marked or refused requests for a period to indicate overload. Clients
+/// drain the queue after the first congestion marks, so most requests of an overload have none.
 const SLOWED_PERCENT: u64 = 1;
-/// Minimum share of the requests that report a full link or a wait in their client, in percent. One
-/// client behind a narrow link of its own does not overload a busy group.
+/// Minimum percentage of requests in which clients must report a congested link, or a wait before
+/// sending, for that to indicate overload. One client behind a narrow link of its own does not
+/// overload a busy group.
 const REPORTS_PERCENT: u64 = 10;
-/// Share of the requests whose reports of a full link outweigh a lower share of marks, in percent.
+/// Percentage of the received requests that counts as "most" when the leader looks for the
+/// bottleneck. The network is blamed if most requests report a congested link, and most got no
+/// congestion mark from the nodes.
 const MOST_PERCENT: u64 = 50;
-/// Mean wait for a resource below which that resource explains no overload.
+/// Minimum mean time that requests must wait for a resource, such as the disk, for that resource to
+/// count as a cause of overload.
 const NOTICEABLE: Duration = TARGET_DELAY.checked_div(2).expect("the divisor is not zero");
-/// Wait for a disk from which that disk has stalled. Usual CPU limits pause for under 100 ms.
+/// Minimum wait for a disk that counts as a stall of that disk. Usual CPU limits pause a process
+/// for under 100 ms.
 const STALL: Duration = Duration::from_millis(125);
-/// Number of periods that are kept, with those of stalls. A longer stall is a failure.
+/// Maximum number of past measurement periods that overload detection keeps, including those in
+/// which a disk stalled. A longer stall is a failure, not overload.
 const PERIODS_MAX: usize = 32;
-/// Number of datagrams over which the stated load is averaged.
+/// Number of datagrams over which the load that this node reports to clients is averaged.
 const MARKS_OVER: u32 = 32;
 
-/// The waits of requests and entries on this node, and the evidence of the last periods.
+/// Measures how long requests and entries wait on this node, and decides from the last periods
+/// whether the group is overloaded.
 #[derive(Debug)]
 pub(super) struct Load {
     me: MemberId,
     period: Period,
     /// Times entries from their arrival in the log until they are persisted.
     disk: Stage,
-    /// Times entries from their arrival in the log until they are committed.
+    /// Measures how long entries take from being appended to the log until they are committed.
     commit: Stage,
     /// Times entries from the moment when the applier gets them until they are executed.
     service: Stage,
-    /// See [`Self::service_wait`].
+    /// Mean time for which entries wait for the applier; see [`Self::service_wait`].
     service_wait: Duration,
-    /// [`MARKS_OVER`] times the moving average of the marks of the waits in the sockets.
+    /// Moving average of the time that datagrams wait in this node's sockets. The unit is that of a
+    /// congestion mark (a six-bit code for a queueing delay), multiplied by [`MARKS_OVER`].
     marks: u32,
-    /// When the last datagram of those was read.
+    /// When the node last read a datagram that counts for `marks`, the moving average of the
+    /// waiting times in its sockets.
     read_at: Instant,
-    /// Whether the last batch has left requests in the leader's queue.
+    /// Whether client requests were still waiting for a log entry after the leader had processed
+    /// its last batch of inputs.
     is_stalled: bool,
-    /// Number of requests that were marked or refused up to the last batch.
+    /// Total number of requests that got a congestion mark or were refused, as of the last batch of
+    /// inputs.
     slowed: u64,
-    /// The waits of this node in the last period.
+    /// This node's socket wait and disk wait in the last period.
     own: Waits,
-    /// The waits that the followers have stated in this period.
+    /// The socket waits and disk waits that the followers have reported in this period.
     followers: Vec<(MemberId, Waits)>,
-    /// The last periods, the oldest first.
+    /// The signs of overload from each of the recent measurement periods, oldest first.
     past: VecDeque<Evidence>,
     /// The bottleneck at the end of the last period, if the group was overloaded.
     verdict: Option<Bottleneck>,
@@ -113,28 +129,32 @@ pub(super) struct Progress {
     pub(super) pending: Option<usize>,
 }
 
-/// The mean waits of one node in a period. After a stall, `disk` is the length of that stall.
+/// Mean times for which requests have waited in one node's socket and for its disk, during one
+/// measurement period. After a stall of the disk, `disk` is the length of that stall.
 #[derive(Clone, Copy, Debug, Default)]
 struct Waits {
     socket: Duration,
     disk: Duration,
 }
 
-/// The evidence of the present period.
+/// The measurements of the current period, from which overload is judged.
 #[derive(Debug, Default)]
 struct Period {
     end: Instant,
-    /// The applied index and the counters at the start of the period.
+    /// The applied log index at the start of this measurement period. `counts` has the counters at
+    /// that time.
     applied: LogIndex,
     counts: Counts,
     socket: Mean,
     /// Number of datagrams that have waited in the socket for more than the target delay.
     late: u64,
-    /// Number of marked or refused requests that had waited for room among the entries in flight.
+    /// Number of requests that got a congestion mark or were refused while the leader's ordering
+    /// was stalled for lack of room.
     slowed_by_stalls: u64,
 }
 
-/// Numbers of requests since the start of the node.
+/// Numbers of client requests since the node's start: those received, and those affected by each
+/// kind of backpressure. They serve to detect overload.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     received: u64,
@@ -157,33 +177,42 @@ impl Counts {
     }
 }
 
-/// The numbers of requests and the mean waits of a period, or their sums over several periods.
+/// Evidence of overload: the request counts and mean queueing delays of one measurement period, or
+/// their sums over several periods.
 #[derive(Clone, Copy, Debug, Default)]
 struct Evidence {
     weight: u32,
-    /// Number of periods.
+    /// Number of load measurement periods that these sums cover.
     periods: u32,
-    /// Number of periods in which nothing was executed, because entries waited for disks.
+    /// Number of load measurement periods in which no entry was executed, because entries waited
+    /// for disks.
     stalls: u32,
     received: u64,
-    /// Number of marked or refused requests, if they are more than chance.
+    /// Number of requests that got a congestion mark or were refused; 0 if they are so few that
+    /// they may be chance.
     slowed: u64,
-    /// See [`Period::slowed_by_stalls`].
+    /// Number of requests that got a congestion mark or were refused while the leader's ordering of
+    /// requests was stalled for lack of room; see [`Period::slowed_by_stalls`].
     slowed_by_stalls: u64,
-    /// See [`Period::late`].
+    /// Number of datagrams that waited too long in the socket; see [`Period::late`].
     late: u64,
     over_full_link: u64,
-    /// Wait in the socket of this node, and for its service.
+    /// Mean time that requests wait on this node: the wait in its socket's receive queue plus the
+    /// wait for execution by its service.
     here: Duration,
-    /// Wait in the socket of the follower that completes a quorum.
+    /// Time that datagrams wait in the receive queue of the follower whose acknowledgement
+    /// completes a quorum.
     quorum_socket: Duration,
-    /// Longest wait in the socket of any follower. Every follower sends replies to clients.
+    /// Time that requests wait in a follower's socket receive queue, for the follower with the
+    /// longest such wait. Every follower matters, because each one sends replies to clients.
     any_socket: Duration,
-    /// Wait for the disk of this node or of the follower that completes a quorum, if that is longer.
+    /// The longer of two disk waits: that of this node, and that of the follower that completes a
+    /// quorum.
     disk: Duration,
-    /// Time until the commit.
+    /// Time from the arrival of an entry in the log until it is committed.
     commit: Duration,
-    /// The part of that time which nodes have measured in their sockets and for their disks.
+    /// The part of the commit latency (`commit`) that the nodes' measured socket waits and disk
+    /// waits account for.
     explained: Duration,
 }
 
@@ -207,7 +236,8 @@ impl Evidence {
         }
     }
 
-    /// Returns the resource that this evidence tells from the others.
+    /// Returns the resource that limits the group's throughput, judging by these request counts and
+    /// waiting times, or `Unknown`.
     fn bottleneck(&self) -> Bottleneck {
         let noticeable = NOTICEABLE * self.periods;
         let (processor, disk) = (self.here + self.quorum_socket, self.disk);
@@ -240,7 +270,7 @@ impl Evidence {
 }
 
 impl Load {
-    /// Creates the part for the node `me`, which has seen no request yet.
+    /// Creates the load measurement for the node `me`, which has seen no request yet.
     pub(super) fn new(now: Instant, me: MemberId) -> Self {
         Self {
             me,
@@ -260,8 +290,8 @@ impl Load {
         }
     }
 
-    /// Notes that a datagram of a client has waited in its socket until `now`. Without `is_load`, that
-    /// was no sign of a busy node.
+    /// Records that a client's datagram has waited in its socket for `wait`. Only with `is_load`
+    /// does the wait count towards the load that this node reports to clients.
     #[inline]
     pub(super) fn note_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
         self.period.socket.add(wait);
@@ -274,13 +304,13 @@ impl Load {
         }
     }
 
-    /// The load that this node states to clients: the geometric mean of the last waits in its sockets.
-    /// One long pause of the process hardly changes that.
+    /// The load that this node reports to clients: the geometric mean of the recent waits in its
+    /// sockets. One long pause of the process hardly changes it.
     pub(super) fn stated(&self) -> Mark {
         Mark::from_bits((self.marks / MARKS_OVER) as u8)
     }
 
-    /// Notes that the applier has executed the entries up to `index` `at` that time.
+    /// Records that the applier finished the entries up to `index` at the time `at`.
     pub(super) fn note_applied(&mut self, at: Instant, index: LogIndex) {
         self.service.leave(at, index);
     }
@@ -290,22 +320,24 @@ impl Load {
         self.service_wait
     }
 
-    /// Adds the waits of this node to its reply to a heartbeat.
+    /// Writes this node's queueing delays at its socket, its disk and its service into `ack`, its
+    /// reply to a heartbeat.
     pub(super) fn state_waits(&self, ack: &mut AppendAck) {
         let micros = |wait: Duration| u32::try_from(wait.as_micros()).unwrap_or(u32::MAX);
         (ack.socket_wait_us, ack.disk_wait_us) = (micros(self.own.socket), micros(self.own.disk));
         ack.service_wait_us = micros(self.service_wait);
     }
 
-    /// Notes the waits in a follower's reply to a heartbeat.
+    /// Records the queueing delays at its socket and its disk that `follower` has reported in its
+    /// reply to a heartbeat.
     pub(super) fn note_waits(&mut self, follower: MemberId, ack: &AppendAck) {
         let [socket, disk] = [ack.socket_wait_us, ack.disk_wait_us].map(|micros| Duration::from_micros(micros.into()));
         self.followers.retain(|(member, _)| *member != follower);
         self.followers.push((follower, Waits { socket, disk }));
     }
 
-    /// Follows the entries through their stages, and judges a period that has ended. The node calls
-    /// this after each batch of inputs.
+    /// Measures how long entries take to be persisted, committed and executed, and checks for
+    /// overload when a period has ended. The node calls this after each batch of inputs.
     #[inline]
     pub(super) fn observe(&mut self, now: Instant, at: Progress, raft: &Consensus, counters: &Counters) {
         let (last, counts) = (raft.log().last(), Counts::of(counters));
@@ -321,7 +353,8 @@ impl Load {
         }
     }
 
-    /// Returns the bottleneck of the last periods, or `None` without an overload.
+    /// Returns the resource that has limited the group in the recent measurement periods, or `None`
+    /// if the group is not overloaded.
     pub(super) fn overload(&self, now: Instant) -> Option<Bottleneck> {
         self.verdict.filter(|_| now.since(self.period.end) < PERIOD * PERIODS_KEPT)
     }
@@ -364,7 +397,8 @@ impl Load {
         self.keep(Evidence { weight, stalls, received, slowed, slowed_by_stalls, late, over_full_link, ..waits });
     }
 
-    /// Adds a period to the last ones, and judges them.
+    /// Adds the load measurements of a finished period to the recent ones. Then decides again
+    /// whether the group is overloaded, and which resource limits it.
     fn keep(&mut self, period: Evidence) {
         self.past.push_back(period);
         while self.past.len() > PERIODS_MAX
@@ -378,8 +412,9 @@ impl Load {
         self.verdict = (sum.weight >= needed).then(|| sum.bottleneck());
     }
 
-    /// Returns the waits of a period. Its entries have needed the time `commit` until a quorum had
-    /// them, and the time `service` with the applier.
+    /// Returns the delays of one measurement period by cause (sockets, disk, execution), to find
+    /// the group's bottleneck. The period's entries took the time `commit` to reach a quorum, and
+    /// the time `service` in the applier.
     fn waits(&self, commit: Duration, service: Duration, raft: &Consensus) -> Evidence {
         // The leader's socket delays the acknowledgements. It does not delay the leader's own vote.
         let all = || self.followers.iter().copied().chain([(self.me, Waits { socket: Duration::ZERO, ..self.own })]);
@@ -402,17 +437,19 @@ impl Load {
     }
 }
 
-/// Measures how long entries need for one stage. It times one entry after the other, so its cost
-/// does not grow with their number.
+/// Measures how long entries take for one stage: persisting, committing or executing. It times only
+/// one entry at a time, so its cost does not grow with their number.
 #[derive(Debug, Default)]
 struct Stage {
-    /// The entry that is being timed, and when it has entered the stage.
+    /// Index of the one log entry whose wait is being measured, and the time at which it began to
+    /// wait to be persisted, committed or executed.
     timed: Option<(LogIndex, Instant)>,
     waits: Mean,
 }
 
 impl Stage {
-    /// Notes the highest indexes that have entered and left the stage.
+    /// Notes the highest log indexes that have entered and left the timed stage: persisting,
+    /// committing or executing.
     #[inline]
     fn observe(&mut self, now: Instant, entered: LogIndex, left: LogIndex) {
         // Another leader may have removed the entry.
@@ -422,7 +459,8 @@ impl Stage {
         }
     }
 
-    /// Notes that the entries up to `left` have left the stage.
+    /// Notes that the log entries up to index `left` have finished the step that this value times:
+    /// persisting, committing or executing.
     #[inline]
     fn leave(&mut self, now: Instant, left: LogIndex) {
         if let Some((_, since)) = self.timed.take_if(|(index, _)| *index <= left) {
@@ -430,13 +468,16 @@ impl Stage {
         }
     }
 
-    /// Returns the longest wait since the last [`take`](Self::take), also if it has not ended.
+    /// Returns the longest time that a timed log entry has spent in this stage (persisting,
+    /// committing or executing) since the last [`take`](Self::take). An entry that is still in the
+    /// stage counts too.
     fn longest(&self, now: Instant) -> Duration {
         self.timed.map_or(Duration::ZERO, |(_, since)| now.since(since)).max(self.waits.longest)
     }
 
-    /// Returns the mean wait since the last call. If no entry has left the stage, that is the time
-    /// for which the timed one has waited so far.
+    /// Returns the mean time that log entries have spent in this stage (persisting, committing or
+    /// executing) since the last call. If none has left the stage, returns how long the entry that
+    /// is being timed has waited so far.
     fn take(&mut self, now: Instant) -> Duration {
         match (std::mem::take(&mut self.waits), self.timed) {
             (Mean { count: 0, .. }, Some((_, since))) => now.since(since),
@@ -445,7 +486,7 @@ impl Stage {
     }
 }
 
-/// The mean and the longest of some times.
+/// The mean and the maximum of a series of durations.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mean {
     sum_ns: u64,

@@ -1,8 +1,9 @@
 //! Reads old entries back from the journal (protocol.md §7.4): for the replay after a restart, and
 //! for followers that catch up.
 //!
-//! The parts ask the log for an entry ([`Log::read`]), and try again in a later batch if it is
-//! missing. This part turns the wishes that they leave into reads, one at a time.
+//! The components of a node ask the log for an entry ([`Log::read`]), and try again in a later
+//! batch if it is not in memory. Each miss queues a read request (a *wish*). This module executes
+//! those requests, one at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,27 +20,30 @@ use crate::log::{Log, read_cache};
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, StoredRecord};
 
-/// Time after which entries that were read back and are no longer used leave the memory, at the
-/// earliest.
+/// Minimum idle time before the entries that were read back from the journal are dropped from
+/// memory.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 
-/// The reads from the journal.
+/// Reads the entries that are no longer in memory back from the on-disk journal, one read at a
+/// time.
 #[derive(Debug)]
 pub(super) struct LogReader {
     config: Arc<NodeConfig>,
     is_reading: bool,
-    /// When to look next whether the entries are still used, and their uses at the last look.
+    /// When to check next whether the cache of journal reads is idle, and its use count at the last
+    /// check.
     idle_check: (Instant, u64),
 }
 
 impl LogReader {
-    /// Creates the part without a read.
+    /// Creates a reader with no read in progress.
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
         Self { config: Arc::clone(config), is_reading: false, idle_check: (now, 0) }
     }
 
-    /// Begins the next read, if an entry is wished for and no read is under way. Returns whether the parts must
-    /// ask again at once, because outdated wishes have crowded theirs out.
+    /// Starts the next journal read, if an entry is requested and no read is in progress. Returns
+    /// whether the node must repeat its lookups at once, because outdated requests had filled the
+    /// queue and displaced newer ones.
     #[inline]
     pub(super) fn read_if_wished(&mut self, replica: &mut Replica, out: &mut Outbox) -> bool {
         if !self.config.durable || self.is_reading {
@@ -85,7 +89,8 @@ impl LogReader {
         Err(error)
     }
 
-    /// Frees the entries that are no longer used, at every tick.
+    /// Frees the cache of log entries that were read back from the journal, if it has been idle for
+    /// a while. Called at every tick.
     pub(super) fn tick(&mut self, now: Instant, replica: &mut Replica) {
         if now >= self.idle_check.0 {
             self.idle_check.0 = now + IDLE_AFTER;
@@ -93,7 +98,7 @@ impl LogReader {
         }
     }
 
-    /// The runs of entries that were read back, and their limit.
+    /// Returns the number of cached runs of entries that were read from the journal, and its limit.
     pub(super) fn queue(log: &Log) -> Queue {
         Queue::new("runs of entries read from the journal", log.read_cache_runs(), read_cache::RUNS_MAX)
     }

@@ -161,7 +161,8 @@ pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, St
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, StatusReport};
 
-/// Wait in a socket from which a request may have been ordered and executed long ago.
+/// A request that has waited this long in a socket may already have been ordered and executed long
+/// ago.
 const STALE_AFTER: Duration = Duration::from_millis(20);
 
 /// One member of a group. The [module](self) describes how to drive it.
@@ -170,11 +171,13 @@ pub struct Node {
     parts: Parts,
 }
 
-/// Decides which handlers get the inputs of a node.
+/// The node's operating state: unreplicated, repairing its storage, or running normally. It decides
+/// which handlers get the node's inputs.
 enum State {
     /// The node has no group and no log. This state never ends.
     Unreplicated,
-    /// The node has found its storage damaged at its start. It runs when its log is complete.
+    /// The node found its storage damaged when it started. It changes to `Running` when its log is
+    /// complete again.
     Repairing(Box<Repair>),
     Running,
 }
@@ -252,25 +255,26 @@ impl Node {
         }
     }
 
-    /// Makes the next [`Self::poll_output`] ask all parts for work and for their timers, also those
-    /// that the last inputs cannot have concerned.
+    /// Makes the next [`Self::poll_output`] ask all components for work and for their timers, even
+    /// those that the last inputs cannot have concerned.
     ///
-    /// No driver needs this. The simulator proves with it that a steady node forgets nothing. Only
-    /// probes of clients, snapshots, checkpoints, compaction and the refusal of requests that have
-    /// become too old may wait for the next input or tick.
+    /// No driver needs this. The simulator uses it to prove that a steady node, which skips these
+    /// checks, forgets nothing. Only probes of clients, snapshots, checkpoints, compaction and the
+    /// refusal of requests that have become too old may wait for the next input or tick.
     pub fn unsettle(&mut self) {
         self.parts.unsettle();
     }
 
-    /// Notes that a rare input has come `now`. Returns false if the node has stopped, and must ignore
-    /// it.
+    /// Records an input that is not part of an ordinary client operation, so that the node checks
+    /// all components for work. Returns false if the node has stopped, and must ignore the input.
     fn takes_input(&mut self, now: Instant) -> bool {
         self.parts.unsettle();
         self.takes_routine_input(now)
     }
 
-    /// The same for an input that may belong to an operation. On a steady node, its handler decides
-    /// whether the node has to settle.
+    /// Records an input that may belong to an ordinary client operation. If the node is steady (no
+    /// change is under way), the input's handler decides whether further work follows. Returns
+    /// false if the node has stopped.
     fn takes_routine_input(&mut self, now: Instant) -> bool {
         self.parts.now = now;
         self.parts.is_unsettled |= self.parts.steady.is_none();
@@ -299,14 +303,14 @@ impl Node {
         }
     }
 
-    /// The earliest timer of all parts.
+    /// Returns the earliest timer among all components of the node.
     fn deadline(&self) -> Deadline {
         let rare = self.parts.steady.unwrap_or_else(|| self.rare_deadline());
         let deadline = rare.or(self.parts.intake.server().next_timeout(), "forget incomplete requests");
         timeouts::next_of_operations(&self.parts, deadline)
     }
 
-    /// The earliest of the timers that no operation sets.
+    /// The earliest of the timers that ordinary client operations never set, such as the tick.
     #[inline(never)]
     fn rare_deadline(&self) -> Deadline {
         match &self.state {
@@ -332,7 +336,7 @@ impl Node {
     }
 }
 
-/// Datagrams, and other processes.
+/// Handling of received datagrams and of news about other processes.
 impl Node {
     /// Handles a datagram that has `arrived` in a socket to which clients send requests. Without
     /// that time the node cannot see the queue in its socket.
@@ -367,7 +371,8 @@ impl Node {
         is_new
     }
 
-    /// Whether datagrams of clients may wait until another input comes.
+    /// Whether the driver may leave datagrams of clients in their socket until another input
+    /// arrives.
     ///
     /// That is so if this node expects an Append soon, which is early enough to read the bodies
     /// that it names. The node then follows a leader that has sent entries within the last tick,
@@ -437,8 +442,8 @@ impl Node {
         }
     }
 
-    /// Lets a quorum confirm the hash of all entries so far, and stores it. The next start then
-    /// notices changed behaviour in the last requests too (protocol.md §7.13).
+    /// Has a quorum confirm the state hash after all entries so far, and stores it. The next start
+    /// then also detects changed behaviour of the service in the last requests (protocol.md §7.13).
     ///
     /// Returns whether that is done, or impossible. A driver that stops this node repeats the call
     /// for a short time, and drains the outputs after each. Then it calls [`Self::resign`].
@@ -489,7 +494,8 @@ impl Node {
         self.handle_applied_at(now, now, index);
     }
 
-    /// The same for a report that has waited since the time `at`; see [`Self::awaits_applied`].
+    /// Handles a delayed report that the applier executed all entries up to `index` at the earlier
+    /// time `at`; see [`Self::awaits_applied`].
     pub fn handle_applied_at(&mut self, now: Instant, at: Instant, index: LogIndex) {
         if index <= self.applied() || !self.takes_routine_input(now) {
             return;
@@ -503,9 +509,10 @@ impl Node {
 
     /// Whether the node waits for the applier to execute entries.
     ///
-    /// Otherwise an applier on another thread need not wake the driver for its progress, unless it
-    /// has a hash, has halted, or its apply report [is urgent](ApplyReport::is_urgent_after). The
-    /// driver reports that progress before the next input.
+    /// If not, an applier on another thread need not wake the driver to report progress. The
+    /// exceptions are a new state hash, a panic of the service, and an apply report that [is
+    /// urgent](ApplyReport::is_urgent_after). The driver reports the progress before the next
+    /// input.
     pub fn awaits_applied(&self) -> bool {
         self.parts.steady.is_none() || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
     }
@@ -524,8 +531,8 @@ impl Node {
     /// Handles the applier's report that the service has panicked on an entry, or that its state
     /// was restored since then.
     ///
-    /// The node goes on to vote and to store entries. Otherwise no leader could order that the
-    /// entry is skipped, because the service panics on every replica (protocol.md §7.9).
+    /// The node continues to vote and to store entries. The service panics on every replica, so
+    /// otherwise no leader could commit the decision to skip the entry (protocol.md §7.9).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         if self.parts.execution.handle_halted(halt, &mut self.parts.out) {
             self.parts.unsettle();
@@ -637,17 +644,19 @@ impl Node {
         self.change(now, |changes| changes.hold_upgrade())
     }
 
-    /// Ends a hold. If `without` names nodes, changes the version at once although they are silent.
+    /// Ends an operator's hold on upgrades. If `without` names nodes, changes the service's version
+    /// at once, although those nodes do not respond.
     ///
     /// # Errors
-    /// [`CommandError::CannotRelease`] if the version cannot change without these nodes either, or
-    /// if one of them answers while a change waits.
+    /// [`CommandError::CannotRelease`] if the version cannot change even without these nodes, or if
+    /// one of them responds while an upgrade is pending.
     pub fn release_upgrade(&mut self, now: Instant, without: &[NodeId]) -> Result<(), CommandError> {
         self.change(now, |changes| changes.release_upgrade(without))
     }
 
-    /// Decides that no node executes an operation on which the service panics. `position` is its place
-    /// in the entry at `index`, which is 0 unless that is a bundle.
+    /// Decides that no node executes an operation on which the service panics. `position` is the
+    /// operation's position within the entry at `index`: 0 unless the entry is a bundle of several
+    /// operations.
     ///
     /// # Errors
     /// [`CommandError::CannotSkip`] if a member has executed the entry or may have done so, or if
@@ -661,8 +670,9 @@ impl Node {
         _ = self.change(now, |_| Ok(Change::AcceptTime));
     }
 
-    /// Lets the state of the leader end a dispute between the replicas. It has no effect unless
-    /// this node reports one ([`StatusReport::disputed_at`]).
+    /// Accepts the leader's state as correct when the replicas differ and no majority agrees
+    /// ([`StatusReport::disputed_at`]). Also allows a snapshot to replace a diverged state that
+    /// this node was keeping. Otherwise it has no effect.
     pub fn accept_state_of_leader(&mut self) {
         self.parts.execution.defer_to_leader();
     }
@@ -672,21 +682,23 @@ impl Node {
         matches!(self.state, State::Running) && commands::want_snapshot(&mut self.parts, LogIndex::MAX)
     }
 
-    /// Names the data that this node could not read at its start, until it has fetched that from
-    /// other members.
+    /// Describes the data that this node could not read when it started. `None` if there is none,
+    /// or once the node has fetched it from other members.
     pub fn lost_data(&self) -> Option<String> {
         let tables = || self.tables_lost_at().map(|index| format!("the file of tables with the entries up to {index}"));
         self.repair().map_or_else(tables, Repair::lost_data)
     }
 
-    /// The view of the parts that decides on a command which has come `now`.
+    /// Returns a read-only view of the node, which decides whether to accept an operator's command
+    /// that has arrived at `now`.
     fn changes(&mut self, now: Instant) -> Changes<'_> {
         // Even a refused command may have asked for an entry from the journal.
         (self.parts.now, self.parts.is_unsettled) = (now, true);
         self.parts.changes()
     }
 
-    /// Carries out the change that `decide` returns.
+    /// Carries out an operator's change to the cluster. `decide` checks the operator's command, and
+    /// returns the change or the reason to refuse it.
     fn change(
         &mut self,
         now: Instant,
@@ -696,7 +708,8 @@ impl Node {
         self.carry_out(change).map(drop)
     }
 
-    /// Carries out a change. Returns the identity of an added member, once it is committed.
+    /// Carries out a change that an operator has requested, such as a membership change. If it adds
+    /// a member, returns that member's id once the addition is committed.
     fn carry_out(&mut self, change: Change) -> Result<Option<MemberId>, CommandError> {
         match (&mut self.state, change) {
             (State::Repairing(repair), change) => repairing::carry_out(&mut self.parts, repair, &change)?,
@@ -707,7 +720,8 @@ impl Node {
     }
 }
 
-/// Facts about the machine and the network, which the driver reports.
+/// Methods by which the driver (the code that does this node's I/O) reports facts about the machine
+/// and the network.
 impl Node {
     /// Sets the time of day that this node's machine shows. The driver calls this at least once per
     /// second.
@@ -718,8 +732,8 @@ impl Node {
         self.parts.time.set_time_of_day(now, uptime, time, self.parts.leader.as_ref(), &mut self.parts.out);
     }
 
-    /// Sets the room on the disk of a durable node. The driver calls this about ten times a second. Without
-    /// any call, the node takes the room for unlimited.
+    /// Reports the disk space of a durable node. The driver calls this about ten times a second.
+    /// Without any call, the node assumes unlimited space.
     pub fn set_room(&mut self, room: Room) {
         let was_full = self.parts.snapshots.budget().is_full();
         self.parts.snapshots.set_room(room);
@@ -728,14 +742,14 @@ impl Node {
         }
     }
 
-    /// Number of bytes that the disk lacks for a snapshot that this node needs.
+    /// Number of bytes of disk space that this node lacks for a snapshot that it must receive.
     pub fn missing_for_snapshot(&self) -> u64 {
         self.parts.transfer.missing_room(self.parts.snapshots.budget())
     }
 
-    /// Handles the addresses that the configuration or a name server states now for a node. The
-    /// driver calls this at the start for each configured node, and whenever an address changes. A
-    /// name may have several addresses.
+    /// Handles the addresses that the configuration or a name server currently gives for a node.
+    /// The driver calls this at the start for each configured node, and whenever an address
+    /// changes. A name may have several addresses.
     ///
     /// If `node` is this node, the group adopts the first entry of `addresses`. The addresses of
     /// another node are only hints, which this node tries while that node is silent.
@@ -750,8 +764,8 @@ impl Node {
         self.parts.peers.set_host_name(name);
     }
 
-    /// Handles the addresses that a name server states now for the aggregator, and for gateway and
-    /// router.
+    /// Sets the current addresses of the aggregator, and of the gateways and routers
+    /// (`forwarders`), as a name server has resolved them.
     pub fn handle_role_addresses(&mut self, aggregator: Option<Address>, forwarders: Vec<Address>) {
         self.parts.out.set_aggregator(aggregator);
         self.parts.intake.set_forwarders(forwarders, &mut self.parts.out);
@@ -765,11 +779,10 @@ impl Node {
         self.parts.peers.set_packet_limit(limit, seal_len, &mut self.parts.out);
     }
 
-    /// Sends the next round of probes for the longest datagram, if it is due. Returns whether it
-    /// was.
+    /// Sends the next round of path MTU probes, if it is due. Returns whether it was due.
     ///
     /// The driver calls this after timeouts, when it has sent all other outputs. Otherwise the
-    /// kernel could merge a probe and a shorter datagram behind it into one buffer. Virtual devices
+    /// kernel could merge a probe and a following shorter datagram into one buffer. Virtual devices
     /// pass such buffers regardless of their MTU, so the probe would prove nothing.
     pub fn probe_paths(&mut self, now: Instant) -> bool {
         !self.parts.out.is_stopped() && self.parts.peers.probe_paths(now, &mut self.parts.out)
@@ -813,13 +826,15 @@ impl Node {
         self.consensus().settings().service_version()
     }
 
-    /// Whether this node has heard a member. It then remembers that member's boot id, and refuses
-    /// any other process with the same identity (protocol.md §7.5).
+    /// Whether this node has received a message from `member`. It then remembers that member's boot
+    /// id (the random id of its process or store), and refuses any other process with the same
+    /// identity (protocol.md §7.5).
     pub fn has_heard(&self, member: MemberId) -> bool {
         self.parts.peers.boot_id(member).is_some()
     }
 
-    /// Whether this node misses a member, so that the driver should look up names more often.
+    /// Whether this node does not hear from some member, so that the driver should resolve host
+    /// names more often.
     pub fn misses_a_member(&self, now: Instant) -> bool {
         self.report().misses_a_member(now)
     }
@@ -829,14 +844,16 @@ impl Node {
         self.parts.out.is_stopped()
     }
 
-    /// The proof that this node continues from a stale store, if there is one. The driver
-    /// keeps it for the next process ([`NodeConfig::stale_store`](crate::NodeConfig::stale_store)).
+    /// The evidence that this node's data directory has returned to an earlier state, if there is
+    /// any. The driver keeps it for the next process
+    /// ([`NodeConfig::stale_store`](crate::NodeConfig::stale_store)).
     pub fn stale_store(&self) -> Option<StaleStore> {
         self.parts.peers.stale_store()
     }
 
-    /// The entry at which this node repairs its storage, until its log is complete. Meanwhile it
-    /// neither votes nor executes, and [`Self::consensus`] has only an empty log.
+    /// Index of the damaged entry that this node is repairing; `None` once its log is complete.
+    /// Meanwhile the node neither votes nor executes, and [`Self::consensus`] has only an empty
+    /// log.
     pub fn damaged_at(&self) -> Option<LogIndex> {
         self.repair().map(Repair::position)
     }
@@ -846,8 +863,8 @@ impl Node {
         self.parts.bodies.unordered()
     }
 
-    /// Number of requests in the leader's queue; 0 on other nodes. Some of them may have left the
-    /// unordered set already.
+    /// Number of requests that wait for the leader to order them; 0 on other nodes. It may include
+    /// requests whose bodies have been removed meanwhile.
     pub fn pending(&self) -> usize {
         self.parts.leader.as_ref().map_or(0, Leader::pending)
     }
@@ -857,7 +874,8 @@ impl Node {
         self.parts.execution.applied()
     }
 
-    /// The index from which on the replicas differ, if no majority has agreed for a while.
+    /// The index from which the replicas' states differ, if no majority has agreed on a state for a
+    /// while.
     pub fn disputed_at(&self) -> Option<LogIndex> {
         self.parts.execution.divergence().disputed_at()
     }
@@ -867,8 +885,8 @@ impl Node {
         self.parts.execution.divergence().differs_at()
     }
 
-    /// The index of the checkpoint whose tables this node has lost, until it has fetched others. Meanwhile
-    /// it votes and serves its log, but executes nothing.
+    /// The index of the checkpoint whose tables this node has lost, until it has fetched tables
+    /// from another member. Meanwhile it votes and serves its log, but executes nothing.
     pub fn tables_lost_at(&self) -> Option<LogIndex> {
         self.parts.execution.tables_lost_at()
     }
@@ -879,8 +897,9 @@ impl Node {
         self.parts.execution.trusted(self.parts.snapshots.kept())
     }
 
-    /// Whether only operations have come since this node has found that nothing rare is under way.
-    /// Its role, its members and its addresses are then unchanged.
+    /// Whether the node is steady: it has found no change in progress, and has received only
+    /// ordinary client operations since. Its role, its members and its addresses are then
+    /// unchanged.
     pub fn is_steady(&self) -> bool {
         self.parts.steady.is_some()
     }
@@ -906,8 +925,9 @@ impl Node {
         self.report().members()
     }
 
-    /// The time until which this node is ready, unless something changes. `None` if it is not ready
-    /// at any time. An unreplicated node is always ready.
+    /// Returns the time until which this node counts as ready, unless something changes. A ready
+    /// node is healthy, knows a leader, and has recently executed everything that was committed.
+    /// `None` if it is not ready. An unreplicated node is always ready.
     pub fn ready_until(&self) -> Option<Instant> {
         self.report().ready_until()
     }
@@ -920,8 +940,8 @@ impl Node {
         if let State::Repairing(repair) = &self.state { Some(repair) } else { None }
     }
 
-    /// Everything that can accumulate in this node. The call is cheap, because all amounts are
-    /// known already.
+    /// Returns the length and the limit of each queue of this node. The call is cheap, because all
+    /// lengths are known already.
     ///
     /// Three queues are left out, because their limits depend on the past. The log keeps unapplied
     /// entries in addition to its limit. The unordered set accepts bodies that entries need, and

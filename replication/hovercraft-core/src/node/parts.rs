@@ -32,21 +32,23 @@ use crate::message::{AppendAck, AppendEntry, Message};
 use crate::storage::Stored;
 use crate::storage::starts::{Start, Starts};
 
-/// All that a node has in each of its states. The [handlers](super::handlers) borrow the fields one
-/// by one.
+/// The components of a node, which it has in each of its states. The [handlers](super::handlers)
+/// borrow the fields one by one.
 pub(super) struct Parts {
     pub(super) config: Arc<NodeConfig>,
     /// Time of the input that is being handled.
     pub(super) now: Instant,
     pub(super) next_tick: Instant,
-    /// Whether inputs have come since the node has last settled.
+    /// Whether inputs have arrived that the node has not acted on yet. It acts on them as one batch
+    /// when the driver polls for output.
     pub(super) is_unsettled: bool,
-    /// While the node is steady, the earliest of the timers that no operation sets.
+    /// While the node is steady: the earliest of the timers that ordinary client operations never
+    /// set. `None` if it is not steady.
     ///
-    /// A node is *steady* while nothing rare is under way, and only operations have come since it
-    /// has found that out. It then does only the work of operations; see [`Self::unsettle`].
+    /// A node is *steady* if it has found no change in progress, and has received only ordinary
+    /// operations since. It then does only the work of those operations; see [`Self::unsettle`].
     pub(super) steady: Option<Deadline>,
-    /// False until a damaged storage is repaired.
+    /// Whether the log is intact. False while the node repairs a damaged storage.
     is_log_complete: bool,
     pub(super) follower: Follower,
     pub(super) time: Timekeeper,
@@ -68,10 +70,10 @@ pub(super) struct Parts {
     pub(super) out: Outbox,
 }
 
-/// The start of a node.
+/// Creation of a node's components when the node starts.
 impl Parts {
-    /// Creates the parts from what the node has `stored`, and from the log that was `restored` from
-    /// that. Without `is_log_complete` the applier gets nothing before [`Self::resume`].
+    /// Creates the components from the node's `stored` data, and from the log that was `restored`
+    /// from it. Unless `is_log_complete`, the applier gets no work before [`Self::resume`].
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -128,7 +130,8 @@ impl Parts {
         self.begin(stored);
     }
 
-    /// Lets all parts begin with the restored log. Execution begins only if that is complete.
+    /// Initialises all components from the restored log. Execution begins only if the log is
+    /// complete.
     fn begin(&mut self, stored: Stored) {
         if stored.snapshot.as_ref().is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term))) {
             self.replica.await_snapshot_in_journal();
@@ -159,14 +162,16 @@ impl Parts {
     }
 }
 
-/// Steps of Raft, and their results.
+/// Methods that advance the Raft state machine, and pass its results on to the node's other
+/// components.
 impl Parts {
     /// The Raft state: term, role, log and commit index.
     pub(super) fn raft(&self) -> &Consensus {
         self.replica.raft()
     }
 
-    /// Notes an input that may cause rare work, or set any timer. The node then asks all parts.
+    /// Records an input that may cause work beyond an ordinary client operation, or set any timer.
+    /// The node then checks all components for work.
     pub(super) fn unsettle(&mut self) {
         (self.is_unsettled, self.steady) = (true, None);
     }
@@ -211,7 +216,8 @@ impl Parts {
         }
     }
 
-    /// Follows changes of settings, role and membership.
+    /// Updates the node's components after the cluster settings, the Raft role or the membership
+    /// have changed.
     fn follow_changes(&mut self) {
         if self.steady.is_some() {
             self.unsettle();
@@ -226,7 +232,8 @@ impl Parts {
         }
     }
 
-    /// Ends what belongs to the term and role `before`, and begins the new ones.
+    /// Updates all components after the term or role has changed from `before`. Drops or creates
+    /// the leader state as needed.
     fn follow_role(&mut self, before: (Term, Role)) {
         let (now, raft, applied) = (self.now, self.replica.raft(), self.execution.applied());
         self.election.follow_role(before, context!(self));
@@ -256,7 +263,9 @@ impl Parts {
         self.intake.set_acknowledging(self.acknowledges_handshakes());
     }
 
-    /// Tells a leader which snapshots its followers receive, so that it demands no newer ones.
+    /// If this node leads, passes the index of the snapshot that each follower is receiving to the
+    /// leader's replication state. The leader then does not require that follower to fetch a newer
+    /// snapshot.
     pub(super) fn follow_holds(&mut self) {
         if let Some(leader) = &mut self.leader {
             let raft = self.replica.raft();
@@ -283,22 +292,24 @@ impl Parts {
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
     }
 
-    /// Tells the part `load` how far entries have come, and how many requests are `pending`.
+    /// Reports the progress of entries to the overload detector. `pending` is the number of
+    /// requests that wait to be ordered; `None` on a node that neither leads nor is unreplicated.
     pub(super) fn observe_load(&mut self, pending: Option<usize>) {
         let at = Progress { dispatched: self.execution.dispatched(), applied: self.execution.applied(), pending };
         self.load.observe(self.now, at, self.replica.raft(), self.out.counters());
     }
 }
 
-/// Views that only read the parts.
+/// Read-only views of the node's components.
 impl Parts {
-    /// The view that decides on commands and other changes.
+    /// Returns a read-only view of this node that decides on changes of membership, settings or
+    /// leader, such as those that operators command.
     pub(super) fn changes(&self) -> Changes<'_> {
         let Self { config, replica, leader, peers, execution, snapshots, .. } = self;
         Changes { now: self.now, config, replica, leader: leader.as_ref(), peers, execution, snapshots }
     }
 
-    /// The view that makes reports.
+    /// Returns a read-only view of this node's components, from which its status report is built.
     pub(super) fn report<'a>(&'a self, repair: Option<&'a Repair>) -> Report<'a> {
         let Self { config, election, peers, intake, bodies, execution, time, load, out, .. } = self;
         let (raft, leader) = (self.raft(), self.leader.as_ref());
@@ -323,7 +334,8 @@ impl Parts {
         }
     }
 
-    /// See [`Node::queues`](super::Node::queues).
+    /// Returns the length and the limit of each of the node's bounded queues; see
+    /// [`Node::queues`](super::Node::queues).
     pub(super) fn queues(&self) -> impl Iterator<Item = Queue> {
         [self.replica.queue(), self.transfer.queue(), self.reads.queue(), self.time.queue()]
             .into_iter()

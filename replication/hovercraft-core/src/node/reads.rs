@@ -1,18 +1,21 @@
 //! Direct reads: reads without a log entry of their own (protocol.md §5.8).
 //!
-//! A client may send a read to one node alone, which answers it. The reply must reflect every
-//! write that was acknowledged before the read. So the node asks the leader for a *place*: index
-//! and term of an entry that the leader proposes *after* the question arrived. That may be any
-//! entry, or one without contents that is proposed for this purpose only. The node executes the
-//! read right behind that entry. If the entry at that index has the same term, every write that was
-//! acknowledged before the read lies before it. If another leader had acknowledged writes that this
-//! leader did not know, the entry could not have been committed any more.
+//! A client may send a read to one node alone, which answers it. The reply must reflect every write
+//! that was acknowledged before the read. So the node sends the leader a request (a *question*) for
+//! a read index (a *place*). That is the index and term of an entry that the leader proposes
+//! *after* the request arrived. It may be any entry, or an empty one that is proposed for this
+//! purpose only.
 //!
-//! The question rides on an acknowledgement, and its reply on the first Append with that entry.
+//! The node executes the read right after that entry. If the entry at that index has the same term,
+//! every write that was acknowledged before the read precedes it. If another leader had
+//! acknowledged writes that this leader did not know, the entry could not have been committed any
+//! more.
 //!
-//! Each node has one question in flight, and the leader one entry without contents. Reads that come
-//! in the meantime share the next one. So the cost per read falls with their number. Nothing here
-//! is repeated: if a message is lost, the client sends the read to all nodes after a timeout, and
+//! The request travels in an acknowledgement, and its reply in the first Append with that entry.
+//!
+//! Each node has one request in flight, and the leader one empty entry. Reads that arrive in the
+//! meantime share the next one. So the cost per read falls with their number. Nothing here is
+//! retransmitted: if a message is lost, the client sends the read to all nodes after a timeout, and
 //! it goes through the log like a write.
 
 use std::collections::VecDeque;
@@ -34,49 +37,58 @@ use crate::id::{LogIndex, NodeId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{Append, ReadIndex};
 
-/// Time after which an unanswered question counts as lost.
+/// Time after which an unanswered read index request counts as lost.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(2);
 
-/// Maximum time that the applier needs for the direct reads of a node. It executes no entry
-/// meanwhile, so a longer time would look like a service that hangs.
+/// Limit on the time that the applier needs for a node's pending direct reads (reads without a log
+/// entry). It executes no entry meanwhile, so a longer time would look like a service that hangs.
 pub(super) const WORK_MAX: Duration = Duration::from_millis(100);
 
-/// The direct reads of a node, and on a leader the questions for places.
+/// The direct reads (reads without a log entry) of a node, and on a leader the followers' read
+/// index requests.
 #[derive(Debug)]
 pub(super) struct Reads {
     config: Arc<NodeConfig>,
-    /// Reads for which the leader was not asked yet.
+    /// Reads for which no read index was requested from the leader yet.
     fresh: Vec<Read>,
-    /// Reads for which the leader was asked.
+    /// Reads that wait for the leader's reply to a read index request.
     asked: VecDeque<Asked>,
-    /// Reads that have a place.
+    /// Reads that have their read index, and wait until the applier is given that entry.
     placed: Vec<Placed>,
     /// Reads that the applier was given.
     dispatched: VecDeque<Dispatched>,
-    /// Number of the fresh, asked, placed and dispatched reads, by client key.
+    /// Number of direct reads (reads without a log entry) that this node holds in any stage, by the
+    /// key that authenticates their client.
     counts: Shares,
-    /// Bytes of the fresh, asked, placed and dispatched reads, by client key.
+    /// Bytes of the pending reads in all stages (fresh, asked, placed and dispatched), per client
+    /// key (a client's credential).
     bytes: Shares,
-    /// Number of the last question.
+    /// Number of this node's last read index request.
     number: u64,
-    /// On a leader: the last question of each follower, until an entry is proposed behind it.
+    /// On a leader: the last read index request of each follower, until an entry is proposed after
+    /// it.
     questions: Vec<ReadIndex>,
-    /// On a leader: the questions that the next Append answers. It ends with their entry.
+    /// On a leader: the read index requests that the next Append answers. The last entry of that
+    /// Append is their read index.
     answers: Vec<ReadIndex>,
-    /// On a leader: index of the last entry in this term that was proposed only to be a place.
+    /// On a leader: index of the last empty entry in this term that was proposed only to serve as a
+    /// read index.
     proposed: LogIndex,
-    /// On a leader: the last place that a follower was given.
+    /// On a leader: the last read index that was given to a follower.
     given: LogIndex,
 }
 
-/// The next step of a leader towards places for the reads that wait.
+/// What a leader must do next to give the waiting reads a read index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PlaceNeed {
-    /// No read waits, or the entry for the last ones is not committed yet.
+    /// The leader has nothing to do. Either no read waits for a read index, or the empty entry that
+    /// it proposed for the previous reads is not committed yet.
     Wait,
-    /// The leader must propose an entry without contents.
+    /// The leader must propose an empty log entry, whose index becomes the read index of the
+    /// waiting reads.
     Entry,
-    /// The leader can give places, because it has proposed an entry after the questions came.
+    /// The leader can assign a read index, because it has proposed an entry after the requests
+    /// arrived.
     Ready,
 }
 
@@ -85,12 +97,12 @@ pub(super) enum PlaceNeed {
 struct Read {
     request: RequestHead,
     body: Bytes,
-    /// Time of arrival.
+    /// Time at which the read request began to arrive at this node.
     at: Instant,
     mark: Mark,
 }
 
-/// Reads that wait for the reply to a question.
+/// Reads that wait for the reply to one read index request.
 #[derive(Debug)]
 struct Asked {
     question: u64,
@@ -98,7 +110,7 @@ struct Asked {
     reads: Vec<Read>,
 }
 
-/// Reads to execute behind the entry with this index and term.
+/// Reads to execute after the entry with this index and term, their read index.
 #[derive(Debug)]
 struct Placed {
     index: LogIndex,
@@ -106,7 +118,8 @@ struct Placed {
     reads: Vec<Read>,
 }
 
-/// A read that the applier executes behind the entry `behind`, so before any later entry.
+/// A read that the applier executes after the entry at the index `behind`, and before any later
+/// entry.
 #[derive(Debug)]
 struct Dispatched {
     behind: LogIndex,
@@ -115,7 +128,7 @@ struct Dispatched {
 }
 
 impl Reads {
-    /// Creates the part without reads.
+    /// Creates the state with no pending reads.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -133,8 +146,9 @@ impl Reads {
         }
     }
 
-    /// Takes the reads of a request that was sent to this node alone. If too many wait, they are
-    /// counted and dropped. The applier executes `capacity` reads in [`WORK_MAX`].
+    /// Queues the reads of a request that a client has sent to this node alone, to be answered
+    /// without a log entry. If too many reads already wait, the new ones are counted and dropped.
+    /// `capacity` is the number of reads that the node can execute in [`WORK_MAX`].
     pub(super) fn take(
         &mut self,
         ClientRequest { arrival, head, body }: ClientRequest,
@@ -158,8 +172,8 @@ impl Reads {
         });
     }
 
-    /// As a follower: returns the number of a question for the leader, if there are new reads and no
-    /// question is in flight. Otherwise returns 0.
+    /// As a follower: starts a read index request and returns its number, if there are new reads
+    /// and no request is in flight. Otherwise returns 0.
     pub(super) fn ask(&mut self, cx: &mut Context<'_>) -> u64 {
         let is_in_flight = |last: &Asked| cx.now.since(last.since) < ASK_AGAIN_AFTER;
         if self.fresh.is_empty() || self.asked.back().is_some_and(is_in_flight) || cx.raft.other_leader().is_none() {
@@ -171,14 +185,15 @@ impl Reads {
         self.number
     }
 
-    /// As a follower: when [`Self::ask`] will have a question, if nothing else happens.
+    /// As a follower: when [`Self::ask`] will start the next read index request, if nothing else
+    /// happens. `None` without new reads or a leader.
     pub(super) fn next_question(&self, now: Instant, raft: &Consensus) -> Option<Instant> {
         let has_question = !self.fresh.is_empty() && raft.other_leader().is_some();
         has_question.then(|| self.asked.back().map_or(now, |last| last.since + ASK_AGAIN_AFTER))
     }
 
-    /// As the leader: notes the question of a follower's process. It is answered when the next entry
-    /// has been proposed.
+    /// As the leader: records the read index request of a follower's process. It is answered when
+    /// the next entry has been proposed.
     pub(super) fn handle_question(&mut self, node: NodeId, process: u32, number: u64) {
         // The reply to the last question of a process answers all earlier ones too.
         match self.questions.iter_mut().find(|last| last.node == node) {
@@ -188,13 +203,15 @@ impl Reads {
         }
     }
 
-    /// As the leader: whether reads or questions wait for an entry.
+    /// Whether the leader must append a new log entry, because its own reads or followers' read
+    /// index requests wait for one.
     pub(super) fn need_entry(&self) -> bool {
         !self.fresh.is_empty() || !self.questions.is_empty()
     }
 
-    /// As the leader: tells whether places can be given. `before` was the last index when the
-    /// questions came, so a later entry is needed.
+    /// Returns what the leader must do to give the waiting reads a read index: wait, use an
+    /// existing entry, or propose one. `before` was the last log index when the reads arrived, so a
+    /// later entry is needed.
     pub(super) fn need(&self, before: LogIndex, raft: &Consensus) -> PlaceNeed {
         if !self.need_entry() {
             PlaceNeed::Wait
@@ -207,14 +224,15 @@ impl Reads {
         }
     }
 
-    /// As the leader: notes that the entry at `index` was proposed only to be a place.
+    /// As the leader: records that the empty entry at `index` was proposed only to serve as a read
+    /// index.
     pub(super) fn note_proposed(&mut self, index: LogIndex, out: &mut Outbox) {
         self.proposed = index;
         out.counters_mut().entries_proposed_for_reads += 1;
     }
 
-    /// As the leader: gives the last entry of the log as a place to all followers that have asked,
-    /// and to its own reads.
+    /// As the leader: assigns the last entry of the log as the read index to all followers that
+    /// have requested one, and to its own reads.
     pub(super) fn assign_places(&mut self, raft: &Consensus) {
         let (index, fresh) = (raft.log().last(), std::mem::take(&mut self.fresh));
         self.place((index, raft.term()), fresh);
@@ -223,13 +241,14 @@ impl Reads {
         }
     }
 
-    /// As the leader: removes the replies that belong to the last entry of the log. No later Append
-    /// has them, so a retransmission answers no question.
+    /// As the leader: takes the read index replies for the Append with the last entry of the log.
+    /// No later Append carries them, not even a retransmission.
     pub(super) fn take_answers(&mut self) -> Vec<ReadIndex> {
         std::mem::take(&mut self.answers)
     }
 
-    /// As a follower: removes the replies from an Append, and takes the one to this node.
+    /// As a follower: removes the read index replies from an Append. If one is for this process,
+    /// assigns that read index to the reads that requested it.
     #[inline]
     pub(super) fn handle_read_indexes(&mut self, append: &mut Append, out: &mut Outbox) {
         let (me, replies) = (self.config.me.node(), std::mem::take(&mut append.read_indexes));
@@ -245,8 +264,8 @@ impl Reads {
         }
     }
 
-    /// Gives the applier the reads whose place is the entry `behind`, which it was given last, or
-    /// an earlier one. Returns their number.
+    /// Gives the applier the reads whose read index is at most `behind`, the last entry that the
+    /// applier was given. Returns their number.
     pub(super) fn dispatch(&mut self, behind: LogIndex, cx: &mut Context<'_>) -> usize {
         if self.placed.is_empty() {
             return 0;
@@ -272,7 +291,8 @@ impl Reads {
         self.dispatched.len() - before
     }
 
-    /// Removes old reads at every tick.
+    /// At every tick of the node's clock, forgets the reads that have been executed, and drops
+    /// those that have waited too long.
     pub(super) fn tick(&mut self, now: Instant, applied: LogIndex) {
         if self.counts.total() > 0 {
             self.executed(applied);
@@ -280,32 +300,34 @@ impl Reads {
         }
     }
 
-    /// Begins a new term or another leader. Questions to the last leader are not answered any more,
-    /// so the next leader is asked for the same reads.
+    /// Resets the read index requests for a new term or leader. The former leader will not answer
+    /// them, so their reads need a request to the next leader.
     pub(super) fn forget_questions(&mut self) {
         self.questions.clear();
         (self.proposed, self.given) = (0, 0);
         self.fresh.extend(self.asked.drain(..).flat_map(|asked| asked.reads));
     }
 
-    /// Whether a question for a read index is open, or this node has given or proposed one.
+    /// Whether a read index request is pending, or this node has assigned or proposed a read index
+    /// in this term.
     pub(super) fn has_questions(&self) -> bool {
         !self.questions.is_empty() || !self.asked.is_empty() || self.proposed.max(self.given) > 0
     }
 
-    /// Whether a follower has reads behind one of the entries after `told`, up to `commit`. Only
-    /// the last place is known here. If earlier places are among these entries, their reads wait
-    /// until the last one is committed too.
+    /// On the leader: whether a follower has reads whose read index is above `told`, the commit
+    /// index last announced, and at most `commit`. Only the last assigned read index is known here.
+    /// Reads with an earlier one in this range wait until the last one is committed too.
     pub(super) const fn others_wait(&self, told: LogIndex, commit: LogIndex) -> bool {
         told < self.given && self.given <= commit
     }
 
-    /// The direct reads, and their limit.
+    /// Returns the number of pending direct reads (reads without a log entry), and its limit.
     pub(super) fn queue(&self) -> Queue {
         Queue::new("direct reads", self.counts.total(), self.config.limits.direct_reads_max)
     }
 
-    /// Checks that each read counts towards the limits once, and that only a leader has questions.
+    /// Checks that each read counts towards the limits once, and that only a leader holds
+    /// followers' read index requests.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let asked = self.asked.iter().flat_map(|asked| &asked.reads);
         let waiting = self.fresh.iter().chain(asked).chain(self.placed.iter().flat_map(|placed| &placed.reads));
@@ -318,7 +340,7 @@ impl Reads {
         Ok(())
     }
 
-    /// Whether no read waits for a place, or for an entry after `applied`.
+    /// Whether no read waits for a read index, or for an entry after `applied`.
     fn is_idle(&self, applied: LogIndex) -> bool {
         self.fresh.is_empty()
             && self.asked.is_empty()
@@ -344,7 +366,8 @@ impl Reads {
         }
     }
 
-    /// Removes the reads that were executed before the entry `applied`.
+    /// Stops tracking the direct reads (reads without a log entry) that were executed before the
+    /// log entry at the index `applied`.
     fn executed(&mut self, applied: LogIndex) {
         while let Some(&Dispatched { behind, key, bytes }) = self.dispatched.front()
             && behind < applied
@@ -355,8 +378,8 @@ impl Reads {
         }
     }
 
-    /// Removes the reads that came before `oldest` and that the applier was not given. Their
-    /// clients have asked all nodes by now.
+    /// Removes the reads that arrived before `oldest` and that the applier was not given. Their
+    /// clients have retransmitted them to all nodes by now.
     fn expire(&mut self, oldest: Instant) {
         let mut is_young = |read: &Read| {
             let is_young = read.at >= oldest;

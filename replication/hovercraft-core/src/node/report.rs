@@ -126,15 +126,17 @@ impl Report<'_> {
         }
     }
 
-    /// The service in the latest settings. The commit index is no better guide, because it begins
-    /// far back after a restart.
+    /// Reports the service that the latest settings in the log put in force, committed or not. The
+    /// committed settings would be no better, because the commit index begins far back after a
+    /// restart.
     pub(super) fn service(&self) -> ServiceReport {
         let is_alone = self.config.mode == Mode::Unreplicated;
         let service = if is_alone { self.config.service.own() } else { &self.raft.settings().service };
         ServiceReport { in_force: (service.version() > 0).then(|| Arc::clone(service)) }
     }
 
-    /// The time until which the node is ready, unless something changes.
+    /// The time until which the node counts as ready, unless something changes; `None` if it is not
+    /// ready.
     pub(super) fn ready_until(&self) -> Option<Instant> {
         if self.config.mode == Mode::Unreplicated {
             return Some(Instant::FAR_FUTURE);
@@ -143,8 +145,8 @@ impl Report<'_> {
         self.not_ready().is_none().then(|| reached + LAG_MAX)
     }
 
-    /// Whether the node knows no leader, has never heard a member, or as the leader no longer hears
-    /// one.
+    /// Whether the node lacks contact with some member. That is so if it knows no leader, has never
+    /// received a message from a member, or leads and finds a member silent.
     pub(super) fn misses_a_member(&self, now: Instant) -> bool {
         let is_silent = Leader::silence(self.leader, now);
         let is_missed =
@@ -152,7 +154,8 @@ impl Report<'_> {
         self.peers.members().iter().copied().any(is_missed)
     }
 
-    /// The reason why the node is not ready, however much of the log it has executed.
+    /// The reason why the node is not ready, apart from lag in executing the log; `None` if there
+    /// is no such reason.
     fn not_ready(&self) -> Option<NotReady> {
         let in_membership = |membership| NotReady::in_membership(membership, self.config.me);
         if self.config.mode == Mode::Unreplicated {

@@ -12,38 +12,45 @@ use super::output::Outbox;
 use crate::config::NodeConfig;
 use crate::snapshot::{SCRUB_STEP_CHUNKS, SnapshotInfo, SnapshotStoreWork};
 
-/// Number of steps in the time of the shortest pause between two passes.
+/// The minimum pause between two scrub passes, divided by this number, is the delay between two
+/// steps of a pass.
 const STEPS_PER_PAUSE: u32 = 50;
 
-/// Minimum ratio between a pause and the pass before it, without the waits for the disk.
+/// The pause after a scrub pass is at least this many times as long as the pass, not counting its
+/// waits for the disk.
 const PAUSE_RATIO: u32 = 10;
 
-/// The progress of the present pass.
+/// Schedules the periodic passes that read a node's stored data to find damage, and tracks the
+/// current pass.
 #[derive(Debug)]
 pub(super) struct Scrubber {
     config: Arc<NodeConfig>,
-    /// When the next step is due; `None` while one is under way, and on a node without a disk.
+    /// When to check the next part of the stored data for damage. `None` while a check is under
+    /// way, and on a node without a disk.
     due: Option<Instant>,
-    /// The number of steps in the present pass so far, and what its next step checks.
+    /// The number of steps in the current pass so far, and the data that its next step checks.
+    /// `None` between passes.
     pass: Option<(u32, Step)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// The chunks of a snapshot from this number on.
+    /// Check the chunks of this snapshot for damage, from the given chunk number on.
     Snapshot(SnapshotInfo, u64),
     Tables,
     Journal,
 }
 
 impl Scrubber {
-    /// Creates the part. The first pass begins after a pause, which leaves the disk to the start.
+    /// Creates the scrubber. The first pass begins after a pause, so that it does not compete with
+    /// the node's startup for the disk.
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
         let due = config.durable.then(|| now + config.timing.scrub_pause);
         Self { config: Arc::clone(config), due, pass: None }
     }
 
-    /// Takes the next step if it is due, at every tick. `newest` is the newest snapshot.
+    /// Requests the next scrub step if it is due. Called at every tick. `newest` is the newest
+    /// snapshot.
     pub(super) fn tick(&mut self, now: Instant, newest: Option<SnapshotInfo>, out: &mut Outbox) {
         if self.due.take_if(|due| now >= *due).is_none() {
             return;
@@ -63,13 +70,15 @@ impl Scrubber {
         });
     }
 
-    /// Handles the end of a step in the tables, which may have been their `last` one.
+    /// Handles the completion of a step that checked the tables. If `last` is true, all tables are
+    /// checked, and the pass continues with the journal.
     pub(super) fn handle_tables_step(&mut self, now: Instant, last: bool, out: &mut Outbox) {
         self.pass.iter_mut().filter(|_| last).for_each(|(_, step)| *step = Step::Journal);
         self.handle_step(now, false, out);
     }
 
-    /// Handles the end of a step. `ends_pass` says that it was the last one in the journal.
+    /// Handles the completion of a scrub step, and schedules the next one. `ends_pass` is true if
+    /// the step has reached the end of the journal.
     pub(super) fn handle_step(&mut self, now: Instant, ends_pass: bool, out: &mut Outbox) {
         let pause = self.config.timing.scrub_pause;
         self.due = Some(now + pause / STEPS_PER_PAUSE);

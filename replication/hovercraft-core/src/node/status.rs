@@ -1,8 +1,9 @@
 //! The report of a node about itself (`hovercraft status`), and the definition of "ready".
 //!
-//! A node is ready if this very process has its vote and the committed data (protocol.md §7.6): it
-//! has no reason to be [`NotReady`], and has executed everything that was committed at most
-//! [`LAG_MAX`] ago. Every command, probe and notification that says "ready" takes it from here.
+//! A node is ready if its current process may vote and has the committed data (protocol.md §7.6).
+//! That is, it has no reason to be [`NotReady`], and its execution lags behind the commit index by
+//! at most [`LAG_MAX`]. Every command, probe and notification that says "ready" uses this
+//! definition.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,8 +15,8 @@ use crate::config::Program;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::{MemberRole, Membership};
 
-/// Longest time by which the execution of a ready node is behind. Heartbeats come every few
-/// milliseconds, but a busy machine may delay them.
+/// Maximum time by which a node's execution may lag behind the commit index while it counts as
+/// ready. Heartbeats come every few milliseconds, but a busy machine may delay them.
 pub const LAG_MAX: Duration = Duration::from_secs(1);
 
 /// A node's report about itself. It is sent as protobuf, because it is rare, structured, and read
@@ -25,17 +26,19 @@ pub struct StatusReport {
     /// Node id.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Incarnation of the node.
+    /// Incarnation of the node: the generation number of its storage. A node that has lost its
+    /// storage rejoins with the next one.
     #[prost(uint32, tag = "2")]
     pub incarnation: u32,
-    /// Name of the mode.
+    /// Name of the replication mode, such as `raft` or `hovercraft`.
     #[prost(string, tag = "3")]
     pub mode: String,
-    /// Longest datagram to other nodes in bytes, without its seal.
+    /// Maximum length of a datagram to other nodes in bytes, without the overhead of encryption and
+    /// authentication.
     #[prost(uint64, tag = "50")]
     pub packet_max: u64,
-    /// Role in the current term: `leader`, `follower`, `candidate` or `unreplicated`. A node without
-    /// an identity is [`waiting`](Self::is_waiting).
+    /// Role in the current term: `leader`, `follower`, `candidate` or `unreplicated`. A node that
+    /// is not yet a member of any cluster is [`waiting`](Self::is_waiting).
     #[prost(string, tag = "4")]
     pub role: String,
     /// Current term.
@@ -56,19 +59,19 @@ pub struct StatusReport {
     /// Applied index.
     #[prost(uint64, tag = "10")]
     pub applied: u64,
-    /// Number of requests in the unordered set.
+    /// Number of received requests that no log entry names yet (the unordered set).
     #[prost(uint64, tag = "11")]
     pub unordered: u64,
     /// Number of requests that wait to be ordered, on the leader.
     #[prost(uint64, tag = "12")]
     pub pending: u64,
-    /// Number of missing bodies.
+    /// Number of request bodies that this node needs and has not received.
     #[prost(uint64, tag = "13")]
     pub missing: u64,
-    /// The followers, on the leader.
+    /// The state of each follower. Empty unless this node is the leader.
     #[prost(message, repeated, tag = "14")]
     pub peers: Vec<PeerStatus>,
-    /// The counters.
+    /// The node's counters, each with its name and value.
     #[prost(message, repeated, tag = "15")]
     pub counters: Vec<CounterValue>,
     /// Distributions of durations since the node started.
@@ -101,30 +104,34 @@ pub struct StatusReport {
     /// The committed settings that operators can change.
     #[prost(message, repeated, tag = "33")]
     pub settings: Vec<CounterValue>,
-    /// Entries that no node executes.
+    /// Indexes of the log entries that an operator has told all nodes to skip.
     #[prost(uint64, repeated, tag = "34")]
     pub skipped: Vec<u64>,
     /// Numbers of the revoked client keys.
     #[prost(fixed32, repeated, tag = "80")]
     pub revoked: Vec<u32>,
-    /// The entry on which the service has panicked on this node, which executes nothing since then.
+    /// Index of the entry at which the service has panicked on this node, if any. The node has
+    /// executed nothing since.
     #[prost(uint64, optional, tag = "35")]
     pub halted: Option<u64>,
-    /// Position in that entry of the operation that has panicked, which is 0 unless it is a bundle.
+    /// Position of the operation that panicked within the entry `halted`. It is 0 unless that entry
+    /// is a bundle of several operations.
     #[prost(uint32, tag = "141")]
     pub halted_position: u32,
-    /// The index at which this replica differs from a majority. It answers no client until it has a
-    /// fresh state.
+    /// The log index at which this replica's state differs from that of a majority, if any. The
+    /// replica answers no client until it has a fresh state.
     #[prost(uint64, optional, tag = "70")]
     pub diverged_at: Option<u64>,
-    /// The index of the checkpoint whose tables this node has lost, until it has fetched others.
+    /// Index of the checkpoint whose tables this node has lost. Absent once it has fetched tables
+    /// from another member.
     #[prost(uint64, optional, tag = "160")]
     pub tables_lost_at: Option<u64>,
-    /// The room that the disk of this node lacks.
+    /// The disk space that this node lacks, if any, and the consequence.
     #[prost(message, optional, tag = "161")]
     pub missing_room: Option<MissingRoom>,
-    /// Whether this replica keeps its diverged state, because the majority runs another program. No
-    /// node [can stop](crate::operator::Overview::without) meanwhile.
+    /// Whether this replica keeps its diverged state instead of repairing it, because the majority
+    /// runs another program. Meanwhile no node [may be
+    /// stopped](crate::operator::Overview::without).
     #[prost(bool, tag = "75")]
     pub is_repair_held: bool,
     /// Whether a majority has confirmed the state of this replica since the process started.
@@ -136,17 +143,19 @@ pub struct StatusReport {
     /// The last index at which a majority had the same state as this replica.
     #[prost(uint64, tag = "72")]
     pub confirmed: u64,
-    /// The last difference to other replicas since the start, also if it was repaired.
+    /// The last difference between this replica's state and that of others since the process
+    /// started, even if it was repaired.
     #[prost(message, optional, tag = "73")]
     pub difference: Option<Difference>,
     /// See [`NodeConfig::build`](crate::NodeConfig::build).
     #[prost(fixed64, tag = "74")]
     pub build: u64,
-    /// Microseconds since the last time for which this node has executed everything that was
-    /// committed then; absent if there is none since its start.
+    /// Lag of this node's execution in microseconds: it has executed everything that was committed
+    /// this long ago. Absent if it has not caught up since its start.
     #[prost(uint64, optional, tag = "40")]
     pub behind_us: Option<u64>,
-    /// Why the node is not ready, however small `behind_us` is; absent if there is no such reason.
+    /// Why the node does not count as a ready member, apart from its lag in execution
+    /// (`behind_us`). Absent if there is no such reason.
     #[prost(string, optional, tag = "41")]
     pub not_ready: Option<String>,
     /// Whether the log has a membership or settings that are not committed yet.
@@ -155,16 +164,16 @@ pub struct StatusReport {
     /// Node ids of the [awaited nodes](crate::Membership::awaited).
     #[prost(uint32, repeated, tag = "43")]
     pub awaited: Vec<u32>,
-    /// Seconds by which the clock of this node has jumped, while the node refuses that jump.
-    /// Negative for a jump back.
+    /// Seconds by which this node's clock has jumped, negative for a jump back. Present only while
+    /// the node refuses to follow the jump.
     #[prost(sint64, optional, tag = "110")]
     pub clock_jump_s: Option<i64>,
-    /// Seconds by which the median of the clocks is ahead of the agreed time of day, while this
-    /// leader refuses to follow it. Negative if the median is behind.
+    /// Seconds by which the median of the members' clocks is ahead of the cluster's agreed time of
+    /// day; negative if it is behind. Present only on a leader that refuses to follow the median.
     #[prost(sint64, optional, tag = "111")]
     pub median_jump_s: Option<i64>,
-    /// Seconds by which the agreed time of day, as this node has executed it, is ahead of its
-    /// clock. Absent if the node knows no agreed time.
+    /// Seconds by which the cluster's agreed time of day, as of the entries that this node has
+    /// executed, is ahead of the node's clock. Absent if the node knows no agreed time.
     #[prost(sint64, optional, tag = "112")]
     pub agreed_ahead_s: Option<i64>,
     /// Version of the service in this node's program.
@@ -179,46 +188,52 @@ pub struct StatusReport {
     /// Index of the entry that has changed the version or the format last; 0 if none has.
     #[prost(uint64, tag = "133")]
     pub version_since: u64,
-    /// Whether an operator holds the next change of the version back.
+    /// Whether an operator has put the next change of the service version on hold.
     #[prost(bool, tag = "134")]
     pub is_upgrade_held: bool,
     /// Whether the node still needs the previous version of the service: it has not executed the
-    /// change, or it is durable and has no snapshot from behind the change.
+    /// version change, or it is durable and has no snapshot from after the change.
     #[prost(bool, tag = "135")]
     pub needs_previous_version: bool,
-    /// Why the version does not change although a member has a newer program. Only a leader knows.
+    /// Why the service version does not change although a member runs a newer program. Only a
+    /// leader reports this.
     #[prost(string, optional, tag = "136")]
     pub upgrade_waits: Option<String>,
-    /// Names a pair of a table that the program of the version in force could not decode, with the reason.
+    /// Describes a key-value pair in a table that the program of the service version in force could
+    /// not decode, and the reason. Absent if there is none.
     #[prost(string, optional, tag = "162")]
     pub premature_pair: Option<String>,
     /// Number of the latest [format](crate::Format) that this node's program knows.
     #[prost(uint32, tag = "137")]
     pub program_format: u32,
-    /// Number of the format in the committed settings.
+    /// Version number of the data layouts that the cluster currently uses, according to its
+    /// committed settings.
     #[prost(uint32, tag = "138")]
     pub format_in_force: u32,
     /// The [name](Bottleneck::name) of the resource that limits an overloaded group. Only a leader
     /// or an unreplicated node knows.
     #[prost(string, optional, tag = "140")]
     pub bottleneck: Option<String>,
-    /// Boot id of a waiting process that has no data, by which `cluster init` names it.
+    /// The random boot id of a process that has no data and waits to become a member. `cluster
+    /// init` identifies the process by it.
     #[prost(fixed64, optional, tag = "150")]
     pub boot_id: Option<u64>,
-    /// Whether a waiting node hears a node with data at present.
+    /// Whether this node, which waits to become a member, currently receives messages from a node
+    /// that has data.
     #[prost(bool, tag = "151")]
     pub hears_data: bool,
-    /// Whether a node with data has ever answered this waiting process.
+    /// Whether this process, which waits to become a member, has ever had a reply from a node that
+    /// already stores cluster data.
     #[prost(bool, tag = "152")]
     pub has_heard_data: bool,
 }
 
 impl StatusReport {
-    /// The role of a node without an identity.
+    /// Value of `role` for a node that is not yet a member of any cluster.
     pub(crate) const WAITING: &str = "waiting";
 
-    /// Whether the node has no identity yet, and [waits](crate::start) until it is added or a cluster
-    /// begins. It then has no log, and [`Self::unready`] says what it waits for.
+    /// Whether the node is not a member yet, and [waits](crate::start) until it is added or a
+    /// cluster begins. It then has no log, and [`Self::unready`] says what it waits for.
     pub fn is_waiting(&self) -> bool {
         self.role == Self::WAITING
     }
@@ -235,13 +250,14 @@ impl StatusReport {
         self.halted == Some(self.version_since)
     }
 
-    /// Whether the node refuses a time of day until an operator confirms it.
+    /// Whether the node refuses to follow a clock jump, of its own clock or of the members' median,
+    /// until an operator confirms the time.
     pub fn refuses_clock(&self) -> bool {
         self.clock_jump_s.or(self.median_jump_s).is_some()
     }
 
-    /// Why the node is not ready, or `None` if it is: this process has its vote, follows or is a
-    /// leader, and has executed what is committed.
+    /// Why the node is not ready, or `None` if it is ready. A ready process may vote, leads or
+    /// follows a leader, and has executed the committed entries.
     pub fn unready(&self) -> Option<String> {
         match (self.leader, self.behind_us) {
             _ if self.role == "unreplicated" => None,
@@ -258,19 +274,22 @@ impl StatusReport {
     }
 }
 
-/// The room that the disk of a node lacks (protocol.md §7.19).
+/// The disk space that a node lacks, and the consequence (protocol.md §7.19).
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct MissingRoom {
-    /// The least number of bytes that are missing.
+    /// Lower bound on the disk space that is missing, in bytes.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// The result of the lack, as a clause about the node.
+    /// The consequence of the missing disk space, as a clause about the node, such as "it takes no
+    /// new entries".
     #[prost(string, tag = "2")]
     pub effect: String,
 }
 
 impl MissingRoom {
-    /// Describes the worst lack: the bytes `for_snapshot` that the node needs, or those `for_others`.
+    /// Describes the most serious shortfall of disk space; `None` if there is none. `for_snapshot`
+    /// is the bytes missing to receive a snapshot, `for_others` the bytes missing to serve backups
+    /// and transfers.
     pub(super) fn find(for_snapshot: u64, is_full: bool, for_others: u64) -> Option<Self> {
         let (bytes, effect) = match for_snapshot {
             1.. => (for_snapshot, "it cannot receive the snapshot that it needs"),
@@ -284,13 +303,15 @@ impl MissingRoom {
 /// The resource that limits an overloaded group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bottleneck {
-    /// Requests wait for a thread of a node: in its socket, or for the service.
+    /// Processing is the bottleneck: requests wait in a node's socket until a thread reads them, or
+    /// wait for the service to execute them.
     Processor,
-    /// Requests wait in the network, or for acknowledgements that cross it.
+    /// The network is the bottleneck: requests wait in it, or wait for acknowledgements that cross
+    /// it.
     Link,
     /// Requests wait for the disks of the leader or of a quorum.
     Disk,
-    /// The measured waits do not tell the resources apart.
+    /// The measured waiting times do not show which resource is the limit.
     Unknown,
 }
 
@@ -309,20 +330,23 @@ impl Bottleneck {
     }
 }
 
-/// The extent and the cause of a difference between replicas. Its text adds what to do.
+/// The extent and the cause of a difference between the states of replicas. Its `Display` text also
+/// says what the operator should do.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Difference {
-    /// The first entry whose reply may be wrong.
+    /// Index of the first log entry whose reply to the client may be wrong, because the states of
+    /// the replicas differ.
     #[prost(uint64, tag = "1")]
     pub affected_from: u64,
-    /// A sentence that names the programs and their fault, if the replicas that differ run
-    /// different ones.
+    /// If the replicas that differ run different programs: a sentence that names the programs, and
+    /// what is wrong with the upgrade.
     #[prost(string, optional, tag = "2")]
     pub upgrade: Option<String>,
 }
 
 impl Difference {
-    /// A difference between replicas with the same program.
+    /// Creates the report of a state divergence that no upgrade explains, because the replicas run
+    /// the same program. `affected_from` is the first log index that may be affected.
     pub(super) fn unexplained(affected_from: LogIndex) -> Self {
         Self { affected_from, upgrade: None }
     }
@@ -341,7 +365,8 @@ impl Difference {
         Self { affected_from, upgrade: Some(upgrade) }
     }
 
-    /// A difference to a majority with another program, which an earlier process has found.
+    /// Records that this replica's state differs from that of a majority which runs another
+    /// program. The node had already found this difference before its restart.
     pub(super) fn before_restart(affected_from: LogIndex) -> Self {
         let upgrade = "the replay has given the state that differed from a majority with another program";
         Self { affected_from, upgrade: Some(upgrade.to_owned()) }
@@ -378,13 +403,14 @@ pub struct ElectionStatus {
     /// When this node last suspected its leader; absent if it never did.
     #[prost(uint64, optional, tag = "1")]
     pub suspected_ns_ago: Option<u64>,
-    /// Reason of the last suspicion: `connection ended`, `silence` or `asked to`.
+    /// Why this node last suspected that its leader had failed: `connection ended`, `silence` or
+    /// `asked to`.
     #[prost(string, tag = "2")]
     pub suspected_because: String,
     /// When this node was elected; absent if it does not lead.
     #[prost(uint64, optional, tag = "3")]
     pub elected_ns_ago: Option<u64>,
-    /// When this leader had committed the first entry of its term.
+    /// Nanoseconds since this leader committed the first entry of its term.
     #[prost(uint64, optional, tag = "4")]
     pub committed_ns_ago: Option<u64>,
 }
@@ -401,16 +427,18 @@ pub struct PeerStatus {
     /// Highest index that the follower has reported applied.
     #[prost(uint64, tag = "3")]
     pub applied: u64,
-    /// Whether the follower receives the shared Append.
+    /// Whether the leader has sent its whole log to the follower. All such followers get new
+    /// entries in one shared Append message.
     #[prost(bool, tag = "4")]
     pub in_step: bool,
     /// Whether the follower needs entries that the log no longer has.
     #[prost(bool, tag = "5")]
     pub needs_snapshot: bool,
-    /// Number of entries that the follower still has to answer.
+    /// Number of entries for which the follower was chosen to reply to the client, and that it has
+    /// not yet reported as applied.
     #[prost(uint64, tag = "6")]
     pub owed: u64,
-    /// Whether the follower gets copies, because the leader's multicast does not reach it.
+    /// Whether the follower gets unicast copies, because the leader's multicast does not reach it.
     #[prost(bool, tag = "50")]
     pub without_multicast: bool,
     /// Microseconds since the follower's last acknowledgement; absent if there was none in this
@@ -419,7 +447,7 @@ pub struct PeerStatus {
     pub heard_us_ago: Option<u64>,
 }
 
-/// A reason why a node is not ready, however much of the log it has executed.
+/// A reason why a node is not ready, other than lag in executing the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum NotReady {
     #[error("its store is stale")]
@@ -443,8 +471,9 @@ pub(super) enum NotReady {
 }
 
 impl NotReady {
-    /// The reason why a membership keeps the member `me` from being ready. A permanent learner
-    /// needs no vote. Another incarnation of the same node does not count.
+    /// Returns the reason why `me` is not ready according to its role in `membership`, if any. A
+    /// permanent learner needs no vote. Another incarnation of the same node (one with other
+    /// storage) does not count as `me`.
     pub(super) fn in_membership(membership: &Membership, me: MemberId) -> Option<Self> {
         match membership.get(me).map(|member| member.role) {
             Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,
@@ -457,11 +486,11 @@ impl NotReady {
 /// A queue of a node, or another amount that can accumulate, with its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Queue {
-    /// Name of the contents, in the plural.
+    /// Plural name of the items in this queue, such as "session updates".
     pub what: &'static str,
-    /// The current amount; in bytes where `what` says so.
+    /// Current length of the queue: a number of items, or of bytes if the field `what` says so.
     pub len: usize,
-    /// The maximum amount.
+    /// The limit on `len`, the current length of the queue, in the same unit.
     pub max: usize,
 }
 

@@ -1,10 +1,12 @@
 //! The leader keeps time and sessions (protocol.md §3.3, §3.6, §5.9 to §5.11).
 //!
-//! - Log time continues from the last heartbeat when a node begins to lead.
+//! - Log time (the time in each entry) continues from the last heartbeat when a node begins to
+//!   lead.
 //! - The agreed time of day is the median of the members' clocks, without their long jumps.
 //! - An idle durable cluster records log time, so that a restart loses little of it.
-//! - If a timer is due or a session has expired, and no entry comes, the leader orders a tick
-//!   entry. The same entry has the updates of all sessions that have come in the meantime.
+//! - If a timer is due or a session has expired, and no request comes, the leader orders a tick
+//!   entry (an entry without a request). It also carries the session updates that have arrived in
+//!   the meantime.
 //! - The leader retransmits the messages that a client's SACK lacks, and probes silent clients.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,96 +42,124 @@ use crate::service::{AgreedClock, SessionEnd, UnixTime};
 /// Time for which the leader collects session updates, so that many clients share one entry.
 const COLLECT_FOR: Duration = Duration::from_millis(10);
 
-/// Time after which session updates get an entry although no replier has room. It bounds how fast
-/// such entries fill the window.
+/// Time after which waiting session updates, such as keep-alives, get a log entry even if every
+/// node has its maximum of requests to answer. It bounds how fast these entries use up the leader's
+/// limit on unapplied entries.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
-/// Number of session updates after which a follower forgets those that it has seen. It then takes a
-/// retransmission for a first copy, and passes on the next one.
+/// Maximum number of clients' session updates (such as keep-alives) that a follower remembers, to
+/// recognise retransmissions and forward them to the leader. At this limit it forgets them all. It
+/// then mistakes one retransmission for a first copy, and forwards only the next.
 const SEEN_MAX: usize = 4096;
 
-/// Time after an operator's confirmation during which a leader refuses no median of the clocks. The
-/// confirmation reaches the members one after the other.
+/// Time after an operator has confirmed the clocks during which the leader accepts any median of
+/// the members' clocks. The confirmation reaches the members one after the other.
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 
-/// Time for which a leader waits for newer readings of the clocks, before it reports that it
-/// refuses their median or begins a timeline with a tie.
+/// Time for which a leader waits for newer readings of the members' wall clocks, whose median sets
+/// the cluster's time of day.
+///
+/// After it, a leader that refuses the median reports this. The leader of a new, restored or
+/// recovered cluster stops waiting, even if the clocks split into two equal halves that disagree.
 const READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum log time without an entry in a durable cluster, while a timer is pending.
+/// Maximum time for which a durable cluster writes no entry, and so does not persist log time,
+/// while a timer is pending.
 const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
 
-/// Maximum log time without an entry in a durable cluster, while a session is open. Sessions
-/// outlast most idle times, and a late end costs little.
+/// Maximum time for which a durable cluster writes no entry, and so does not persist log time,
+/// while a session is open. Sessions outlast most idle periods, and a late expiry costs little.
 const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
 
-/// Interval at which the leader looks for clients to probe.
+/// Interval at which the leader looks for clients that have not acknowledged messages from the
+/// service. It sends them a probe, so that they notice lost messages.
 const PROBE_EVERY: Duration = Duration::from_millis(20);
 
-/// A node's view of log time and time of day, and the work that waits for a tick entry.
+/// A node's view of log time and of the time of day, and the work that waits for a tick entry (a
+/// log entry without a request).
 #[derive(Debug)]
 pub(super) struct Timekeeper {
     config: Arc<NodeConfig>,
     own: OwnClock,
-    /// End of the time for which an operator has confirmed the clocks.
+    /// Until this time, the leader accepts the median of the members' wall clocks as the cluster's
+    /// time of day, even if it jumps. An operator has confirmed that the clocks are right.
     confirmed_until: Instant,
-    /// Term and log time of the last heartbeat, and when it came.
+    /// The term and the log time in the leader's last heartbeat, and the local time of its arrival.
     heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
     apply_report: ApplyReport,
-    /// As a follower: recent session updates and SACKs, by session and number.
+    /// As a follower: the session id and number of each recent session update (such as a
+    /// keep-alive) and SACK from a client. They reveal retransmissions.
     seen: BTreeSet<(u64, u32)>,
     /// As the leader: when it was elected.
     elected_at: Instant,
-    /// As the leader: the index up to which it must have executed the log to know the agreed time.
+    /// Log index up to which this node, as the leader, must have executed the log to know the
+    /// cluster's replicated time of day.
     agreed_from: LogIndex,
-    /// The agreed time of day after the last correction that this leader has proposed.
+    /// The cluster's agreed time of day, including the last correction that this leader has
+    /// proposed. `None` if it has proposed none.
     proposed: Option<AgreedClock>,
-    /// Whether a clock has confirmed the agreed time in this term. The agreed time stands still
-    /// while there is no leader.
+    /// Whether the cluster's replicated wall clock has been checked against a real clock in this
+    /// term. The replicated clock stands still while there is no leader.
     is_checked: bool,
-    /// The correction that the next tick entry has, and whether the time goes back with it.
+    /// Pending correction of the cluster's replicated wall clock, which the next tick entry (a log
+    /// entry without a request) will carry. It holds the time of day at log timestamp zero, and
+    /// whether the clock may go back.
     correction: Option<(UnixTime, bool)>,
-    /// When the leader began to refuse the median of the clocks.
+    /// When the leader began to refuse the median of the members' clocks as too far from the agreed
+    /// time.
     refusing_since: Option<Instant>,
-    /// Seconds by which the refused median is ahead, once the refusal has lasted for a while.
+    /// Seconds by which the median of the members' clocks is ahead of the cluster's agreed time of
+    /// day. It is set once the leader has refused for `READINGS_TIMEOUT` to adopt that median,
+    /// because it is too far off.
     refused_median_s: Option<i64>,
     waiting: Waiting,
-    /// When to order the next tick entry, if nothing happens before.
+    /// When the leader next appends a tick entry (a log entry that carries the time but no
+    /// request), if nothing happens before.
     wake: Option<Instant>,
-    /// Whether the time for a tick entry has passed, so that `wake` does not cover it.
+    /// Whether a tick entry (a log entry without a request) is already due. `wake` holds only
+    /// future times, so it does not show this.
     is_overdue: bool,
-    /// When to look for clients to probe.
+    /// When the leader next looks for clients to probe because they have not acknowledged messages
+    /// of the service.
     probe_at: Instant,
-    /// Index of the last entry whose messages a failed node may have had to send. When it is
-    /// executed, the leader probes all clients with unacknowledged messages.
+    /// Index of the last entry for which a failed node may have had to push the service's messages
+    /// to clients. Once that entry is executed, the leader asks all clients with unacknowledged
+    /// messages which ones they have received.
     probe_all_after: Option<LogIndex>,
 }
 
-/// The contents of a request with seq 0.
+/// The contents of a request with sequence number 0, which maintains a session and is no operation
+/// of the service.
 enum SessionRequest {
-    /// An update, which gets an entry and a reply.
+    /// A session update (keep-alive, acknowledgement or end), which gets a log entry and a reply.
     Update(SessionUpdate),
-    /// A SACK, which gets neither. It is the work for the leader's applier.
+    /// A client's selective acknowledgement of messages, as work for the leader's applier. It gets
+    /// neither a log entry nor a reply.
     Sack(Work),
 }
 
-/// Session updates that wait for a tick entry.
+/// Session updates, such as keep-alives, that wait at the leader for the next tick entry, a log
+/// entry without a request that carries them.
 #[derive(Debug, Default)]
 struct Waiting {
-    /// The updates, by session and client key.
+    /// The session updates, such as keep-alives, that wait to be put into the log. They are indexed
+    /// by session id and the id of the client's authentication key.
     updates: BTreeMap<(u64, u32), SessionUpdate>,
-    /// The order in which the updates get entries. A client that floods the leader must not let
+    /// The order in which waiting session updates, such as keep-alives, get into log entries. It is
+    /// fair among client keys (credentials), so that a client that floods the leader cannot make
     /// other sessions expire.
     turns: FairQueue<(u64, u32)>,
     shares: Shares,
-    /// When the oldest update came.
+    /// Arrival time of the oldest session update, such as a keep-alive, that waits for a log entry.
+    /// `None` if none waits.
     since: Option<Instant>,
 }
 
 impl Waiting {
-    /// Adds an update, or merges it with an earlier one of its session. Returns whether there was
-    /// room among `count_max` updates.
+    /// Queues a session's keep-alive or close for the log, or merges it with a queued update of the
+    /// same session. Returns false if it would exceed `count_max` queued updates, or the share of
+    /// them allowed for the client's authentication key.
     fn add(&mut self, now: Instant, update: SessionUpdate, count_max: usize) -> bool {
         if !self.updates.contains_key(&(update.client, update.key)) {
             if !self.shares.admits(update.key, 1, count_max) {
@@ -148,7 +178,8 @@ impl Waiting {
         true
     }
 
-    /// Removes the updates for one entry.
+    /// Removes and returns as many waiting session updates, such as keep-alives, as fit into one
+    /// tick entry (a log entry without a request).
     fn take(&mut self, now: Instant) -> Vec<SessionUpdate> {
         let updates = std::iter::from_fn(|| self.updates.remove(&self.turns.pop()?)).take(UPDATES_MAX);
         let mut updates: Vec<_> = updates.inspect(|update| self.shares.remove(update.key, 1)).collect();
@@ -184,13 +215,15 @@ impl Timekeeper {
         }
     }
 
-    /// Notes log time as the leader has stated it.
+    /// Records `time`, the reading of the clock that timestamps log entries, which the leader of
+    /// `term` has reported. `now` is the local time of its arrival.
     pub(super) fn follow(&mut self, now: Instant, term: Term, time: Instant) {
         self.heard = Some((term, time, now));
     }
 
-    /// Begins to lead the term of the last entry. The node has executed the log up to `applied`.
-    /// Returns log time as this node knows it.
+    /// Resets the timekeeping state when this node becomes the leader, in the term of the last
+    /// entry of `log`. The node has executed the log up to `applied`. Returns the time from which
+    /// the new leader's entry timestamps continue.
     pub(super) fn begin_to_lead(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
         (self.is_checked, self.proposed, self.correction, self.waiting, self.wake) = Default::default();
@@ -205,40 +238,44 @@ impl Timekeeper {
         heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(leaderless_max)).max(log.time_at(last))
     }
 
-    /// Notes that this node does not lead any longer. Log time was `time`.
+    /// Notes that this node is no longer the leader. `time` is the last reading of the clock with
+    /// which it has timestamped log entries.
     pub(super) fn step_down(&mut self, now: Instant, term: Term, time: Instant) {
         self.follow(now, term, time);
         (self.waiting, self.wake, self.refusing_since, self.refused_median_s) = Default::default();
     }
 
-    /// Notes that a node has failed, which may have had to send messages for the entries up to
-    /// `last`.
+    /// Notes that a node has failed that may have had to send messages to clients for the entries
+    /// up to `last`. The leader probes the clients once it has executed `last`.
     pub(super) fn note_failure(&mut self, last: LogIndex) {
         self.probe_all_after = Some(last);
     }
 
-    /// Takes the applier's report of its timers, sessions and clock. Returns the last one.
+    /// Stores the applier's report of its timers, sessions and clock. Returns the previous report.
     pub(super) fn set_apply_report(&mut self, apply_report: ApplyReport) -> ApplyReport {
         std::mem::replace(&mut self.apply_report, apply_report)
     }
 
-    /// Whether no tick entry and no probe of all clients waits for anything but [`Self::wake_at`].
+    /// Whether no tick entry and no probe of all clients is pending, so that there is nothing to do
+    /// before [`Self::wake_at`].
     pub(super) fn is_steady(&self) -> bool {
         !self.is_overdue && self.correction.is_none() && self.probe_all_after.is_none() && self.waiting.since.is_none()
     }
 
-    /// When the next tick entry is due, if nothing happens before.
+    /// When the leader must next propose a tick entry (a log entry without a request, which carries
+    /// the time), if nothing happens before.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         self.wake
     }
 
-    /// The session updates that wait for an entry, and their limit.
+    /// Returns the length and the limit of the leader's queue of session updates, such as
+    /// keep-alives, that wait for a log entry.
     pub(super) fn queue(&self) -> Queue {
         Queue::new("session updates", self.waiting.updates.len(), self.config.limits.session_updates_max)
     }
 
-    /// Checks that each waiting session update has one turn and a deadline, and that only a leader
-    /// has any.
+    /// Checks that each waiting session update is in the fair queue once and has a deadline, and
+    /// that only a leader has waiting updates.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let Waiting { updates, turns, shares, since } = &self.waiting;
         let count = updates.len();
@@ -255,7 +292,8 @@ impl Timekeeper {
 
 /// The time of day.
 impl Timekeeper {
-    /// Takes the time of day that this node's machine shows, unless it has jumped against `uptime`.
+    /// Records `time`, the reading of this machine's wall clock. A jump of that clock relative to
+    /// `uptime` is refused and logged.
     pub(super) fn set_time_of_day(
         &mut self,
         now: Instant,
@@ -282,23 +320,26 @@ impl Timekeeper {
         }
     }
 
-    /// Confirms that the clocks are right, as an operator demands.
+    /// Accepts the clocks as right, including any refused jump, because an operator has confirmed
+    /// them.
     pub(super) fn accept_time(&mut self, now: Instant) {
         self.own.confirm();
         self.confirmed_until = now + CONFIRMED_FOR;
     }
 
-    /// This node's clock, as its acknowledgements state it.
+    /// This node's clock, encoded as its acknowledgements report it to the leader.
     pub(super) fn stated_clock(&self, now: Instant) -> u64 {
         self.own.stated(now)
     }
 
-    /// Length of the jump of its own clock that this node refuses, in seconds.
+    /// Seconds by which this node's own clock has jumped, while the node refuses to follow that
+    /// jump.
     pub(super) fn refused_own_s(&self) -> Option<i64> {
         self.own.refused_s()
     }
 
-    /// Seconds by which the median that this leader refuses is ahead of the agreed time.
+    /// Seconds by which the median of the members' clocks is ahead of the agreed time, while this
+    /// leader refuses to follow that median.
     pub(super) fn refused_median_s(&self) -> Option<i64> {
         self.refused_median_s
     }
@@ -313,7 +354,9 @@ impl Timekeeper {
         self.proposed.is_some() || self.is_checked
     }
 
-    /// As the leader, returns the log time and the time of day with which a timeline can begin now.
+    /// As the leader, returns the log time and the time of day with which a new timeline (this
+    /// cluster's part of the log) begins. `None` while it must wait for more of the members'
+    /// clocks.
     pub(super) fn time_of_founding(
         &self,
         now: Instant,
@@ -326,8 +369,10 @@ impl Timekeeper {
         (!waits).then_some((leader.time(now), readings.median()))
     }
 
-    /// As the leader, compares the agreed time of day with the members' clocks. Returns the
-    /// settings to propose, if an operator has confirmed a time to which the tokens must move on.
+    /// On the leader, compares the cluster's agreed time of day with the members' clocks, and
+    /// prepares a correction if needed. Fencing tokens start from the time of day, so they may have
+    /// to advance to a time that an operator has confirmed. In that case, returns the new cluster
+    /// settings to propose.
     pub(super) fn check_time_of_day(
         &mut self,
         leader: &Leader,
@@ -364,12 +409,15 @@ impl Timekeeper {
         Some(Settings { timeline, ..raft.settings().clone() })
     }
 
-    /// The agreed time of day as the leader knows it.
+    /// The time of day on which the cluster has agreed, including any correction that this leader
+    /// has proposed.
     fn agreed(&self) -> AgreedClock {
         self.proposed.unwrap_or(self.apply_report.clock)
     }
 
-    /// The agreed time of day, as far as this node has executed the log and knows log time.
+    /// Returns the current time of day on the clock that all replicas derive from the log. `None`
+    /// until an executed entry has set that clock, or while this node does not know the leader's
+    /// log time (the timestamp for entries).
     fn agreed_time(&self, now: Instant, leader: Option<&Leader>) -> Option<UnixTime> {
         let Self { heard, apply_report, .. } = self;
         let heard = heard.map(|(_, time, at)| time + now.since(at));
@@ -377,7 +425,7 @@ impl Timekeeper {
         apply_report.clock.is_set().then(|| apply_report.clock.at(time))
     }
 
-    /// As the leader, returns the clock of a member, if it is known.
+    /// Returns the leader's latest reading of the wall clock of the member `id`, if it has one.
     fn reading(&self, now: Instant, id: MemberId, leader: &Leader) -> Option<Reading> {
         if id == self.config.me {
             return Some(Reading::new(self.own.stated(now), leader.time(now)));
@@ -387,15 +435,18 @@ impl Timekeeper {
         follower.clock().map(|clock| if is_silent { clock.of_silent_member() } else { clock })
     }
 
-    /// As the leader, returns the clocks of the voters, if those of a quorum are known.
+    /// As the leader, returns the wall-clock readings of the voters; `None` unless those of a
+    /// quorum are known.
     fn readings(&self, now: Instant, leader: &Leader, raft: &Consensus) -> Option<Readings> {
         let (membership, time) = (raft.membership(), leader.time(now));
         let is_quorum = membership.is_quorum(|id| self.reading(now, id, leader).is_some());
         Readings::new(membership.voters().filter_map(|id| self.reading(now, id, leader)), time).filter(|_| is_quorum)
     }
 
-    /// Prepares the correction that a verdict on the clocks demands. Returns the length of a
-    /// refused jump, once for each refusal that lasts.
+    /// Prepares the correction of the cluster's agreed time of day that `verdict`, the result of
+    /// comparing the members' clocks, demands. The verdict may instead refuse to follow a clock
+    /// jump. Once that refusal has lasted for `READINGS_TIMEOUT`, returns the jump in seconds, once
+    /// per refusal.
     fn obey(&mut self, now: Instant, verdict: Verdict) -> Option<i64> {
         self.correction = match verdict {
             Verdict::Correct(zero) => Some((zero, false)),
@@ -412,10 +463,12 @@ impl Timekeeper {
     }
 }
 
-/// Tick entries: timers, sessions, and messages to clients.
+/// Handling of timers, client sessions and the service's messages to clients. They are driven by
+/// tick entries: log entries that carry the time and session updates instead of a request.
 impl Timekeeper {
-    /// Parses a request with seq 0, and returns it with its session and number. A malformed one is
-    /// counted.
+    /// Parses a session update or a SACK (a request with sequence number 0). Returns its session id
+    /// and number, and its contents. For a malformed request, increments a counter and returns
+    /// `None`.
     fn parse(now: Instant, head: &RequestHead, body: &[u8], out: &mut Outbox) -> Option<((u64, u32), SessionRequest)> {
         let RequestHead { client: address, rid, key, session: Some(session), .. } = *head else { return None };
         let (client, number) = (session.client, session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX);
@@ -431,7 +484,8 @@ impl Timekeeper {
         Some(((client, number), request?))
     }
 
-    /// Lets the applier retransmit the messages that a SACK lacks.
+    /// Queues `work` that retransmits the service's messages which a client has reported as missing
+    /// in a selective acknowledgement (SACK).
     fn retransmit(work: Work, out: &mut Outbox) {
         out.counters_mut().sacks_received += 1;
         if !mutated!(MessagesNotRetransmitted) {
@@ -439,9 +493,9 @@ impl Timekeeper {
         }
     }
 
-    /// Takes an update of a session, or a SACK. The leader collects an update for an entry, and
-    /// follows a SACK at once. A follower passes a retransmission, or a copy for itself alone, to
-    /// the leader, which may be deaf to clients.
+    /// Handles a client's session update or SACK. The leader queues an update for a tick entry, and
+    /// acts on a SACK at once. A follower forwards a retransmission or a unicast copy to the
+    /// leader, which may not receive the clients' multicast.
     pub(super) fn take_update(&mut self, via: Via, head: RequestHead, body: Bytes, cx: &mut Context<'_>) {
         let Some((name, request)) = Self::parse(cx.now, &head, &body, cx.out) else { return };
         if !cx.raft.is_leader() {
@@ -467,8 +521,9 @@ impl Timekeeper {
         }
     }
 
-    /// Notes the session and the number of an update or a SACK that a follower receives. Returns
-    /// whether it has received this one before.
+    /// Records that this follower has received a client's session update (such as a keep-alive) or
+    /// SACK. `name` is the session id and the number of that message. Returns whether the follower
+    /// has received the same message before.
     fn is_retransmitted(&mut self, name: (u64, u32)) -> bool {
         if self.seen.len() == SEEN_MAX {
             self.seen.clear();
@@ -476,7 +531,8 @@ impl Timekeeper {
         !self.seen.insert(name)
     }
 
-    /// Lets the applier probe the clients that have not acknowledged their messages, if that is due.
+    /// Tells the applier to probe the clients that have not acknowledged the service's messages to
+    /// them, if that is due. A probe makes a client report which messages it lacks.
     pub(super) fn probe_clients(&mut self, now: Instant, applied: LogIndex, out: &mut Outbox) {
         let all = self.probe_all_after.take_if(|last| applied >= *last).is_some();
         if !self.apply_report.has_messages || !all && now < self.probe_at {
@@ -486,8 +542,8 @@ impl Timekeeper {
         out.apply(Work::Probe { now, all });
     }
 
-    /// As the leader, decides whether a tick entry is due, and when to look again. If one is
-    /// due, returns whether its replier has to answer clients or to send them messages.
+    /// As the leader, decides whether a tick entry is due, and when to check again. Returns `None`
+    /// if none is due. Otherwise returns whether the entry causes replies or messages to clients.
     fn tick_entry_due(
         &mut self,
         now: Instant,
@@ -511,10 +567,11 @@ impl Timekeeper {
         (fires || is_collected || corrects || records).then_some(fires || is_collected)
     }
 
-    /// As the leader, makes the tick entry that is due, if it may propose one.
+    /// As the leader, creates the tick entry (an entry without a request) that is due, if it may
+    /// propose one.
     ///
-    /// An entry that has answers or messages for clients is announced to a replier. If no replier
-    /// has room, the next tick tries again.
+    /// An entry that causes replies or messages to clients gets a replier, the node that sends
+    /// them. If every node's reply queue is full, the next tick tries again.
     pub(super) fn next_entry(
         &mut self,
         now: Instant,
@@ -560,9 +617,11 @@ impl Timekeeper {
     }
 }
 
-/// Mode `unreplicated`, where nothing has to be agreed and log time is the node's own.
+/// Timekeeping in mode `unreplicated`. No other node has to agree, so the log time (which drives
+/// timers and session expiry) comes from this node's own clock.
 impl Timekeeper {
-    /// Fires the timers that are due, and probes clients.
+    /// In mode `unreplicated`, fires the service's timers that are due, and probes the clients that
+    /// have not acknowledged messages from the service.
     pub(super) fn keep_up_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
         let (due, has_messages) = (self.apply_report.due, self.apply_report.has_messages);
         self.probe_clients(now, execution.applied(), out);
@@ -589,7 +648,8 @@ impl Timekeeper {
         }
     }
 
-    /// Executes the update of a session at once, or follows a SACK.
+    /// In mode `unreplicated`, executes a session update at once, or retransmits the messages that
+    /// a SACK lacks.
     pub(super) fn update_alone(
         &self,
         now: Instant,
@@ -613,8 +673,8 @@ impl Timekeeper {
     }
 }
 
-/// Parses the body of a session update: the number of the last message that the application has
-/// taken, and whether the session ends.
+/// Parses the body of a session update. Returns the number of the last message that the client
+/// application has consumed, and how the session ends, if it does. `None` if the body is malformed.
 fn parse_update_body(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
     let (acknowledged, rest) = body.split_first_chunk()?;
     let acknowledged = u64::from_be_bytes(*acknowledged);

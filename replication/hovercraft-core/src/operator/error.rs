@@ -23,7 +23,8 @@ pub enum OperatorError {
         /// The addresses asked.
         asked: Vec<Address>,
     },
-    /// Only nodes without an identity answered. The text is the reason that one of them has given.
+    /// Only nodes that are not yet members of a cluster answered. The text is the reason that one
+    /// of them gave for waiting.
     #[error("{0}")]
     Waiting(String),
     /// The reply cannot be decoded.
@@ -44,7 +45,8 @@ pub enum OperatorError {
         /// Epoch of the newest known membership.
         epoch: u64,
     },
-    /// The key of this program has expired, is revoked, or lacks the right to operate.
+    /// The key of this program has expired, is revoked, or lacks the right to run operator
+    /// commands.
     #[error("{0}")]
     Forbidden(String),
     /// A node refused the command.
@@ -55,12 +57,12 @@ pub enum OperatorError {
         /// Why the node refused the command.
         refusal: Refusal,
     },
-    /// The leader has started to add the node and has not committed that.
+    /// The leader has started to add the node, but has not committed the membership change.
     #[error(
         "the leader has started to add the node, but could not commit that; a majority of the voters must be running"
     )]
     NotCommitted,
-    /// The change takes longer than permitted.
+    /// The membership change has started, but is not complete within the time limit.
     #[error(
         "the change has started but is not complete yet (membership epoch {epoch}); `hovercraft cluster members` \
          shows its progress"
@@ -69,7 +71,8 @@ pub enum OperatorError {
         /// Epoch of the newest known membership.
         epoch: u64,
     },
-    /// The time limit has passed after a leader may have begun the change.
+    /// The command timed out after a leader may have begun the requested change, so the change may
+    /// still take effect.
     #[error("the change was not confirmed in time, and may still take effect: {0}")]
     Undecided(Box<Self>),
     /// Some members are not ready yet.
@@ -106,7 +109,8 @@ pub enum InitError {
          while a majority runs; `hovercraft status` says what it waits for"
     )]
     HasData(NodeId),
-    /// A node without data hears a node with data, which the command has not asked.
+    /// This node has no data, but receives messages from a node that has data and that the command
+    /// has not asked.
     #[error("{0} has no data, but hears a node that has, so nothing was changed; `hovercraft status` says more")]
     HearsData(NodeId),
     /// These nodes have not answered, so they may have data.
@@ -116,14 +120,16 @@ pub enum InitError {
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Silent(Vec<NodeId>),
-    /// The command, the configuration and the nodes do not fit together.
+    /// The command, the configuration and the running nodes contradict each other. The text says
+    /// how.
     #[error("{0}; nothing was changed")]
     Mismatch(String),
     /// The nodes cannot be asked, or have refused the command.
     #[error(transparent)]
     #[doc(hidden)]
     Operator(#[from] OperatorError),
-    /// The command was sent, but the cluster does not serve yet.
+    /// The command `cluster init` was sent to the nodes, but the cluster does not serve requests
+    /// yet.
     #[error(
         "a cluster may have begun, but does not serve yet: {0}. `hovercraft status` shows the state of each node. If \
          too few of them have data for a majority, stop all, empty their data directories, and repeat the command"
@@ -140,10 +146,11 @@ pub enum TransferError {
     /// No node has named a leader within the time limit.
     #[error("the nodes that answer have no leader")]
     NoLeader,
-    /// The command names no successor, and there is none.
+    /// The command names no successor, and the leader is the only voter.
     #[error("the leader is the only voter, so no other node can lead")]
     OnlyVoter,
-    /// The successor would hand leadership over at once.
+    /// The chosen successor's state differs from that of the majority, so it would hand leadership
+    /// over again at once.
     #[error("the state of {0} differs from that of the majority, so it cannot lead")]
     Diverged(NodeId),
 }
@@ -154,7 +161,7 @@ pub enum BackupError {
     /// The node does not answer or refuses.
     #[error(transparent)]
     Operator(#[from] OperatorError),
-    /// The copy cannot be stored.
+    /// The backup cannot be stored, for example because the disk is full.
     #[error("cannot store the backup: {}. If room is missing, make some, and go on with `--resume`", .0.detail())]
     Storage(#[from] StorageError),
     /// The requested node is no member.
@@ -169,16 +176,18 @@ pub enum BackupError {
     /// The node has not taken a snapshot in time.
     #[error("the node at {0} has not taken a snapshot in time; read its log, or wait longer with --timeout SECONDS")]
     NotTaken(Address),
-    /// The time limit has passed during the copy.
+    /// The time limit has passed during the copy. The value is the percentage that was copied.
     #[error("only {0} % of the backup were copied in time; wait longer with --timeout SECONDS")]
     Incomplete(u64),
-    /// The copy differs from the snapshot that the node announced.
+    /// The backup received from the node at this address differs from the snapshot that the node
+    /// announced.
     #[error("the copy received from {0} differs from the snapshot that the node announced; try again")]
     Damaged(Address),
 }
 
 impl BackupError {
-    /// Whether a change of the leader or a restart of the node may have caused the error.
+    /// Whether this backup error may be temporary: a change of the leader or a restart of the node
+    /// may have caused it.
     pub(super) fn may_pass(&self) -> bool {
         match self {
             Self::Operator(OperatorError::Refused { refusal, .. }) => {

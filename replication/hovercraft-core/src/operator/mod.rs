@@ -66,8 +66,9 @@ const TIMEOUT: Duration = Duration::from_millis(250);
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 /// Time for which the other nodes may still answer when a majority has agreed on the members.
 const GRACE: Duration = Duration::from_millis(20);
-/// Time for which a refusal must last before it counts, if it depends on what the leader has heard
-/// or executed. A new leader needs a moment to hear all followers.
+/// Time for which the leader must keep refusing a command before the refusal is final, if its
+/// reason depends on the leader's view of the followers or the log. A new leader needs a moment to
+/// hear from all followers.
 const REFUSAL_LASTS: Duration = Duration::from_millis(500);
 
 /// The driver of an operator: a client endpoint that is connected to a network, and a clock.
@@ -84,21 +85,23 @@ pub trait Transport {
     fn completions(&mut self, timeout: Duration) -> impl Future<Output = io::Result<Vec<Completion>>>;
 }
 
-/// Sends administrative commands to a group and reads the status of its nodes.
+/// The admin client: sends administrative commands to a group and reads the status of its nodes.
 ///
 /// It learns the members from any running node among the [seeds](Endpoint::seeds), and the leader
 /// from any node that answers.
 #[derive(Debug)]
 pub struct Operator<T> {
     transport: T,
-    /// Addresses of the members in the last report. A command may remove all seeds.
+    /// The `requests` addresses of the members in the last membership report. They are asked in
+    /// addition to the seeds, because a command may remove all seed nodes.
     learnt: Vec<Address>,
     pace: Pace,
 }
 
 /// The test by which an operator recognises that a command has taken effect.
 enum Goal<'a> {
-    /// A test of the newest reported membership and its leader.
+    /// The command has taken effect when this predicate accepts the newest report of the membership
+    /// and its leader.
     Members(&'a mut dyn FnMut(&MembersReport) -> bool),
     /// A test of the status of a leader that has committed all changes of its settings.
     Leader(&'a mut dyn FnMut(&StatusReport) -> bool),
@@ -138,7 +141,8 @@ impl<T: Transport> Operator<T> {
         &mut self.transport
     }
 
-    /// Adds `requests` addresses at which the next search for the members asks too.
+    /// Sets the members' `requests` addresses that the next membership query asks in addition to
+    /// the seeds. An empty list changes nothing.
     pub(crate) fn learn(&mut self, members: Vec<Address>) {
         if !members.is_empty() {
             self.learnt = members;
@@ -160,8 +164,8 @@ impl<T: Transport> Operator<T> {
     /// agrees or all members have had time to answer.
     ///
     /// # Errors
-    /// [`OperatorError::NoReply`] if no node has answered, [`OperatorError::Waiting`] if only nodes
-    /// without an identity have.
+    /// [`OperatorError::NoReply`] if no node has answered, [`OperatorError::Waiting`] if the only
+    /// answers came from nodes that are not members of a cluster yet.
     pub async fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.now() + timeout;
         let mut newest: Option<MembersReport> = None;
@@ -242,11 +246,11 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Asks these nodes once for the service in force, and returns the newest version that one of
-    /// them names within `timeout`.
+    /// Asks these nodes once which version of the service the cluster runs. Returns the descriptor
+    /// of the newest version that one of them names within `timeout`.
     ///
     /// # Errors
-    /// [`OperatorError::Forbidden`] if the nodes refuse the key.
+    /// [`OperatorError::Forbidden`] if the nodes refuse the operator's key.
     pub async fn service_of(
         &mut self,
         nodes: &[Address],
@@ -401,8 +405,8 @@ impl<T: Transport> Operator<T> {
         self.insist(command, timeout, Goal::Leader(&mut done)).await.map(|_| ())
     }
 
-    /// Adds a node before it is started, unless it is a member already. Returns a committed
-    /// membership that has it.
+    /// Adds a node to the membership before its process is started, unless it is a member already.
+    /// Returns a committed membership that contains the node.
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
@@ -420,8 +424,8 @@ impl<T: Transport> Operator<T> {
         self.carry_out(&command, timeout, is_added).await
     }
 
-    /// Removes a node, whether it runs or not. Returns a committed membership that neither has it
-    /// nor awaits it.
+    /// Removes a node from the membership, whether it runs or not. Returns a committed membership
+    /// that neither contains the node nor waits for it to rejoin.
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
@@ -458,7 +462,8 @@ impl<T: Transport> Operator<T> {
         Ok((before, self.carry_out(&AdminCommand::Transfer { to }, timeout, is_done).await?))
     }
 
-    /// Keeps the version of the service in force, even when all members run a newer program.
+    /// Puts upgrades on hold: the current version of the service stays in force, even when all
+    /// members run a newer program.
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
@@ -466,10 +471,11 @@ impl<T: Transport> Operator<T> {
         self.settle(&AdminCommand::Hold, timeout, |leader| leader.is_upgrade_held).await
     }
 
-    /// Skips the operation of the entry at `index` on which the leader's service has panicked, and waits
-    /// until the leader has got past that panic (protocol.md §7.9).
+    /// Skips the operation of the entry at `index` on which the leader's service has panicked, and
+    /// waits until the leader has got past that panic (protocol.md §7.9).
     ///
-    /// The command names the operation, so no late copy can skip another one of the same bundle.
+    /// An entry may bundle several operations. The command names the exact operation, so a late
+    /// duplicate of the command cannot skip another one.
     ///
     /// # Errors
     /// The errors of [`Operator::members_by_leader`] and [`Operator::carry_out`].
@@ -498,8 +504,9 @@ impl<T: Transport> Operator<T> {
         self.settle(&AdminCommand::Skip { index, position }, end.since(self.now()), is_done).await
     }
 
-    /// Ends a hold, and waits until the version has changed or waits for a member. If `without` names
-    /// nodes, the version changes although they are down.
+    /// Ends the hold on upgrades. Returns when the service version has changed, or the leader
+    /// reports that the change waits for a member. If `without` names nodes, the version changes
+    /// although they are down.
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
@@ -512,11 +519,11 @@ impl<T: Transport> Operator<T> {
         self.settle(&AdminCommand::Release { without: without.to_vec() }, timeout, is_done).await
     }
 
-    /// Returns the status of the node at `address`, once its view of the leader has stayed unchanged
-    /// for a second. Returns `None` if that does not happen within `timeout`.
+    /// Returns the status of the node at `address`, once its view of the leader has stayed
+    /// unchanged for a second. Returns `None` if that does not happen within `timeout`.
     ///
-    /// This precedes [`Operator::recover`]. A node also knows no leader during an election, and it
-    /// follows a dead one for a moment.
+    /// Call this before [`Operator::recover`]. A single status can mislead: a node also knows no
+    /// leader during an election, and it follows a dead leader for a moment.
     ///
     /// # Errors
     /// The errors of [`Operator::status`].
@@ -567,7 +574,8 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Repeats a command, to whichever node leads, until its goal is reached.
+    /// Sends a command to the current leader again and again, until `goal` is reached or `timeout`
+    /// has passed.
     async fn insist(
         &mut self,
         command: &AdminCommand,
@@ -613,7 +621,8 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Whether the group whose members and leader are those of `report` has reached the goal.
+    /// Whether an operator's command has taken effect. `goal` tests either the membership in
+    /// `report`, or the status of the leader that `report` names.
     async fn is_reached(&mut self, goal: &mut Goal<'_>, report: &MembersReport) -> Result<bool, OperatorError> {
         match (goal, report.leader()) {
             (Goal::Members(done), _) => Ok(done(report)),
@@ -726,7 +735,7 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Waits for a moment before a question is repeated. Long replies make the pause longer.
+    /// Waits for a moment before the next poll of the nodes. Long replies make the pause longer.
     ///
     /// # Errors
     /// If the socket can no longer be used.
@@ -734,7 +743,7 @@ impl<T: Transport> Operator<T> {
         self.sleep(self.pace.pause(self.now())).await
     }
 
-    /// Sends no new request for this time.
+    /// Waits for `duration` without sending a new request.
     pub(crate) async fn sleep(&mut self, duration: Duration) -> Result<(), OperatorError> {
         let end = self.now() + duration;
         while self.now() < end {
@@ -771,25 +780,26 @@ fn is_agreed(replies: &Replies) -> bool {
     newest.leader.is_some() && newest.membership.is_quorum(agrees)
 }
 
-/// A node in the configuration of an operator who begins a cluster.
+/// A node as listed in the configuration that `cluster init` uses to begin a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ConfiguredNode {
     /// Id of the node.
     pub node: NodeId,
-    /// Its `requests` address.
+    /// The node's `requests` address, at which it receives admin commands.
     pub address: Address,
-    /// Whether it is none of the first members, and joins later (`join = true`).
+    /// Whether the node joins the cluster later, instead of being an initial member (`join =
+    /// true`).
     pub joins: bool,
 }
 
-/// The beginning of a cluster (protocol.md §7.5).
+/// Initialization of a new cluster (protocol.md §7.5).
 impl<T: Transport> Operator<T> {
-    /// Begins a cluster of the processes that wait at the addresses of `nodes`. Returns the report of
-    /// its first leader, when all these processes have stored their identities.
+    /// Begins a cluster of the processes that wait at the addresses of `nodes`. Returns the report
+    /// of its first leader, when all these processes have stored their identities.
     ///
-    /// Every node must answer that it has no data. Only nodes that join later may be silent, and a
-    /// minority of the others if `without` names them. Those are members too, and take their place when
-    /// they start.
+    /// Every node must answer that it has no data. The only exceptions are nodes that join later,
+    /// and a minority of the initial members if `without` names them. The nodes in `without` still
+    /// become members, and take part once they start.
     ///
     /// # Errors
     /// Why no cluster has begun within `timeout`, or why that is unknown.
@@ -835,7 +845,8 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Asks all nodes once, and returns the boot ids of the first members.
+    /// Asks all nodes once for their status. Returns the boot id (a random id of the process) of
+    /// each initial member, or `UNCLAIMED` for a silent one that `without` names.
     async fn waiting_processes(
         &mut self,
         nodes: &[ConfiguredNode],
@@ -874,7 +885,8 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Sends the command to the `named` nodes, and waits until all of them run and have a leader.
+    /// Sends the `init` command to the `named` nodes, and waits until all of them belong to the new
+    /// cluster and it has a leader.
     async fn complete_init(
         &mut self,
         named: &[Address],
@@ -921,9 +933,9 @@ impl<T: Transport> Operator<T> {
         Ok(Overview::new(members, statuses.collect()))
     }
 
-    /// Waits until `node` is ready; with `None`, until all members are, and no node is being
-    /// replaced. The process of a ready member has its vote and has executed what is committed, and
-    /// the leader hears it.
+    /// Waits until `node` is ready; with `None`, until all members are ready and no node is being
+    /// replaced. A ready member may vote, has executed the committed entries, and is in contact
+    /// with the leader.
     ///
     /// # Errors
     /// [`OperatorError::Unready`] with the reasons if this takes longer than `timeout`.
@@ -949,8 +961,8 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Returns whether the other voters keep a majority if `node` stops now. It objects only at the
-    /// end of `timeout`, because an election passes, and so does the lag of a node under load.
+    /// Returns whether the other voters keep a majority if `node` stops now. A negative verdict is
+    /// returned only at the end of `timeout`, because elections and lag under load are temporary.
     ///
     /// # Errors
     /// [`OperatorError::NoReply`] if no node answers within `timeout`.
@@ -968,11 +980,11 @@ impl<T: Transport> Operator<T> {
     }
 }
 
-/// Number of chunks up to which the window of a backup grows. It is lower than the number that a
-/// node reads at once, so that other nodes can read too. The endpoint of an operator must permit as
-/// many admin requests.
+/// Maximum number of chunk requests that a backup has in flight. It is lower than the number of
+/// chunks that a node reads at once, so that other nodes can read too. An operator's endpoint must
+/// permit this many admin requests.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 512;
-/// Silence of the node after which a backup chooses its node again.
+/// Time without a reply from the source node after which a backup chooses its source again.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// Time after which a backup gives up if it finds no node to copy from. The caller's time limit
@@ -992,8 +1004,8 @@ pub struct Copied {
 
 /// Snapshots on demand, and backups: copies of a snapshot from a running node.
 impl<T: Transport> Operator<T> {
-    /// Makes `node` begin a snapshot; with `None`, all members. Returns one result for each asked
-    /// node, except for a node that is removed meanwhile.
+    /// Tells `node` to begin a snapshot; with `None`, all members. Returns one result for each node
+    /// that was asked, except for a node that is removed meanwhile.
     ///
     /// # Errors
     /// [`OperatorError::NoReply`] if no node answers within `timeout`.
@@ -1029,9 +1041,9 @@ impl<T: Transport> Operator<T> {
 
     /// Makes a node take a snapshot, and copies the snapshot into `snapshot_store`.
     ///
-    /// The node `from` contributes everything that it has executed so far. With `None` the leader
-    /// contributes every write that was acknowledged before this call, and the next leader takes
-    /// over if it fails.
+    /// If `from` names a node, the snapshot has everything that this node has executed so far. With
+    /// `None` it comes from the leader, and has every write that was acknowledged before this call.
+    /// If the leader fails, the next leader takes over.
     ///
     /// Every chunk is checked when it arrives, and the whole snapshot at the end. `progress` is
     /// called with the number of copied chunks and the total. The node continues to work.
@@ -1106,8 +1118,9 @@ impl<T: Transport> Operator<T> {
         Ok(SnapshotsReport::decode(&reply).ok_or(OperatorError::Unreadable { address })?.snapshots)
     }
 
-    /// Returns a snapshot that contains the entry `wanted`, from the node that has reported
-    /// `chosen`. Fails in a later term, in which that entry may no longer exist.
+    /// Makes the node at `address` take a snapshot that contains the entry `wanted`, unless it has
+    /// one. `chosen` is the node's status when it was chosen. Fails if its term or role changes
+    /// first, because that entry may then no longer exist.
     async fn take_snapshot(
         &mut self,
         address: Address,

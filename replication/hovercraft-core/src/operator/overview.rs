@@ -1,4 +1,4 @@
-//! Replies about a whole group: whether its members are ready, and whether one of them can stop.
+//! Checks on a whole group: whether its members are ready, and whether one of them can stop.
 
 use std::time::Duration;
 
@@ -7,20 +7,21 @@ use crate::id::{MemberId, NodeId};
 use crate::membership::MemberRole;
 use crate::node::{LAG_MAX, StatusReport};
 
-/// The members of a group, and what the processes at their addresses have reported just afterwards.
+/// The membership of a group, and the status reports that its nodes sent just afterwards.
 ///
 /// Each process decides by itself whether it is ready ([`StatusReport::unready`]). An overview adds
-/// what only the leader knows: that the process is the member, and that the leader hears it.
+/// two facts that only the leader knows: that the process really is the member, and that its
+/// messages reach the leader.
 #[derive(Clone, Debug)]
 pub struct Overview {
     members: MembersReport,
     statuses: Vec<StatusReport>,
 }
 
-/// The reply to the question whether the other nodes keep a majority without one node.
+/// The verdict on whether a node can stop, so that the other voters still form a majority.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StopVerdict {
-    /// The other voters that are ready.
+    /// The ready voters that remain if the node in question stops.
     pub remaining: Vec<NodeId>,
     /// Why the node must not stop now. Empty if it can.
     pub reasons: Vec<String>,
@@ -76,7 +77,8 @@ impl Overview {
         }
     }
 
-    /// Why `node` is not ready; with `None`, why not all members are. Empty if they are ready.
+    /// Returns the reasons why `node` is not ready, or with `None` why any member is not. Empty if
+    /// there are no reasons.
     pub fn unready(&self, node: Option<NodeId>) -> Vec<String> {
         let membership = &self.members.membership;
         let is_meant = |other: NodeId| node.is_none_or(|node| node == other);
@@ -99,11 +101,13 @@ impl Overview {
         reasons
     }
 
-    /// Whether the other voters keep a majority if `node` stops now. Only ready voters count, and
-    /// during a change of the membership they must be a majority before and after it.
+    /// Returns whether the other voters keep a majority if `node` stops now. Only ready voters
+    /// count, which may vote and have the committed data. During a membership change they must be a
+    /// majority of both the old and the new voters.
     ///
-    /// No node can stop while a member may have the last right state, or while the programs behave
-    /// differently. A rolling upgrade would otherwise give the wrong program a majority.
+    /// No node can stop while a member may hold the last correct state, or while the nodes'
+    /// programs give different results. A rolling upgrade would otherwise give the wrong program a
+    /// majority.
     pub fn without(&self, node: NodeId) -> StopVerdict {
         let membership = &self.members.membership;
         let alarms: Vec<String> = membership.members.keys().filter_map(|id| self.alarm(*id)).collect();
@@ -139,7 +143,8 @@ impl Overview {
         StopVerdict { remaining, reasons }
     }
 
-    /// Why the state of a member needs the decision of an operator, and the choices.
+    /// If the state of the member `id` needs an operator's decision, returns a text with the reason
+    /// and the choices.
     fn alarm(&self, id: MemberId) -> Option<String> {
         let (node, status) = (id.node(), self.status(id.node())?);
         if status.is_repair_held {
@@ -165,13 +170,15 @@ impl Overview {
         }
     }
 
-    /// Whether a member runs another build than the one with this report.
+    /// Whether any member runs another build of the program than the node that has reported
+    /// `status`.
     fn has_other_build(&self, status: &StatusReport) -> bool {
         let members = self.members.membership.members.keys().filter_map(|id| self.status(id.node()));
         members.filter(|other| !other.is_waiting()).any(|other| other.build != status.build)
     }
 
-    /// Why a member is not ready, beginning with its name.
+    /// Returns why the member `id` is not ready, as a text that begins with its name; `None` if it
+    /// is ready.
     fn unready_member(&self, id: MemberId) -> Option<String> {
         if let Some(alarm) = self.alarm(id) {
             return Some(alarm);
@@ -193,7 +200,8 @@ impl Overview {
         reason.or(untried).map(|reason| format!("{}: {reason}", id.node()))
     }
 
-    /// Why the leader does not confirm a process that reports itself as ready.
+    /// Returns the reason why a process that reports itself as ready is not ready according to the
+    /// leader's status, if any.
     fn doubt_of_leader(&self, id: MemberId, status: &StatusReport) -> Option<&'static str> {
         let leader = self.leader().ok().filter(|leader| leader.node != status.node)?;
         let peer = leader.peers.iter().find(|peer| peer.node == status.node);

@@ -1,4 +1,4 @@
-//! The pauses of an operator that repeats a question.
+//! Limits the rate at which an operator command polls the nodes.
 
 use std::time::Duration;
 
@@ -6,18 +6,20 @@ use r2p2::Instant;
 
 /// Pause before the next attempt after a temporary refusal.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Longest pause before a question is repeated.
+/// Longest pause between two polls.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Time that each byte of a reply adds to the pauses, which keeps polling near 400 kbit/s. A
-/// status has about 10 kB, and operators wait for a node just while it needs its link to catch up.
+/// Time that each byte of a reply adds to the pauses, which keeps polling near 400 kbit/s. A status
+/// has about 10 kB, and operators poll a node exactly when it needs its link to catch up.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(20);
-/// Unused time for replies that an operator saves up, so that a short wait ends promptly.
+/// Burst allowance: replies may cost this much time before they lengthen the pauses, so that a
+/// short wait ends promptly.
 const SAVED_MAX: Duration = Duration::from_secs(2);
 
-/// Spaces repeated questions by the length of their replies.
+/// A rate limiter that lengthens the pauses between polls by the size of their replies.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// The time by which the replies so far exceed the permitted rate, at the time `at`.
+    /// Pause that the replies so far still call for, as of the time `at`. Each reply adds to it in
+    /// proportion to its size, and elapsed time reduces it.
     used: Duration,
     at: Instant,
 }
@@ -29,7 +31,7 @@ impl Pace {
         (self.used, self.at) = ((self.used.saturating_sub(now.since(self.at)) + cost).min(SAVED_MAX + PAUSE_MAX), now);
     }
 
-    /// Returns the pause before the next question.
+    /// Returns how long an operator's command must pause before it polls the nodes again.
     pub(super) fn pause(&self, now: Instant) -> Duration {
         self.used.saturating_sub(now.since(self.at) + SAVED_MAX).max(PAUSE)
     }

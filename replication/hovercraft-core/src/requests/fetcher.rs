@@ -1,8 +1,8 @@
 //! Retrieval of missing request bodies from other nodes (protocol.md §7.1): when to ask, and which
 //! node.
 //!
-//! A body is fetched in pieces, each with a question of its own. The pieces in flight share one
-//! window. Each node has its own timeout, and near nodes are asked first.
+//! A body is fetched in pieces, each of which is requested separately. The pieces in flight share
+//! one congestion window. Each node has its own timeout, and near nodes are asked first.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +23,8 @@ use crate::message::{Fetch, FetchItem, ITEMS_MAX, PIECE_LEN, Piece};
 /// Limits and timeouts of a [`Fetcher`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchLimits {
-    /// F: maximum number of pieces requested at a time, however large the window is. Further ones
-    /// wait.
+    /// Maximum number of body pieces that are requested at a time, however large the congestion
+    /// window is (F in the protocol). Further pieces wait.
     pub in_flight_max: usize,
     /// Maximum number of missing bodies. Further ones are fetched when the leader retransmits their
     /// Append.
@@ -32,14 +32,17 @@ pub struct FetchLimits {
     /// Time before a body counts as missing. Its datagram may still be in a receive queue of this
     /// host.
     pub timeout: Duration,
-    /// Minimum time before another node is asked. It doubles with each request, up to `retry_max`.
+    /// Minimum time to wait for a missing request body before another node is asked for it. The
+    /// wait doubles with each attempt, up to `retry_max`.
     pub retry_min: Duration,
-    /// Maximum time between two requests for a short body, unless two round trips take longer.
+    /// Maximum time between two attempts to fetch a short request body from other nodes, unless two
+    /// round trips take longer.
     pub retry_max: Duration,
 }
 
 impl FetchLimits {
-    /// Time between two requests for a short body, after so many `earlier` ones.
+    /// Time until a short missing request body is fetched again, after `earlier` previous attempts.
+    /// It doubles with each attempt, up to `retry_max`.
     fn retry(&self, earlier: usize) -> Duration {
         (self.retry_min * (1 << earlier.min(ROUNDS_MAX))).min(self.retry_max)
     }
@@ -57,81 +60,89 @@ impl Default for FetchLimits {
     }
 }
 
-/// Number of requests for a piece before the fetcher of a small group gives its body up, because all
-/// nodes that had it may have failed. If the body is still needed, the leader retransmits the Append
-/// and it is requested again.
+/// Number of times that a node asks for a piece of a missing request body before it gives that body
+/// up. All nodes that had the body may have failed. Large groups allow more attempts. If the body
+/// is still needed, the leader retransmits the Append and the node asks again.
 const ROUNDS_MAX: usize = 8;
 
-/// Time for which a node that has lacked a body is not asked first. Often it lacks the next ones too.
+/// Time for which a node that lacked a requested body is not asked first. It often lacks the next
+/// bodies too.
 const PASSED_OVER_FOR: Duration = Duration::from_millis(500);
 
-/// Length in bytes that the window assumes for a body that is known only by a ForwardIds message.
+/// Length in bytes that the congestion window assumes for a body of unknown length, whose id a
+/// follower has forwarded in a ForwardIds message.
 const ASSUMED_LEN: usize = 1024;
 
-/// Returns the factor by which the waits for a body of `len` bytes are longer. Its client may be
-/// retransmitting a few packets, and its pieces wait behind each other on a narrow link.
+/// Returns the factor by which the timeouts for a body of `len` bytes exceed those for a short one.
+/// Its client may be retransmitting a few packets, and its pieces queue up on a slow link.
 pub fn slowness(len: usize) -> u32 {
     len.div_ceil(PIECE_LEN).clamp(1, 16) as u32
 }
 
-/// A body that this node needs, and what is known about it.
+/// The body of a client request that this node lacks and must fetch from another node, and what is
+/// known about it.
 #[derive(Clone, Copy, Debug)]
 pub struct Missing {
     identity: Digest,
-    /// Index of its entry; 0 if there is none.
+    /// Index of the log entry that names the body; 0 if there is none.
     index: LogIndex,
     /// Length of the body in bytes, if it is known.
     len: Option<usize>,
-    /// A node that is known to have it.
+    /// A node that is known to have the body, and is asked first.
     ask_first: Option<MemberId>,
 }
 
 impl Missing {
-    /// The body of the entry at `index`.
+    /// Describes the missing request body of the log entry at `index`.
     pub fn of_entry(head: &RequestHead, index: LogIndex) -> Self {
         Self { identity: head.identity, index, len: Some(head.body_len as usize), ask_first: None }
     }
 
-    /// The body of a request whose id the follower `by` has forwarded.
+    /// Describes a request body that the leader lacks and has to fetch. The follower `by` has
+    /// received the request, and has reported its `identity` to the leader.
     pub fn of_forward_ids(identity: Digest, by: MemberId) -> Self {
         Self { identity, index: 0, len: None, ask_first: Some(by) }
     }
 
-    /// Identity of the request.
+    /// The hash that identifies the request whose body is missing.
     pub fn identity(&self) -> Digest {
         self.identity
     }
 }
 
-/// The result of a piece that another node has sent.
+/// The outcome of receiving one piece of a request body from another node.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Fetched {
-    /// The piece was not asked for, or has arrived before.
+    /// The received piece of a request body was not asked for, or has arrived before.
     Unwanted,
-    /// Other pieces of the body are still missing.
+    /// The piece was accepted, but other pieces of the request body are still missing.
     Part,
-    /// The body is complete. The caller must check it against its identity.
+    /// The body is complete. The caller must verify it against the request's identity, which is a
+    /// keyed hash.
     Whole(Bytes),
 }
 
-/// The bodies that this node needs and does not have.
+/// Fetches the request bodies that this node lacks from other nodes, with retries and congestion
+/// control.
 #[derive(Debug)]
 pub struct Fetcher {
     limits: FetchLimits,
     wanted: DigestMap<Wanted>,
-    /// Bodies not requested yet, by the time of their first request.
+    /// Missing request bodies that this node has not asked any other node for yet, by the time at
+    /// which it will first ask.
     first: BTreeMap<(Instant, u64), Digest>,
-    /// Bodies with a piece whose first request is due but waits for others in flight. The first in
-    /// the log is requested first: no entry after it can be accepted, and other nodes keep bodies
-    /// only for a limited time.
+    /// Bodies with a piece that is due to be requested, but waits for room among the pieces in
+    /// flight. They are requested in log order: no later entry can be accepted without the earlier
+    /// body, and other nodes keep bodies only for a limited time.
     waiting: BTreeMap<(LogIndex, u64), Digest>,
-    /// The pieces in flight.
+    /// The pieces of request bodies that this node has requested from other nodes and not received
+    /// yet.
     questions: BTreeMap<PieceId, Question>,
-    /// The same pieces, by the time of their next request. These never wait for room, otherwise a
-    /// lost reply could occupy a place in flight for ever.
+    /// The pieces in flight, by the time of their next retry. Retries never wait for room in the
+    /// window, or else a lost reply could occupy a slot for ever.
     again: BTreeMap<(Instant, u64), PieceId>,
     flow: Flow,
-    /// The members that were asked.
+    /// The round-trip estimates for each member that can be asked for bodies.
     sources: BTreeMap<MemberId, Source>,
     ticket: u64,
     rng: SmallRng,
@@ -143,38 +154,47 @@ type PieceId = (Digest, u32);
 #[derive(Debug)]
 struct Wanted {
     index: LogIndex,
-    /// Time of the first request, and a number that orders equal times.
+    /// Time at which this node first asks another node for the missing request body, and a counter
+    /// value that breaks ties.
     due: (Instant, u64),
-    /// Length of the body. After a ForwardIds message, only the first piece tells it.
+    /// Length of the body in bytes. If only a ForwardIds message has named the body, it is `None`
+    /// until the first piece arrives.
     len: Option<usize>,
     ask_first: Option<MemberId>,
-    /// The node that has sent the latest piece and so has the others, with the time of that piece.
+    /// The node that has sent the latest piece of this request body, and so has the whole body, and
+    /// when that piece arrived.
     holder: Option<(MemberId, Instant)>,
-    /// Number of the first piece that was never requested.
+    /// Number of the first piece of the missing request body that this node has not asked any
+    /// member for yet.
     next: u32,
-    /// The pieces that have arrived, by their numbers.
+    /// The pieces of this missing request body that have arrived so far, keyed by their position in
+    /// the body.
     arrived: BTreeMap<u32, Bytes>,
 }
 
-/// The requests for one piece.
+/// The state of one body piece in flight: which nodes were asked for it, and when to retry.
 #[derive(Debug)]
 struct Question {
-    /// Time of the next request, and a number that orders equal times.
+    /// Time at which this piece of a request body is requested again, and a counter value that
+    /// breaks ties between equal times.
     due: (Instant, u64),
-    /// Number of bytes that the piece takes in the window.
+    /// Number of bytes that this requested piece of a request body occupies in the congestion
+    /// window.
     len: usize,
-    /// The node that each request went to, and its time.
+    /// For each attempt to fetch this piece of a request body: the member that was asked, and when.
     asked: Vec<(MemberId, Instant)>,
-    /// Timeout of the node that was asked last; `None` if it has answered that it lacks the body.
+    /// Time to wait for the node that was last asked for this piece of a request body. `None` if it
+    /// has answered that it lacks the body.
     timeout: Option<Duration>,
 }
 
-/// The path to a member.
+/// The round-trip and delay estimates for a member from which bodies are fetched.
 #[derive(Debug)]
 struct Source {
     round_trip: RoundTrip,
     delay: PathDelay,
-    /// Time until which other members are asked first, because this one has lacked a body.
+    /// Time until which this node asks other members first for missing request bodies, because this
+    /// member recently lacked one.
     passed_over_until: Instant,
 }
 
@@ -195,7 +215,8 @@ impl Fetcher {
         }
     }
 
-    /// Records that a body is missing. Returns false if too many are missing already.
+    /// Records that this node lacks a request body and must fetch it from another node. Returns
+    /// false if too many bodies are missing already.
     pub fn want(&mut self, now: Instant, Missing { identity, index, len, ask_first }: Missing) -> bool {
         if let Some(wanted) = self.wanted.get_mut(&identity) {
             let waits = self.waiting.remove(&wanted.place()).is_some();
@@ -235,8 +256,8 @@ impl Fetcher {
         true
     }
 
-    /// Takes a piece that the node `from` has sent, and adapts the window and that node's timeout.
-    /// A body that is complete is no longer wanted.
+    /// Handles a body piece from the node `from`, and adapts the congestion window and that node's
+    /// timeout. A body that is now complete is no longer fetched.
     pub fn received(&mut self, now: Instant, from: MemberId, piece: Piece) -> Fetched {
         let (identity, len) = (piece.head.identity, piece.head.body_len as usize);
         let Some(wanted) = self.wanted.get(&identity) else { return Fetched::Unwanted };
@@ -264,7 +285,8 @@ impl Fetcher {
         Fetched::Whole(body)
     }
 
-    /// Ends the flight of a piece that the node `from` has sent. Returns whether it was in flight.
+    /// Notes that the node `from` has sent `piece` of a missing request body, and updates the
+    /// retransmission timeouts. Returns whether a request for that piece was in flight.
     fn answered(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
         let Some(question) = self.questions.remove(&piece) else { return false };
         self.again.remove(&question.due);
@@ -314,8 +336,9 @@ impl Fetcher {
     /// Handles the reply that the node `from` does not have a body: the next node is asked without
     /// waiting for the timeout.
     ///
-    /// If the ForwardIds came from that node, the body is given up. A follower that still has the
-    /// request sends another ForwardIds message. Returns whether the body is given up.
+    /// If `from` is the follower that forwarded the request's id, the body is given up instead. A
+    /// follower that still has the request sends another ForwardIds message. Returns whether the
+    /// body is given up.
     pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
         let Some(wanted) = self.wanted.get_mut(identity) else { return false };
         if wanted.ask_first == Some(from) {
@@ -432,8 +455,9 @@ impl Fetcher {
         fetches.collect()
     }
 
-    /// Returns the position of a random peer among those that answer about as soon as the nearest,
-    /// and have not just lacked a body. Forgets the paths to all nodes but `peers`.
+    /// Chooses the peer to ask for a missing request body, and returns its position in `peers`. It
+    /// is a random one that answers about as fast as the nearest, and has not recently lacked a
+    /// requested body. Drops the round-trip estimates of all nodes that are not in `peers`.
     fn draw_near(&mut self, now: Instant, peers: &[MemberId]) -> usize {
         let FetchLimits { retry_min, retry_max, .. } = self.limits;
         self.sources.retain(|member, _| peers.contains(member));
@@ -452,12 +476,13 @@ impl Fetcher {
         near[self.rng.random_range(0..near.len())]
     }
 
-    /// Number of missing bodies.
+    /// Number of request bodies that this node lacks and has to fetch from other nodes.
     pub fn len(&self) -> usize {
         self.wanted.len()
     }
 
-    /// Number of pieces requested and not yet received.
+    /// Number of pieces of missing request bodies that this node has asked other nodes for, and not
+    /// yet received.
     pub fn in_flight(&self) -> usize {
         self.questions.len()
     }
@@ -467,7 +492,8 @@ impl Fetcher {
         self.wanted.is_empty()
     }
 
-    /// Checks that each piece in flight belongs to a missing body, and has a timeout.
+    /// Checks that each requested piece of a request body belongs to a body that is still missing,
+    /// and has a retry timeout.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_sound = |(id, question): (&PieceId, &Question)| {
             self.wanted.contains_key(&id.0) && self.again.get(&question.due) == Some(id)
@@ -476,7 +502,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Whether one more piece may be requested.
+    /// Whether the limit on fetches in flight and the congestion window allow asking for one more
+    /// piece of a missing request body.
     fn has_room(&self) -> bool {
         self.questions.len() < self.limits.in_flight_max && self.flow.room() > 0
     }
@@ -503,13 +530,15 @@ impl Fetcher {
 }
 
 impl Wanted {
-    /// Number of the pieces that the body is known to have.
+    /// Number of pieces of `PIECE_LEN` bytes in which the missing request body is fetched; 1 while
+    /// its length is unknown.
     fn pieces(&self) -> usize {
         self.len.unwrap_or(0).div_ceil(PIECE_LEN).max(1)
     }
 
-    /// Number of requests for a piece before the body is given up. With so many `peers`, each gets at
-    /// least one. It gets three if other pieces have arrived, because those would be lost too.
+    /// Number of times that this node asks for a piece of this missing request body before it gives
+    /// the body up. It allows at least one attempt for each of the `peers`. It allows three each if
+    /// other pieces have arrived, because giving up would discard those pieces.
     fn rounds_max(&self, peers: usize) -> usize {
         ROUNDS_MAX.max(peers * if self.arrived.is_empty() { 1 } else { 3 })
     }
@@ -518,8 +547,8 @@ impl Wanted {
         slowness(self.len.unwrap_or(0))
     }
 
-    /// Position among the waiting bodies: by log index, and after all others if the index is
-    /// unknown.
+    /// Sort key among the bodies that wait to be requested: by log index, and after all others if
+    /// the index is unknown.
     fn place(&self) -> (LogIndex, u64) {
         (self.index.checked_sub(1).unwrap_or(LogIndex::MAX), self.due.1)
     }

@@ -1,11 +1,11 @@
-//! Choice of the node that answers a request, with a bounded queue per node (protocol.md §1
-//! "bounded queue", §5.3).
+//! Choice of the replier, the node that answers a request, with a bounded queue per node
+//! (protocol.md §1 "bounded queue", §5.3).
 //!
-//! An entry stays in its queue until it is committed, executed and reported. With a distant majority
-//! or slow disks, many entries are on that way without waiting for the replier. So the bound of each
-//! queue is a [`Window`]. It grows while entries take no longer than on an idle path, and shrinks to
-//! [`QUEUE_MIN`] when they wait. The queues of a slow service are shorter still
-//! ([`Repliers::limit_work`]).
+//! An entry stays in its replier's queue until it is committed, executed and reported as applied.
+//! With a distant majority or slow disks, a queue holds many entries although the replier is not
+//! the cause of the delay. So the bound of each queue is a [`Window`]. It grows while entries take
+//! no longer than on an idle path, and shrinks to [`QUEUE_MIN`] when they wait. The queues of a
+//! slow service are shorter still ([`Repliers::limit_work`]).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,14 +19,16 @@ use serde::{Deserialize, Serialize};
 use crate::flow::Queueing;
 use crate::id::{LogIndex, NodeId};
 
-/// Number of operations that the queue of a replier holds at first and at least, unless B is lower.
-/// The writes of a bundle count once here, because all nodes execute them anyway.
+/// Initial and minimum limit on the operations that are assigned to one node to answer, unless the
+/// configured maximum (B) is lower. Several writes in one request count as one here, because all
+/// nodes execute them anyway.
 pub const QUEUE_MIN: usize = 32;
 
-/// Maximum time that the service needs for the entries in one queue, beyond the time of a commit.
+/// Limit on the total execution time of the pending requests that the leader assigns to one node to
+/// answer. The commit latency is added to this limit.
 const WORK_MAX: Duration = Duration::from_millis(50);
 
-/// How the leader chooses the replier among the eligible nodes.
+/// How the leader chooses the replier, the node that answers a request, among the eligible nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -34,22 +36,27 @@ pub enum ReplierChoice {
     /// The node with the shortest queue, if that has room (join bounded shortest queue).
     #[default]
     Jbsq,
-    /// A random node, for comparison.
+    /// A random eligible node answers the request. This policy is a baseline for comparison with
+    /// the default one.
     Random,
 }
 
-/// The queues of all repliers during one leader's term.
+/// The leader's queues, one for each node, of the entries that the node must answer. They last for
+/// one term.
 #[derive(Debug)]
 pub struct Repliers {
     choice: ReplierChoice,
-    /// The node whose reply would reach the client of an idle group first.
+    /// The node that is chosen to reply while the group is idle, because its reply would reach the
+    /// client first.
     first: NodeId,
-    /// B: maximum number of entries per replier that it has not reported as applied.
+    /// Maximum number of entries that a node must answer and has not reported as applied (B in the
+    /// protocol).
     queue_max: usize,
-    /// Maximum number of entries per replier that the speed of the service allows.
+    /// Maximum number of pending log entries that one node may be assigned to answer, derived from
+    /// how fast the service executes requests.
     work_max: usize,
     queues: Vec<Queue>,
-    /// Number of followers in step at the last [`Self::measure`].
+    /// Number of followers that the leader had sent all entries to, at the last [`Self::measure`].
     in_step: usize,
     chosen: u64,
     run: Option<Run>,
@@ -62,15 +69,17 @@ struct Run {
     client: Address,
     node: NodeId,
     len: usize,
-    /// Time after which the next write begins another run.
+    /// Time until which the client's next write may be assigned to the same node for the reply. A
+    /// later write may be assigned to another node.
     until: Instant,
 }
 
-/// Maximum time between two writes of a run. A later one may follow a timeout that the replier of the
-/// run has caused.
+/// Maximum time between two writes of a client for the same node to keep replying to them. After a
+/// longer gap, the write may follow a timeout that this very node has caused.
 const RUN_GAP_MAX: Duration = Duration::from_millis(1);
 
-/// Maximum number of operations in a run, so that long replies are spread over all nodes too.
+/// Maximum number of successive operations of one client that are assigned to the same node, so
+/// that long replies are spread over all nodes too.
 const RUN_MAX: usize = 8;
 
 #[derive(Debug)]
@@ -78,28 +87,32 @@ struct Queue {
     node: NodeId,
     /// The entries that the node has yet to answer, ascending.
     owed: VecDeque<Owed>,
-    /// Number of their operations.
+    /// Total number of operations in `owed`, the log entries to which this node still has to reply.
     operations: usize,
-    /// Sum of their weights.
+    /// Amount of work in `owed`, the log entries that this node has yet to answer. Each read counts
+    /// as 1, and all writes of one entry together count as 1.
     weight: usize,
     applied: LogIndex,
-    /// Time until which the only entry of the queue counts as answered; see
-    /// [`Repliers::acknowledged`].
+    /// Time until which the single log entry that this node must reply to counts as answered,
+    /// although the node has not reported that yet. See [`Repliers::acknowledged`].
     answered_until: Instant,
-    /// Number of the last choice that selected this node.
+    /// Logical time at which the leader last chose this node to answer a client, as a value of the
+    /// counter `Repliers::chosen`. It lets the leader prefer the least recently chosen node.
     last_chosen: u64,
     window: Window,
-    /// Size of the window, as a whole number.
+    /// Current limit on the operations that are assigned to this node to answer and that it has not
+    /// yet applied. It is the size of `window` as a whole number.
     bound: usize,
-    /// The entry whose way is being timed. There is one for each round trip.
+    /// The entry whose latency is being measured. One entry is sampled in each round trip.
     timed: Option<Timed>,
-    /// Number of entries that have left the queue since the last timed one.
+    /// Number of operations that the node has reported as applied since the last latency sample.
     reported: usize,
-    /// Times from the order of an entry to its commit.
+    /// Measured delays from ordering an entry to its commit.
     commit_delay: PathDelay,
-    /// Times from the commit of an entry to the node's report.
+    /// Measured delays from the commit of an entry to the node's report that it is applied.
     report_delay: PathDelay,
-    /// Whether the last of these times has exceeded [`WORK_MAX`].
+    /// Whether the last measured delay from an entry's commit to this node's report that it has
+    /// applied the entry exceeded [`WORK_MAX`].
     is_late: bool,
 }
 
@@ -107,7 +120,8 @@ struct Queue {
 struct Owed {
     index: LogIndex,
     operations: u8,
-    /// The amount that counts against [`QUEUE_MIN`].
+    /// How much this log entry counts towards [`QUEUE_MIN`], the minimum bound on the replies that
+    /// a node may owe. Each read counts 1, and all its writes together count 1.
     weight: u8,
     has_reads: bool,
 }
@@ -140,13 +154,16 @@ impl Queue {
         }
     }
 
-    /// Whether another entry fits. `operations_max` follows from B and the speed of the service.
+    /// Whether this node can be assigned another log entry to answer. `operations_max` is the hard
+    /// limit on its pending operations, which follows from `queue_max` and the speed of the
+    /// service.
     fn has_room(&self, operations_max: usize) -> bool {
         let is_within_bound = self.operations < self.bound || self.weight < QUEUE_MIN;
         is_within_bound && self.operations < operations_max || mutated!(QueueUnbounded)
     }
 
-    /// Number of the operations that the node has probably not answered yet.
+    /// Number of the operations that the leader has assigned to this node to answer, and that it
+    /// has probably not answered yet.
     fn len(&self, now: Instant) -> usize {
         if now < self.answered_until { 0 } else { self.operations }
     }
@@ -156,7 +173,9 @@ impl Queue {
         self.weight -= usize::from(owed.weight);
     }
 
-    /// Follows the timed entry, and adapts the window when the node has reported it.
+    /// Tracks the latency of one sampled log entry whose client this node must answer. Once the
+    /// node has reported that entry as applied, adapts the limit on the replies that the node may
+    /// owe.
     fn measure(&mut self, now: Instant, commit: LogIndex) {
         let Some(timed) = &mut self.timed else { return };
         let sent = *timed.ordered.get_or_insert(now);
@@ -205,8 +224,8 @@ impl Repliers {
         }
     }
 
-    /// Replaces the set of nodes that answer. The entries of a removed node are dropped, and their
-    /// clients retransmit.
+    /// Replaces the set of nodes that the leader may choose to answer requests. The queue of
+    /// replies that a removed node still owes is dropped, and the affected clients retransmit.
     pub fn set_nodes(&mut self, nodes: &[NodeId]) {
         self.queues.retain(|queue| nodes.contains(&queue.node));
         for node in nodes {
@@ -216,26 +235,27 @@ impl Repliers {
         }
     }
 
-    /// The node that answers in an idle group.
+    /// Returns the node that the leader prefers for sending the reply to a client while the cluster
+    /// is idle.
     pub fn first(&self) -> NodeId {
         self.first
     }
 
-    /// Sets the node that answers in an idle group.
+    /// Sets the node that is chosen to reply to a client while the group is idle.
     pub fn set_first(&mut self, node: NodeId) {
         self.first = node;
     }
 
     /// Chooses the replier of the next entry: the node with the shortest queue, among those that
-    /// `eligible` accepts and whose queue has room.
+    /// `eligible` accepts and whose queue has room. `None` if there is no such node.
     ///
-    /// Ties go to the [first](Self::first) node if the queues of all eligible nodes are empty, otherwise
-    /// to the least recently chosen node.
+    /// Ties go to the [first](Self::first) node if the queues of all eligible nodes are empty,
+    /// otherwise to the least recently chosen node.
     ///
-    /// Unless all queues are empty, successive writes of the same `writer` go to the same node.
-    /// Their replies then pass through the kernels of both hosts as one buffer. This puts no extra
-    /// load on that node, since all nodes execute writes. A read has no writer: only its replier
-    /// executes it, so reads are spread one by one.
+    /// `writer` is the client's address for a write, and `None` for a read. Unless all queues are
+    /// empty, successive writes of one client go to the same node. Their replies then pass through
+    /// the kernels of both hosts as one buffer. This puts no extra load on that node, since all
+    /// nodes execute writes. Only the replier executes a read, so reads are spread one by one.
     pub fn choose(
         &mut self,
         now: Instant,
@@ -274,14 +294,15 @@ impl Repliers {
         Some(node)
     }
 
-    /// Chooses the least recently chosen node, among those that `eligible` accepts and whose queue has
-    /// room. This is for a client that sees a queue in the network.
+    /// Chooses the replier round-robin: the least recently chosen node, among those that `eligible`
+    /// accepts and whose queue has room. This is for a client that sees congestion in the network.
     ///
-    /// A reply that waits for a full link has left its queue here. And the leader's queue is the
-    /// shortest, because it needs no report. [The leader sends a third of the replies of five nodes.]
+    /// Queue lengths mislead in that case. A reply that waits for a full link no longer counts in
+    /// any queue, and the leader's queue is the shortest because it needs no report. By queue
+    /// length, the leader of five nodes would send a third of the replies.
     ///
-    /// A node that reports late gets one entry at a time, while others have room. [A follower's link has
-    /// a standing queue of 130 ms, and a third of all replies waits there.]
+    /// A node that reports late gets one entry at a time, while others have room. Otherwise a third
+    /// of all replies could wait in a standing queue of 130 ms on one follower's link.
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let able = self.queues.iter_mut().filter(|queue| queue.has_room(work_max) && eligible(queue.node));
@@ -291,8 +312,10 @@ impl Repliers {
         Some(picked.node)
     }
 
-    /// Adds an entry to the queue of its replier. Of its `operations`, so many are `reads`. A bundle needs
-    /// room only for its first one. A new leader also adds the entries it inherits, so that they count.
+    /// Adds the entry at `index` to the bounded queue of entries to which the node `replier` must
+    /// reply. The entry has `operations` operations, of which `reads` are reads; only the first
+    /// operation needs room in the queue. A new leader also adds the entries that it inherits, so
+    /// that they count against the bound.
     pub fn announce(&mut self, replier: NodeId, index: LogIndex, operations: u8, reads: u8) {
         if let Some(run) = &mut self.run {
             run.len += usize::from(operations - 1);
@@ -309,8 +332,9 @@ impl Repliers {
         }
     }
 
-    /// Adapts the bounds of the queues to the time that their entries take. The leader calls this
-    /// after each batch, with its commit index and the number of followers in step.
+    /// Adapts each node's limit on the unapplied entries that it is assigned to answer, based on
+    /// the latency of those entries. The leader calls this after each batch. `in_step` is the
+    /// number of followers to which it has sent all entries.
     pub fn measure(&mut self, now: Instant, commit: LogIndex, in_step: usize) {
         // Other followers form the majority now, and they may be further away.
         if std::mem::replace(&mut self.in_step, in_step) != in_step {
@@ -321,11 +345,12 @@ impl Repliers {
         self.queues.iter_mut().for_each(|queue| queue.measure(now, commit));
     }
 
-    /// Limits each queue to 50 ms of work. `capacity` returns how many requests the service
-    /// executes in a time.
+    /// Limits the entries to which each node has yet to reply to 50 ms of execution time, on top of
+    /// the commit latency. `capacity` returns how many requests the service executes in a given
+    /// time.
     ///
-    /// An ordered entry is always executed. With 32 entries of 10 ms for each of three nodes, every
-    /// reply would take a second, and so would each keep-alive.
+    /// A request cannot be dropped once it is in the log. Without the limit, with 32 entries of 10
+    /// ms for each of three nodes, every reply and every keep-alive would take a second.
     #[inline]
     pub fn limit_work(&mut self, capacity: impl FnOnce(Duration) -> usize) {
         let commit = self.queues.iter().find_map(|queue| queue.commit_delay.base());
@@ -343,11 +368,13 @@ impl Repliers {
         }
     }
 
-    /// Records that `node` has acknowledged the log up to `matched`.
+    /// Records that `node` has acknowledged the log up to `matched`. This affects which node the
+    /// leader chooses to reply to the next request.
     ///
-    /// A follower that commits by itself executes an entry right after that, and reports it with its
-    /// next acknowledgement. So a single write counts as answered until its report is `due`. Otherwise
-    /// the next write of a lone client would always go to another node.
+    /// A follower that commits by itself executes an entry right after acknowledging it, but
+    /// reports that only with its next acknowledgement. So a single write assigned to it counts as
+    /// answered until that report is `due`. Otherwise the reply to a lone client's next write would
+    /// always be assigned to another node.
     pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
         let is_first = node == self.first;
         if let Some(queue) = self.queue(node).filter(|queue| is_first && queue.owed.len() == 1)
@@ -376,8 +403,8 @@ impl Repliers {
         self.queues.iter().find(|queue| queue.node == node).map_or(0, |queue| queue.operations)
     }
 
-    /// Whether a node other than `me` has yet to answer one of the entries after `told`, up to
-    /// `commit`.
+    /// Whether a node other than `me` has yet to answer an entry with an index above `told` and up
+    /// to `commit`.
     pub fn others_owe(&self, me: NodeId, told: LogIndex, commit: LogIndex) -> bool {
         let owes = |queue: &Queue| {
             let first = queue.owed.partition_point(|owed| owed.index <= told);

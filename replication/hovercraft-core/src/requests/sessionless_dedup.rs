@@ -16,20 +16,23 @@ use r2p2::{Address, Digest, Instant};
 use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::log::entry::Entry;
 
-/// Time for which a follower expects the client's copy of a read whose entry has come first.
+/// Time for which a follower expects the client's own datagram of a read, after the read's log
+/// entry has arrived first.
 const OVERTAKEN_FOR: Duration = Duration::from_millis(100);
-/// Maximum number of such reads. The oldest is forgotten, and its copy may be executed again.
+/// Maximum number of remembered reads whose log entry arrived before the client's datagram. Beyond
+/// it the oldest is forgotten, and that read may be executed again.
 const OVERTAKEN_MAX: usize = 4096;
 
-/// When a sessionless write is forgotten.
+/// Limits on how long, and how many, writes without a session are remembered for deduplication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionlessDedupLimits {
-    /// R: number of newer requests from the same IP address after which a write is forgotten. It is
-    /// less than 65 536, after which the client's RPC id may name a new request with the same body.
-    /// Reads and all ports count, because the C client has one counter for all of them.
+    /// Number of newer requests from the same IP address after which a write is forgotten (R in the
+    /// protocol). It is less than 65 536, after which the client's RPC id may name a new request
+    /// with the same body. Reads and all ports count, because the C client has one counter for all
+    /// of them.
     pub newer_max: u64,
-    /// T: time after which a write is forgotten. It is longer than the unordered set keeps bodies,
-    /// so that a late copy there is recognised.
+    /// Time after which a write is forgotten (T in the protocol). It is longer than a node keeps
+    /// the body of an unordered request, so that a late duplicate among those bodies is recognised.
     pub age_max: Duration,
     /// Maximum number of writes remembered in total.
     pub count_max: usize,
@@ -45,12 +48,14 @@ impl Default for SessionlessDedupLimits {
 #[derive(Debug)]
 pub struct SessionlessDedup {
     limits: SessionlessDedupLimits,
-    /// For each write, its number among the requests of the same host.
+    /// Maps the digest of each remembered write to its sequence number among all requests from its
+    /// client's IP address.
     known: DigestMap<u64>,
     oldest_first: VecDeque<(Instant, Address, Digest, u64)>,
-    /// The hosts of which a write is remembered.
+    /// Request counts for each client host that has a remembered write.
     hosts: BTreeMap<IpAddr, Host>,
-    /// Reads whose entries have arrived before the client's copy, with the time of the entry.
+    /// Sessionless reads whose log entry reached this node before the client's own datagram did, by
+    /// digest, with the entry's arrival time.
     overtaken: DigestMap<Instant>,
     overtaken_oldest_first: VecDeque<(Instant, Digest)>,
 }
@@ -62,7 +67,7 @@ struct Host {
 }
 
 impl SessionlessDedup {
-    /// Creates an empty memory.
+    /// Creates an empty deduplication table.
     pub fn new(limits: SessionlessDedupLimits) -> Self {
         Self {
             limits,
@@ -74,7 +79,8 @@ impl SessionlessDedup {
         }
     }
 
-    /// Notes the entry of a sessionless request.
+    /// Notes that a request without a session has got the log entry `entry`. A write is remembered;
+    /// a read is only counted.
     pub fn ordered(&mut self, now: Instant, entry: &Entry) {
         if !entry.read_only {
             self.remember(now, entry.request.client, entry.request.identity);
@@ -100,8 +106,9 @@ impl SessionlessDedup {
         !mutated!(PlainCopyOrdered) && self.known.get(identity).is_some_and(|number| self.is_recent(client, *number))
     }
 
-    /// Notes that the entry of a read has reached this follower before the client's copy. If that
-    /// copy counted as a new request, the follower would make the leader order the read again.
+    /// Notes that the log entry of a read has reached this follower before the client's own
+    /// datagram. If that datagram counted as a new request, the follower would make the leader
+    /// order the read again.
     pub fn expect_copy(&mut self, now: Instant, identity: Digest) {
         if self.overtaken_oldest_first.len() == OVERTAKEN_MAX
             && let Some((at, oldest)) = self.overtaken_oldest_first.pop_front()
@@ -113,7 +120,8 @@ impl SessionlessDedup {
         self.overtaken_oldest_first.push_back((now, identity));
     }
 
-    /// Whether this request is the copy that [`Self::expect_copy`] has announced. Only one is.
+    /// Whether this request is a read whose log entry reached this follower before the client's own
+    /// datagram, as noted by [`Self::expect_copy`]. Returns true at most once for each noted read.
     pub fn take_expected(&mut self, now: Instant, identity: &Digest) -> bool {
         self.overtaken.remove(identity).is_some_and(|at| now.since(at) < OVERTAKEN_FOR)
     }
@@ -123,7 +131,8 @@ impl SessionlessDedup {
         self.known.remove(identity);
     }
 
-    /// The newest writes, at most `count`, oldest first, each with its age.
+    /// Returns client, identity and age of the newest remembered writes: at most `count`, oldest
+    /// first.
     pub fn newest(&self, now: Instant, count: usize) -> impl Iterator<Item = (Address, Digest, Duration)> {
         let skipped = self.oldest_first.len().saturating_sub(count);
         let newest = self.oldest_first.iter().skip(skipped);
@@ -143,8 +152,8 @@ impl SessionlessDedup {
         self.oldest_first.is_empty()
     }
 
-    /// Whether so few requests have followed the one with this number that its id cannot be in use
-    /// again.
+    /// Whether a request is so recent that the client cannot have reused its 16-bit request id.
+    /// `number` is the request's position in the count of requests from the client's IP address.
     fn is_recent(&self, client: Address, number: u64) -> bool {
         self.hosts.get(&client.ip()).is_some_and(|host| host.requests - number < self.limits.newer_max)
     }

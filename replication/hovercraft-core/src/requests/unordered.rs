@@ -10,13 +10,13 @@ use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::Term;
 use crate::log::entry::RequestHead;
 
-/// Number of times that a follower sends a body to one leader before its ForwardIds messages about
-/// it end (§7.1). The second time makes up for a lost datagram, so that the client need not wait
-/// for its timeout.
+/// Number of times that a follower sends a request body to one leader before it stops forwarding
+/// the request's id (§7.1). The second time makes up for a lost datagram, so that the client need
+/// not wait for its timeout.
 const SENT_MAX: u8 = 2;
 
-/// Time for which a request stays after its client has given up. Its entry or a ForwardIds message
-/// about it may still be under way.
+/// Time for which a node keeps a request without a log entry after its client has given up. The
+/// entry may still be in flight, or a follower's report of the request to the leader (ForwardIds).
 const GIVEN_UP_KEPT: Duration = Duration::from_millis(100);
 
 /// Limits of an [`UnorderedSet`].
@@ -24,7 +24,7 @@ const GIVEN_UP_KEPT: Duration = Duration::from_millis(100);
 pub struct UnorderedLimits {
     /// Maximum number of requests.
     pub count_max: usize,
-    /// Maximum size of their bodies in bytes.
+    /// Maximum total size in bytes of the bodies of the requests that have no log entry yet.
     pub bytes_max: usize,
     /// Maximum age of a request. It is longer than a leader may queue a request plus two
     /// retransmission timeouts (§7.1).
@@ -37,21 +37,22 @@ impl Default for UnorderedLimits {
     }
 }
 
-/// How a request has reached a node. Times are on the clock of that node.
+/// The timing of a request's arrival at a node. All times are on the clock of that node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Arrival {
-    /// Time at which its first packet has arrived in a socket.
+    /// Time at which the request's first packet arrived in a socket.
     pub began: Instant,
-    /// Time since which it is complete and waits for the node.
+    /// Time since which the request has been complete and waiting for the node to handle it.
     pub queued: Instant,
-    /// Time by which its client has certainly given up, or [`Instant::FAR_FUTURE`].
+    /// Time by which the request's client has certainly given up, or [`Instant::FAR_FUTURE`].
     pub deadline: Instant,
-    /// Whether its client has lately seen a queue in the network.
+    /// Whether the request's client has recently seen congestion in the network.
     pub is_link_full: bool,
 }
 
 impl Arrival {
-    /// The arrival of a request that has not come from its client, and so has no deadline.
+    /// Creates the arrival record of a request that this node got at `now`, but not directly from
+    /// the client. Such a request has no deadline.
     pub const fn at(now: Instant) -> Self {
         Self { began: now, queued: now, deadline: Instant::FAR_FUTURE, is_link_full: false }
     }
@@ -66,26 +67,31 @@ pub struct Waiting {
     pub body: Bytes,
     /// Time at which the request entered the set.
     pub at: Instant,
-    /// The times of its first copy.
+    /// The arrival times and the deadline of the request's first copy.
     pub arrival: Arrival,
-    /// Number of this stay in the set. A request that leaves and returns gets a new one.
+    /// Serial number of this insertion into the unordered set. A request that is removed and
+    /// inserted again gets a new number.
     pub stay: u64,
     /// Whether a leader has already ordered the request: this node has fetched the body for an
     /// entry.
     pub is_ordered: bool,
-    /// Whether a later copy has arrived.
+    /// Whether a retransmission of the request has arrived.
     pub is_retransmitted: bool,
-    /// Whether a pending Append names the request, which is then executed even if it was given up.
+    /// Whether an Append that this node has yet to accept names the request. The request is then
+    /// executed even if its client has given up.
     is_named: bool,
-    /// Number of times that this node has sent the body to the leader since the client's last copy.
+    /// Number of times that this node has forwarded the request's body to the leader since it last
+    /// received the request from the client.
     sent: u8,
-    /// Term of that leader.
+    /// Term of the leader to which this node has sent the request's body `sent` times. The count
+    /// restarts for another term.
     sent_in: Term,
 }
 
 impl Waiting {
-    /// Whether the leader of `term` has fetched the body so often that another ForwardIds message
-    /// would not help.
+    /// Whether the leader of `term` has already fetched this request's body from this node the
+    /// maximum number of times. Reporting the request to that leader again, in a ForwardIds
+    /// message, would then not help.
     pub fn is_delivered(&self, term: Term) -> bool {
         self.sent_in == term && self.sent >= SENT_MAX
     }
@@ -103,12 +109,12 @@ pub struct UnorderedSet {
     stays: u64,
 }
 
-/// The error that the set is full.
+/// Error: the set of requests that wait for a log entry has no room for another one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Full;
 
 impl UnorderedSet {
-    /// Creates an empty set.
+    /// Creates an empty set for received requests that have no log entry yet.
     pub fn new(limits: UnorderedLimits) -> Self {
         Self {
             limits,
@@ -120,11 +126,13 @@ impl UnorderedSet {
         }
     }
 
-    /// Adds a request that is not in the set yet, and returns the number of its stay.
+    /// Adds a request that is not in the set yet, and returns the serial number of this insertion
+    /// (`Waiting::stay`).
     ///
     /// # Errors
-    /// [`Full`] if a limit or the share of the client's key would be exceeded. The set is then
-    /// unchanged.
+    ///
+    /// [`Full`] if the set would exceed its limit on requests or bytes, or the part of it allowed
+    /// for the client's authentication key. The set is then unchanged.
     pub fn insert(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Result<u64, Full> {
         if !self.counts.admits(head.key, 1, self.limits.count_max)
             || !self.bytes.admits(head.key, body.len(), self.limits.bytes_max)
@@ -137,11 +145,11 @@ impl UnorderedSet {
         Ok(self.stays)
     }
 
-    /// Returns a request to the set with its original age, because another leader has replaced its
-    /// entry (§7.3).
+    /// Puts a request back into the set with its original age, because another leader has replaced
+    /// its log entry (§7.3).
     ///
-    /// It is older than most others in the set. The limits do not apply: the window bounds how many
-    /// such requests there can be.
+    /// It is older than most others in the set. The set's limits do not apply: the leader's window
+    /// of unapplied entries bounds the number of these requests.
     pub fn put_back(&mut self, at: Instant, head: RequestHead, body: Bytes) {
         if !self.contains(&head.identity) {
             let waiting = self.begin_stay(at, Arrival::at(at), &head, body);
@@ -149,8 +157,8 @@ impl UnorderedSet {
         }
     }
 
-    /// Adds a request whose log entry waits for the body. The limits do not apply: the reorder
-    /// buffer bounds how many such requests there can be.
+    /// Adds a request whose log entry has already arrived and waits for the body. The set's limits
+    /// do not apply: the reorder buffer bounds the number of these requests.
     pub fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
         if !self.contains(&head.identity) {
             let waiting = Waiting { is_ordered: true, ..self.begin_stay(now, Arrival::at(now), &head, body) };
@@ -158,7 +166,8 @@ impl UnorderedSet {
         }
     }
 
-    /// Counts a request that enters the set, and numbers its stay.
+    /// Creates the record of a request that enters this set of requests without a log entry. Gives
+    /// it a new serial number, and counts it against the limits on requests and bytes.
     #[inline(always)]
     fn begin_stay(&mut self, at: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Waiting {
         self.stays += 1;
@@ -179,8 +188,9 @@ impl UnorderedSet {
         }
     }
 
-    /// Notes a later copy of a request in the set. Its client may have given up other operations
-    /// since the first copy.
+    /// Notes `copy`, a retransmission of a request that still waits for a log entry. The stored
+    /// request takes over the copy's client address and first unacknowledged sequence number. The
+    /// client may have given up other operations since the first copy.
     pub fn note_copy(&mut self, copy: &RequestHead) {
         let Some(Waiting { head, sent, is_retransmitted, .. }) = self.get_mut(&copy.identity) else { return };
         // The client still has no reply, so the leader must learn of this copy too.
@@ -192,7 +202,8 @@ impl UnorderedSet {
         }
     }
 
-    /// Notes that a pending Append names a request, if it is in the set.
+    /// Marks the waiting request with the hash `identity` as referenced by an Append that this node
+    /// has not accepted yet. Does nothing if this set does not hold the request.
     pub fn note_named(&mut self, identity: &Digest) {
         self.get_mut(identity).into_iter().for_each(|waiting| waiting.is_named = true);
     }
@@ -209,7 +220,8 @@ impl UnorderedSet {
         self.by_identity.contains_key(identity)
     }
 
-    /// The request, if it is in the set.
+    /// Returns the request with the hash `identity`, if it is among the requests that wait for a
+    /// log entry.
     #[inline]
     pub fn get(&self, identity: &Digest) -> Option<&Waiting> {
         self.by_identity.get(identity).map(|handle| self.waiting.get(*handle))
@@ -229,10 +241,12 @@ impl UnorderedSet {
         Some(self.waiting.remove(handle))
     }
 
-    /// Returns a request that has an entry under another identity (protocol.md §7.16).
+    /// Handles a request that has got a log entry under another identity hash, as can happen behind
+    /// NAT. Returns its previous state in this set (protocol.md §7.16).
     ///
-    /// One with a body stays, because a later entry may name it too. It also keeps its place in the
-    /// queue of a leader, which would otherwise ignore all copies of it without ever ordering it.
+    /// A request with an empty body is removed. Any other stays and is marked as ordered, because a
+    /// later entry may name it too. It also keeps its position in a leader's queue; otherwise the
+    /// leader would ignore all its retransmissions without ever ordering it.
     pub fn settle(&mut self, identity: &Digest) -> Option<Waiting> {
         let waiting = self.get_mut(identity)?;
         if waiting.body.is_empty() {
@@ -248,8 +262,9 @@ impl UnorderedSet {
         self.expire_older(now, self.limits.age_max)
     }
 
-    /// Removes the oldest requests while they are older than `age_max`, or were given up. Returns how
-    /// many. [A burst of given-up requests fills the set, and followers fetch every body for 3 s.]
+    /// Removes requests from the oldest on, as long as they are older than `age_max` or their
+    /// clients have given up. Returns how many. Otherwise a burst of abandoned requests would fill
+    /// the set, and followers would fetch every body for 3 s.
     pub fn expire_older(&mut self, now: Instant, age_max: Duration) -> usize {
         let mut expired = 0;
         while let Some(oldest) = self.oldest() {
@@ -274,7 +289,7 @@ impl UnorderedSet {
         self.waiting.iter()
     }
 
-    /// Number of requests in the set.
+    /// Number of requests that this node has received and that have no log entry yet.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
@@ -284,7 +299,7 @@ impl UnorderedSet {
         self.waiting.is_empty()
     }
 
-    /// Size of the bodies in bytes.
+    /// Total size in bytes of the bodies of the requests that have no log entry yet.
     pub fn bytes(&self) -> usize {
         self.bytes.total()
     }

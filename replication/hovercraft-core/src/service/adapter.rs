@@ -30,23 +30,25 @@ use crate::service::table::{self, Entered, Summary, scope};
 
 /// The state machine of a [`Service`]: decodes requests and encodes replies.
 ///
-/// A request that the version in force does not know is [refused](Reply::refuse). A write with an
-/// [idempotency key](super::with_key) is executed once, whichever clients with the same client key
-/// send it.
+/// A request is [refused](Reply::refuse) if the service version that the cluster currently runs
+/// does not know it. A write with an [idempotency key](super::with_key) is executed once, even if
+/// several clients with the same credential (client key) send it.
 #[derive(Debug, Default)]
 pub struct Typed<S>(pub S, IdempotencyTable, InForce);
 
-/// The version in force, seen from the service.
+/// How the service version in force in the cluster relates to this program's own version.
 #[derive(Debug, Default)]
 enum InForce {
-    /// No log has named a version. The service has its initial state, or runs without a log.
+    /// No log entry has set the cluster's service version. The service still has its initial state,
+    /// or runs without a log.
     #[default]
     None,
     Own,
-    /// An older version that the service extends.
+    /// The cluster runs an older version of the service, which this program's version extends
+    /// compatibly.
     Older(Arc<Older>),
-    /// A version before the service's migration. This machine has the state and the idempotency
-    /// keys.
+    /// A version from before the service's migration. The previous service in this variant holds
+    /// the state and the idempotency keys.
     Previous(Box<dyn Machine>),
 }
 
@@ -73,8 +75,8 @@ impl<S: Service> Typed<S> {
         decode(snapshot).map(|(keys, service)| Self(service, keys, InForce::Own))
     }
 
-    /// The service; `None` while the previous service of its [migration](Service::migration) has
-    /// the state.
+    /// Returns the wrapped service. `None` while the state still belongs to the previous version of
+    /// the service, before the [migration](Service::migration) has run.
     pub fn current(&self) -> Option<&S> {
         (!matches!(self.2, InForce::Previous(_))).then_some(&self.0)
     }
@@ -83,7 +85,8 @@ impl<S: Service> Typed<S> {
         (self.0, self.1)
     }
 
-    /// Decodes a request and its idempotency key, if the version in force knows the request.
+    /// Decodes a request and its idempotency key. Returns `None` if the request is malformed, or
+    /// unknown to the service version that the cluster currently runs.
     #[inline]
     fn known<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
         match &self.2 {
@@ -92,7 +95,8 @@ impl<S: Service> Typed<S> {
         }
     }
 
-    /// Compares the service with a version that it executes itself: its own, or one that it extends.
+    /// Determines whether `in_force`, the cluster's active version of the service, is unset, this
+    /// program's own, or an older one that this program extends.
     fn compare_with(in_force: &Descriptor) -> InForce {
         match in_force.version() {
             0 => InForce::None,
@@ -106,8 +110,8 @@ impl<S: Service> Typed<S> {
         }
     }
 
-    /// Keeps requests that the version in force does not know from the workers, which would execute
-    /// them.
+    /// Prevents worker threads from executing requests that are unknown to the service version that
+    /// the cluster currently runs. That version may be older than this program's.
     fn restrict_workers(&mut self) {
         let older = if let InForce::Older(older) = &self.2 { Some(Arc::clone(older)) } else { None };
         if let Some(partitions) = self.0.partitions() {
@@ -134,7 +138,8 @@ impl<S: Service> Typed<S> {
         Ok(())
     }
 
-    /// Writes the idempotency keys, and the state in the layout of the version in force.
+    /// Serializes the idempotency keys and the service's state, in the layout of the service
+    /// version that the cluster currently executes.
     fn write_state(&self) -> Result<Vec<u8>, String> {
         match &self.2 {
             InForce::Older(older) => encode_older(&self.0, &older.state, NewVariants::Refused, encode(&self.1).into())
@@ -154,7 +159,8 @@ impl<S: Service> Typed<S> {
 }
 
 impl InForce {
-    /// Lets the tables of this thread write the layouts of an older version.
+    /// If the cluster runs an older version of the service, makes the tables on this thread encode
+    /// rows as that version does. This lasts until the returned guard is dropped.
     #[inline]
     fn enter(&self) -> Option<Entered> {
         if let Self::Older(older) = self { Some(older.tables.enter()) } else { None }
@@ -170,7 +176,8 @@ impl Older {
         Self { tables: Arc::new(table::InForce::new([old.state(), new.state()], &state, &tables)), requests, state }
     }
 
-    /// Whether a request is free of new variants.
+    /// Whether the older version of the service can express `request`, that is, the request uses no
+    /// enum variant that was added since.
     fn knows<S: Service>(&self, request: &[u8]) -> bool {
         // `is_older` has no limit on nesting.
         self.requests.added().is_none()
@@ -254,8 +261,9 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    /// There is none while an older version is in force: new fields differ between replicas until
-    /// the change.
+    /// Returns the hash of the service's state. `None` while the cluster still runs an older
+    /// version of the service than this program's. Until the upgrade, fields that the new version
+    /// adds differ between replicas.
     fn state_hash(&self) -> Option<u64> {
         let is_own = matches!(self.2, InForce::None | InForce::Own);
         is_own.then(|| self.0.state_hash().or_else(|| Some(self.tables(true)?.hash)))?
@@ -280,8 +288,11 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
+    /// Encodes the service's state.
+    ///
     /// # Panics
-    /// If the state cannot be written in the layout of the version in force.
+    /// If the state cannot be written in the layout of the service version that the cluster
+    /// currently executes.
     fn snapshot(&self) -> Vec<u8> {
         self.write_state().unwrap_or_else(|why| panic!("{why}"))
     }
@@ -350,8 +361,9 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 }
 
-/// Refuses a request. The text is a part of the replicated state, so it must not depend on the
-/// reason: the old program cannot decode a request that the new one finds too new.
+/// Refuses a request that the cluster's active service version does not know. The refusal text is
+/// replicated state, so it must be the same on all nodes during an upgrade. It therefore omits the
+/// cause: the old program cannot decode the request, while the new one finds it too new.
 #[cold]
 pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     reply.refuse(&format!(
@@ -361,10 +373,11 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     ));
 }
 
-/// Executes a request that was ordered as a read, unless this program takes it for a write.
+/// Executes a request that was ordered as a read. If this program classifies it as a write, replies
+/// with an error instead.
 ///
-/// The reply is then no refusal, which promises that no copy is ever executed: another leader may
-/// order a later copy as a write.
+/// That error is not a refusal, because a refusal promises that the request is never executed.
+/// Another leader may still order a retransmission as a write.
 #[inline]
 pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &QueryContext, reply: &mut Reply) {
     match S::classify(&request) {

@@ -1,4 +1,5 @@
-//! Checks that are too slow for a node, and that the simulator turns on while it repeats a call.
+//! Checks of a service that are too slow for a real node. The simulator turns them on while it
+//! executes a call a second time.
 
 use std::cell::{Cell, RefCell};
 
@@ -7,20 +8,23 @@ thread_local! {
     static FOUND: RefCell<Option<Mistake>> = const { RefCell::new(None) };
 }
 
-/// A mistake of a service that replicas make alike, so that no comparison shows it.
+/// A bug in a service that affects all replicas in the same way, so that comparing replicas cannot
+/// reveal it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Mistake {
-    /// A table has got a key whose stored form sorts otherwise than its `Ord`. The text names the type,
-    /// and a remedy.
+    /// A table was given a key whose encoded form sorts differently from its `Ord`. The text names
+    /// the type and a remedy.
     KeyOrder(String),
-    /// A [transaction](super::Context::transaction) has failed after it had changed more than the pairs of
-    /// tables.
+    /// A [transaction](super::Context::transaction) has failed after changing state outside the
+    /// key-value pairs of tables, which is not rolled back.
     NotUndone,
 }
 
-/// Makes a call of a service, and returns its first mistake.
+/// Runs `call`, a call of a service, with the slow checks turned on. Returns its result, and the
+/// first mistake that the checks found.
 pub fn audited<R>(call: impl FnOnce() -> R) -> (R, Option<Mistake>) {
-    /// Ends the checks, also after a panic of the service.
+    /// Guard that turns the slow checks of the service off when it is dropped, also after a panic
+    /// of the service.
     struct On;
     impl Drop for On {
         fn drop(&mut self) {

@@ -113,7 +113,8 @@ fn whole<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
     }
 }
 
-/// Decodes a request, and the idempotency key behind it if there is one.
+/// Decodes a request, and the idempotency key that follows it if there is one. `None` if the bytes
+/// are malformed.
 pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
     let (request, rest) = nesting::take(bytes).ok()?;
     if rest.is_empty() {
@@ -127,7 +128,7 @@ pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Op
     }
 }
 
-/// Decodes a value, and returns the bytes behind it.
+/// Decodes a value from the start of `bytes`, and also returns the remaining bytes.
 pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
     postcard::take_from_bytes(bytes).map_err(|error| explain(error, bytes, std::any::type_name::<T>()))
 }

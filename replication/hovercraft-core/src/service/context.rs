@@ -35,7 +35,7 @@ impl fmt::Display for ClientId {
 pub(crate) struct Caller {
     /// The session of the request, unless it has none or an anonymous one.
     pub(crate) client: Option<ClientId>,
-    /// Number of the client key that the sender has proved, or 0 without one.
+    /// Number of the client key with which the sender has authenticated, or 0 without one.
     pub(crate) key: u32,
     /// Whether the sender has the right of operators.
     pub(crate) is_operator: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Caller {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Seed {
     Fixed(u64),
-    /// The seed of the cluster, which is mixed with the index.
+    /// The cluster's seed, which is mixed with the operation's index to give the seed of a call.
     OfCluster(u64),
 }
 
@@ -87,7 +87,8 @@ impl QueryContext {
         Self { caller: Caller { client: Some(client), ..self.caller }, ..self }
     }
 
-    /// Replaces the number of the key with which the request was sent.
+    /// Returns this context with another client key number, which identifies the credential that
+    /// has authenticated the request.
     #[must_use]
     pub const fn with_client_key(self, number: u32) -> Self {
         Self { caller: Caller { key: number, ..self.caller }, ..self }
@@ -99,7 +100,7 @@ impl QueryContext {
         Self { now, ..self }
     }
 
-    /// Replaces the version of the behaviour that is in force.
+    /// Returns this context with `version` as the cluster's active version of the service.
     #[must_use]
     pub const fn with_version(self, version: u32) -> Self {
         Self { version, ..self }
@@ -111,7 +112,8 @@ impl QueryContext {
         Self { clock, ..self }
     }
 
-    /// Replaces the timeline of the cluster, from which tokens derive.
+    /// Returns this context with another timeline (the part of the log that one cluster has
+    /// written). Fencing tokens derive from the timeline.
     #[must_use]
     pub const fn with_timeline(self, timeline: Timeline) -> Self {
         Self { timeline, ..self }
@@ -123,10 +125,12 @@ impl QueryContext {
         Self { seed: Seed::Fixed(seed), ..self }
     }
 
-    /// Place of the operation in the order of execution. Each write has its own, and later ones have
-    /// greater ones. A read that has no log entry gets that of the last executed operation.
+    /// Position of the operation in the order of execution. Each write has its own index, and later
+    /// writes have greater ones. A read that has no log entry gets the index of the last executed
+    /// operation.
     ///
-    /// It exceeds the index of the log entry once operations have shared entries (protocol.md §3.8).
+    /// It exceeds the index of the log entry once several operations have shared an entry
+    /// (protocol.md §3.8).
     ///
     /// A cluster that has lost the end of its log uses the same indices again. For numbers that
     /// leave the cluster, use [`token`](Self::token).
@@ -143,8 +147,9 @@ impl QueryContext {
         self.timeline.token(self.index)
     }
 
-    /// The present timeline of the cluster. It tells a service that grants leases when the leases
-    /// of earlier timelines are over.
+    /// The cluster's current timeline: the part of the log since the last init, restore or
+    /// recovery. It tells a service that grants leases when the leases of earlier timelines are
+    /// over.
     pub const fn timeline(&self) -> Timeline {
         self.timeline
     }
@@ -195,11 +200,12 @@ impl QueryContext {
         self.caller.client
     }
 
-    /// The number of the key with which the request was sent, as `hovercraft key client` has printed it. Use
-    /// it for rights and audits: the sender has proved that it has this key.
+    /// The number of the key with which the request was sent, as `hovercraft key client` has
+    /// printed it. Use it for rights and audits: the sender has proved that it has this key.
     ///
-    /// A client's name keeps its number until the secret of the clients is rotated. A front end sends with its own
-    /// key. It is `None` for timers and callbacks, and in a cluster without keys.
+    /// A client's name keeps its number until the secret of the clients is rotated. A front end
+    /// sends with its own key. The result is `None` for timers and callbacks, and in a cluster
+    /// without keys.
     pub const fn client_key(&self) -> Option<u32> {
         if self.caller.key == 0 { None } else { Some(self.caller.key) }
     }
@@ -225,7 +231,8 @@ impl QueryContext {
 pub struct Context<'a, E = ()> {
     at: QueryContext,
     effects: &'a mut Effects,
-    /// The timers as they were before each change, during a transaction.
+    /// During a transaction, the earlier state of each changed timer, so that the changes can be
+    /// undone. `None` outside a transaction.
     saved_timers: Option<&'a mut Vec<SavedTimer>>,
     event: PhantomData<fn(E)>,
 }
@@ -241,12 +248,14 @@ pub struct Effects {
 }
 
 impl<'a, E> Context<'a, E> {
-    /// Creates a context whose effects are collected in `effects`.
+    /// Creates the context for a call of the service. Side effects of the call, such as timers and
+    /// messages to clients, are collected in `effects`.
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
         Self { at, effects, saved_timers: None, event: PhantomData }
     }
 
-    /// Lends this context to code with another type of events, such as a service inside this one.
+    /// Reborrows this context with another event type, for example to call a service that is
+    /// embedded in this one.
     pub fn with_events<F>(&mut self) -> Context<'_, F> {
         Context { saved_timers: self.saved_timers.as_deref_mut(), ..Context::new(self.at, self.effects) }
     }
@@ -369,8 +378,8 @@ impl<E> Deref for Context<'_, E> {
 pub enum SessionEnd {
     /// The client has ended it.
     Closed,
-    /// The client has not been heard for the session's expiry time, or its front end has lost it.
-    /// The client may still run, and rely on its leases.
+    /// Nothing has arrived from the client for the session's expiry time, or its front end has lost
+    /// contact with it. The client may still be running, and rely on its leases.
     Expired,
     /// There were too many sessions, an operator has revoked the client's key, or the session
     /// belongs to an earlier [`Timeline`].

@@ -40,7 +40,8 @@ pub const KEY_REUSED: &str = "this idempotency key belongs to another request or
 /// repeats such a request must not get that reply, so it gets the error [`KEY_REUSED`].
 pub const KEY_OF_SESSION: char = '\0';
 
-/// Digest of a remembered write that stands for every request with its key.
+/// Wildcard digest: a remembered write with this digest matches every request that has its
+/// idempotency key.
 const ANY_REQUEST: u128 = 0;
 
 /// Adds an idempotency key of 1 to [`KEY_LEN_MAX`](super::KEY_LEN_MAX) bytes to an encoded request
@@ -58,30 +59,34 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "Vec<Executed>")]
 pub(super) struct IdempotencyTable {
-    /// The entries by their numbers, which rise with time.
+    /// The executed writes with their idempotency keys and replies, by a serial number that rises
+    /// with time.
     executed: BTreeMap<u64, Executed>,
     owners: BTreeMap<u32, Share>,
     /// Size of all entries in bytes.
     bytes: usize,
 }
 
-/// The remembered writes of one client key. A share is removed with its last write.
+/// The remembered writes of one client key (a client's credential). It is removed with its last
+/// write.
 #[derive(Clone, Debug, Default)]
 struct Share {
-    /// Number of each entry by its key.
+    /// For each idempotency key, the number of its write in `IdempotencyTable::executed`.
     by_key: BTreeMap<String, u64>,
-    /// Numbers of the entries, oldest first.
+    /// Serial numbers of this client's remembered writes in `IdempotencyTable::executed`, oldest
+    /// first.
     numbers: VecDeque<u64>,
     bytes: usize,
 }
 
-/// An executed write.
+/// An executed write that had an idempotency key, with its reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Executed {
     owner: u32,
     key: String,
     at: Instant,
-    /// Digest of the request with its key.
+    /// Hash of the request, including its idempotency key. It reveals a reuse of the key for
+    /// another request.
     request: u128,
     /// Whether the reply is an error.
     failed: bool,
@@ -95,7 +100,9 @@ impl Executed {
 }
 
 impl IdempotencyTable {
-    /// Repeats the reply to the write with this key. Returns false if the write is to be executed.
+    /// If a write with the idempotency key `key` was executed before, writes its stored reply, or
+    /// an error if the requests differ. Returns false if the key is unknown, so that the write must
+    /// be executed.
     pub(super) fn repeat(&mut self, at: &QueryContext, key: &str, request: &[u8], reply: &mut Reply) -> bool {
         while let Some((_, oldest)) = self.executed.first_key_value()
             && at.now().since(oldest.at) >= KEY_EXPIRY
@@ -137,9 +144,9 @@ impl IdempotencyTable {
         );
     }
 
-    /// Replaces every remembered reply by an error with this text, after a change of the encoding.
-    /// A repetition may have other bytes now, so every request with a remembered key gets that
-    /// error.
+    /// Replaces every remembered reply by the error `why`, after an upgrade has changed the
+    /// encoding. A retried request may have other bytes now, so every request with a remembered key
+    /// gets that error.
     pub(super) fn drop_replies(&mut self, why: &str) {
         let executed = std::mem::take(self).executed.into_values();
         *self = Self::from(Vec::from_iter(executed.map(|of| Executed {
@@ -160,8 +167,8 @@ impl IdempotencyTable {
         self.executed.insert(number, executed);
     }
 
-    /// Forgets the oldest entry of the share that is largest by `size`. Of equal shares, that with
-    /// the oldest entry counts.
+    /// Forgets the oldest write of the client key whose share is largest by `size`. Among equal
+    /// shares, the one with the oldest write is chosen.
     fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
         let largest = self.owners.iter().max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
         if let Some((&owner, _)) = largest {
@@ -181,13 +188,15 @@ impl IdempotencyTable {
     }
 }
 
-/// The owner of a request's idempotency key. It lacks the epoch of the client key, so that users of
-/// the cluster's key file keep their idempotency keys when its secrets are replaced.
+/// Returns the owner of a request's idempotency key: the id of the caller's authentication key,
+/// without the bits that change in a key rotation. So users of the cluster's key file keep their
+/// idempotency keys when its secrets are replaced.
 fn owner(at: &QueryContext) -> u32 {
     ClientKey::number(0, at.caller.key)
 }
 
-/// Returns a key without its prefix, and the digest that a repetition of its request must have.
+/// Returns the idempotency key without its session prefix, and the digest that a retry of `request`
+/// must have.
 fn identify<'a>(at: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u128) {
     let bare = key.strip_prefix(KEY_OF_SESSION);
     let session = bare.and(at.client()).map(|client| (client.0, 0));

@@ -20,8 +20,9 @@ pub trait Interface: 'static {
     /// Type of the messages that the service sends by itself.
     type Event;
 
-    /// Returns what a client with this interface tells the nodes, which refuse its requests if they
-    /// run another service. The default states nothing, and a [`Service`] states its types.
+    /// Returns the description of this interface that a client sends to the nodes. They refuse its
+    /// requests if they run another service. The default states nothing, and a [`Service`] states
+    /// its types.
     ///
     /// # Errors
     /// A sentence that names a type which the encoding cannot carry.

@@ -1,4 +1,4 @@
-//! A service without its type: [`Machine`].
+//! The type-erased form of a service: [`Machine`].
 
 use std::any::Any;
 use std::fmt;
@@ -27,12 +27,13 @@ pub trait Machine: Any + Send {
     /// # Errors
     /// Why no node can run the service, such as a type that the encoding cannot carry.
     fn versions(&self, name: &str) -> Result<Versions, String>;
-    /// Learns the version of the state that comes next; see [`StateMachine::follow`].
+    /// Tells the machine the service version of its initial state, or of the snapshot that it
+    /// restores next; see [`StateMachine::follow`].
     ///
     /// # Panics
     /// May panic for a version that fails [`Versions::check`].
     fn follow(&mut self, in_force: &Descriptor);
-    /// Changes the state for a higher version that has passed [`Versions::check`].
+    /// Upgrades the state to the higher version `to`, which has passed [`Versions::check`].
     ///
     /// # Errors
     /// As for [`StateMachine::upgrade`].
@@ -56,11 +57,13 @@ pub trait Machine: Any + Send {
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>);
     /// Returns a hash of the whole state; see [`StateMachine::state_hash`].
     fn state_hash(&self) -> Option<u64>;
-    /// Returns the summary of the tables; see [`StateMachine::tables`].
+    /// Returns a summary of all key-value tables in the service's state; see
+    /// [`StateMachine::tables`].
     fn tables(&self, is_needed: bool) -> Option<Summary>;
     /// Returns a view of the whole state; see [`StateMachine::view`].
     fn view(&self) -> Box<dyn SnapshotView>;
-    /// Replaces the state by the one that a view wrote.
+    /// Replaces the service's state by the snapshot that is read from `from`, as written by a
+    /// snapshot view (a frozen copy of the state).
     ///
     /// # Errors
     /// As for [`StateMachine::restore_from`].

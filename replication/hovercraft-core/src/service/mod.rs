@@ -131,8 +131,9 @@ pub trait StateMachine: Send + 'static {
     /// Must not panic: a panic stops the node, and the same request may then stop the next leader.
     fn classify(request: &[u8]) -> Class;
 
-    /// Classifies a request while `version` is in force. Only a service with a migration needs
-    /// this.
+    /// Classifies a request as a read or a write, for a cluster that currently runs `version` of
+    /// the service. Only a service that migrates its state from an earlier version needs to
+    /// override this.
     #[doc(hidden)]
     fn classify_in(version: u32, request: &[u8]) -> Class {
         let _ = version;
@@ -151,9 +152,9 @@ pub trait StateMachine: Send + 'static {
     /// The reply must be the same on every node, since any of them may have to send it.
     ///
     /// # Panics
-    /// The log of the node names the entry and the request. The panic would occur on every node, so
-    /// no node executes anything behind that entry. The group continues with a corrected program,
-    /// or when an operator skips the entry with `hovercraft cluster skip` (protocol.md §7.9).
+    /// The node logs the entry and the request. The panic would occur on every node, so no node
+    /// executes anything after that entry. The group continues with a corrected program, or when an
+    /// operator skips the entry with `hovercraft cluster skip` (protocol.md §7.9).
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
 
     /// Executes a read: writes the reply and changes nothing.
@@ -264,22 +265,22 @@ pub trait StateMachine: Send + 'static {
         self.restore(&snapshot)
     }
 
-    /// Learns the version of the state that comes next: of the initial state before the first
-    /// request, or of a snapshot before it is [restored](Self::restore). Version 0 stands for the
-    /// program's own.
+    /// Tells the machine which service version its next state has: the initial state before the
+    /// first request, or a snapshot before it is [restored](Self::restore). Version 0 stands for
+    /// the program's own version.
     ///
-    /// A machine that has changed its snapshots remembers the version, and writes the old form
+    /// A machine whose snapshot format has changed remembers the version, and writes the old format
     /// until [`upgrade`](Self::upgrade). Each node can then go back to the old program.
     fn follow(&mut self, in_force: &Descriptor) {
         let _ = in_force;
     }
 
-    /// Changes the state for a higher version. Every node calls this at the log entry that brings
-    /// the version into force, so it must be deterministic.
+    /// Upgrades the state to the higher version `to`. Every node calls this at the log entry that
+    /// brings the version into force, so it must be deterministic.
     ///
     /// # Errors
-    /// An error that says what is wrong. It counts as a panic: no node executes anything behind
-    /// that entry until it has a corrected program.
+    /// An error that says what is wrong. It counts as a panic: no node executes anything after that
+    /// entry until it has a corrected program.
     fn upgrade(&mut self, to: &Descriptor) -> Result<(), BoxError> {
         let _ = to;
         Ok(())
@@ -304,16 +305,17 @@ pub trait StateMachine: Send + 'static {
         Ok(Versions::bytewise(name, Self::VERSION))
     }
 
-    /// Returns the partitions of a [`Parallel`] service, which the node lends to worker threads.
-    /// Returns the summary of the tables of a [`Service`], as far as the version in force has them. There
-    /// is none if the service hashes its state itself, unless `is_needed`.
+    /// Returns a summary, with a hash, of those key-value tables of a [`Service`] that exist in the
+    /// cluster's active service version. Returns `None` if the service hashes its state itself,
+    /// unless `is_needed`.
     #[doc(hidden)]
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let _ = is_needed;
         None
     }
 
-    /// Only a wrapper around such a service overrides this method, to pass the call on.
+    /// Returns the partitions of a `Parallel` service, which the node lends to worker threads. Only
+    /// a wrapper around such a service overrides this method, to pass the call on.
     #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None

@@ -19,7 +19,7 @@ pub const NESTING_MAX: usize = 128;
 /// The error for a value with too many levels. Postcard itself never returns it.
 pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
 
-/// Decodes a value of at most [`NESTING_MAX`] levels, and returns the bytes behind it.
+/// Decodes a value of at most [`NESTING_MAX`] levels, and also returns the remaining bytes.
 #[inline]
 pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'de [u8]), Error> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
@@ -27,12 +27,14 @@ pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'d
     Ok((value, from.finalize()?))
 }
 
-/// Whether a value has more than [`NESTING_MAX`] levels. This visits no deeper ones.
+/// Whether a value is nested deeper than [`NESTING_MAX`] levels. The check does not descend beyond
+/// that limit.
 pub(super) fn is_too_deep<T: Serialize>(value: &T) -> bool {
     value.serialize(Levels(NESTING_MAX)) == Err(TOO_DEEP)
 }
 
-/// The number of levels that a value may still have. As a serializer it only counts them.
+/// A serde serializer that produces no output, and only checks how deeply a value is nested. It
+/// holds the number of nesting levels that are still allowed.
 #[derive(Clone, Copy)]
 struct Levels(usize);
 
@@ -43,7 +45,8 @@ impl Levels {
     }
 }
 
-/// Reads the structure of a value itself, and leaves primitive values to postcard.
+/// A deserializer that limits nesting. It reads the structure of a value itself, and leaves
+/// primitive values to postcard.
 struct Reader<'a, 'de> {
     from: &'a mut postcard::Deserializer<'de, Slice<'de>>,
     levels: Levels,
@@ -180,10 +183,11 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 }
 
-/// The items, entries or fields of one value.
+/// Serde's access to the sequence items, map entries or fields of one value that is decoded with a
+/// limit on its nesting depth.
 struct Parts<'a, 'de> {
     reader: Reader<'a, 'de>,
-    /// Number of those that are still to come.
+    /// Number of items, entries or fields that are still to be read.
     left: usize,
 }
 
@@ -197,7 +201,8 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
         self.next_value_seed(seed).map(Some)
     }
 
-    /// The hint decides an allocation, so a length that the input cannot fill gives none.
+    /// Returns the number of remaining items, or `None` if the input is too short to hold that
+    /// many. Callers allocate memory by this hint.
     #[inline]
     fn size_hint(&self) -> Option<usize> {
         Some(self.left).filter(|left| *left <= self.reader.len)

@@ -17,7 +17,8 @@ pub struct Reply {
 enum Kind {
     Success,
     Error,
-    /// The error of a query whose request is a write.
+    /// An error reply: the request was marked as a read, but this node's version of the service
+    /// classifies it as a write.
     NoRead,
     Refusal,
 }
@@ -70,12 +71,14 @@ impl Reply {
         self.kind == Kind::Refusal
     }
 
-    /// Fails a query whose request is a write.
+    /// Replaces the reply by the error `message`, for a request that was executed as a read but
+    /// that this program classifies as a write.
     pub(super) fn fail_as_write(&mut self, message: &str) {
         self.replace(Kind::NoRead, message);
     }
 
-    /// Returns whether a direct read must not get this reply, but has to go through the log.
+    /// Returns whether this reply must not be sent for a direct read (a read without its own log
+    /// entry). The request then has to go through the log.
     pub(crate) fn needs_entry(&self) -> bool {
         matches!(self.kind, Kind::Refusal | Kind::NoRead)
     }

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::UnixTime;
 
-/// Room that [`Timeline::ahead_of`] leaves for the differences between clocks, in microseconds.
+/// Safety margin in microseconds for differences between clocks. [`Timeline::ahead_of`] adds it
+/// when it records how far the fencing tokens are ahead of the time of day.
 const LEAD_MARGIN: u64 = 1_000_000;
 
 /// The part of a log that one cluster has written.
@@ -22,24 +23,29 @@ const LEAD_MARGIN: u64 = 1_000_000;
 /// indices of the log, and no lease has to wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
-    /// Index of the first entry; 0 if the beginning is unknown.
+    /// Log index of the first entry of this timeline (the part of the log that one cluster has
+    /// written); 0 if unknown.
     first_index: u64,
     first_token: u64,
     /// Log time of the first entry.
     began: Instant,
-    /// Microseconds by which tokens may be ahead of the time of day, because a timeline began while
-    /// the clocks were ahead.
+    /// Microseconds by which fencing tokens may be ahead of the time of day. Tokens start from the
+    /// time of day when a cluster is initialised, restored or recovered. So they are ahead if the
+    /// clocks were ahead then.
     lead: u64,
-    /// The operator's setting `timing.lease_wait_s`.
+    /// Minimum time in seconds for which services grant no lease after a restore, a recovery or an
+    /// empty start. It is the operator's setting `timing.lease_wait_s`.
     lease_wait_s: u64,
 }
 
 impl Timeline {
-    /// Returns the timeline that follows this one. It begins with the entry at `index`, at the log
-    /// time `now` and the time of day `date`.
+    /// Returns the next timeline: the section of history that begins when a cluster is initialised,
+    /// restored or recovered. It begins with the entry at `index`, at the log time `now` and the
+    /// time of day `date`.
     ///
-    /// Its first token is the time of day in microseconds. Tokens grow by one for each operation,
-    /// which on average is slower than the time of day. So it is greater than all tokens that were lost.
+    /// Its first fencing token is the time of day in microseconds. Tokens grow by one for each
+    /// operation, which on average is slower than that clock. So the first token is greater than
+    /// all tokens issued in lost history.
     #[must_use]
     #[doc(hidden)]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {
@@ -47,20 +53,24 @@ impl Timeline {
         Self { first_index: index, first_token: by_clock.max(self.token(index)), began: now, ..self }
     }
 
-    /// Replaces the shortest wait of [`earlier_leases_end`](Self::earlier_leases_end), in seconds.
+    /// Returns a copy in which [`earlier_leases_end`](Self::earlier_leases_end) waits at least
+    /// `lease_wait_s` seconds for leases that were granted before a restore or recovery of the
+    /// cluster.
     #[must_use]
     #[doc(hidden)]
     pub const fn with_lease_wait_s(self, lease_wait_s: u64) -> Self {
         Self { lease_wait_s, ..self }
     }
 
-    /// The shortest wait of [`earlier_leases_end`](Self::earlier_leases_end), in seconds.
+    /// Minimum time in seconds that the leases of an earlier cluster are assumed to last after an
+    /// init, restore or recovery. See [`earlier_leases_end`](Self::earlier_leases_end).
     pub const fn lease_wait_s(&self) -> u64 {
         self.lease_wait_s
     }
 
-    /// The first [token](super::QueryContext::token) of this timeline. A smaller token in the state
-    /// is from an earlier timeline.
+    /// The first [fencing token](super::QueryContext::token) of this timeline, the part of the log
+    /// that one cluster has written. A smaller token in the state dates from before the cluster's
+    /// empty start, restore or recovery.
     pub const fn first_token(&self) -> u64 {
         self.first_token
     }
@@ -76,29 +86,36 @@ impl Timeline {
         self.began + lease.max(Duration::from_secs(self.lease_wait_s))
     }
 
-    /// Whether the entry at `index` is the first one of this timeline.
+    /// Whether the entry at `index` is the first one of this timeline, the part of the log that one
+    /// cluster has written.
     #[doc(hidden)]
     pub const fn begins_at(&self, index: u64) -> bool {
         self.first_index == index
     }
 
-    /// Index and token of the first entry.
+    /// Log index and fencing token of the first entry of this timeline (the part of the log that
+    /// one cluster has written).
     pub(crate) const fn beginning(&self) -> (u64, u64) {
         (self.first_index, self.first_token)
     }
 
-    /// Replaces index and token of the first entry.
+    /// Returns this timeline (the part of the log that one cluster has written) with another log
+    /// index and fencing token for its first entry.
     pub(crate) const fn with_beginning(self, (first_index, first_token): (u64, u64)) -> Self {
         Self { first_index, first_token, ..self }
     }
 
-    /// The token of the entry at `index`.
+    /// Returns the fencing token of the log entry at `index`: this timeline's first token plus the
+    /// entry's distance from the timeline's first entry.
     pub(crate) const fn token(&self, index: u64) -> u64 {
         self.first_token.saturating_add(index.saturating_sub(self.first_index))
     }
 
-    /// Records how far the token at `index` is ahead of the time of day `date`, so that the next
-    /// timeline begins above the tokens of this one. Returns `None` if the recorded lead suffices.
+    /// Returns a copy with a larger `lead`, if the fencing token at log index `index` is further
+    /// ahead of the time of day `date` than recorded. `None` if the recorded lead suffices.
+    ///
+    /// Tokens start from the time of day. With the lead, the tokens after a restore or recovery
+    /// begin above those of this cluster.
     pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
         (lead > self.lead).then_some(Self { lead: lead.saturating_add(LEAD_MARGIN), ..self })

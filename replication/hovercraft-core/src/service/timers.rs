@@ -10,8 +10,9 @@ use crate::mixing::mix;
 /// Maximum number of pending timers of a service. Each takes about 100 bytes.
 pub const TIMERS_MAX: usize = 1 << 20;
 
-/// Id of the timer with which a [`MigratingTable`](crate::table::MigratingTable) takes its steps. A service can
-/// neither set nor cancel it, so no id of its own collides with it.
+/// Id of the timer that drives the stepwise migration of a
+/// [`MigratingTable`](crate::table::MigratingTable). A service can neither set nor cancel this
+/// timer, so its own timer ids cannot collide with it.
 pub const MIGRATION_TIMER: u64 = u64::from_be_bytes(*b"\xffmigrate");
 
 /// [`TIMERS_MAX`] timers are pending, or the id is [`MIGRATION_TIMER`]. The timer was not set.
@@ -28,9 +29,11 @@ pub struct TooManyTimers;
 /// is the same on all replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Timers {
-    /// `None` while no timer is pending. A partition lends its timers to each call, which must be cheap.
+    /// The pending timers; `None` if there are none. They are boxed because a partition swaps its
+    /// timers into the context of each call, which must be cheap.
     pending: Option<Box<Pending>>,
-    /// The part of [`TIMERS_MAX`] that belongs to other partitions.
+    /// The share of the timer limit [`TIMERS_MAX`] that is reserved for the other partitions of the
+    /// service's state.
     reserved: usize,
 }
 
@@ -38,20 +41,23 @@ pub struct Timers {
 struct Pending {
     by_time: BTreeSet<(Instant, u64)>,
     by_id: BTreeMap<u64, Instant>,
-    /// The timers that need several partitions, by time and id, with one bit for each partition.
+    /// The timers that need several partitions of the service's state, by due time and timer id.
+    /// Each value is a bit mask of those partitions.
     across: BTreeMap<(Instant, u64), u64>,
     /// Sum of the hashes of all timers.
     sum: u64,
 }
 
-/// The id of a timer, and if it is pending, its time and its partitions.
+/// The saved state of a timer, to undo a change: its id, and if it was pending, its time and the
+/// bit set of any partitions that it declared.
 pub(super) type SavedTimer = (u64, Option<(Instant, Option<u64>)>);
 
 static NO_TIMERS: Pending =
     Pending { by_time: BTreeSet::new(), by_id: BTreeMap::new(), across: BTreeMap::new(), sum: 0 };
 
 impl Timers {
-    /// Creates the timers of one partition, with an equal share of the limit.
+    /// Creates the empty timer set for one of the `partitions` parts of a service's state. Each
+    /// part gets an equal share of the limit on pending timers.
     pub(crate) fn share(partitions: usize) -> Self {
         Self { reserved: TIMERS_MAX - TIMERS_MAX / partitions, ..Self::default() }
     }
@@ -82,7 +88,8 @@ impl Timers {
         Ok(())
     }
 
-    /// Makes a pending timer need these partitions, until it is set again.
+    /// Declares which partitions of the service's state the pending timer `id` needs when it fires;
+    /// `partitions` is a bit set. That lasts until the timer is set again.
     pub(crate) fn widen(&mut self, id: u64, partitions: u64) {
         let pending = self.pending.as_mut().expect("the timer is pending");
         let at = pending.by_id[&id];
@@ -95,7 +102,8 @@ impl Timers {
         (id, self.get(id).map(|at| (at, self.pending().across.get(&(at, id)).copied())))
     }
 
-    /// Takes a change of a timer back. All later changes must have been taken back, so that there is room.
+    /// Undoes a change by restoring a timer's saved state. All later changes must have been undone,
+    /// so that there is room for the timer.
     pub(super) fn restore(&mut self, (id, saved): SavedTimer) {
         self.cancel(id);
         let Some((at, partitions)) = saved else { return };
@@ -140,8 +148,9 @@ impl Timers {
         self.pending().by_time.iter().copied()
     }
 
-    /// The time, the id and the partitions of all timers, in the order in which they fire. The
-    /// partitions are a bit set, which is 0 for a timer that needs only its own partition.
+    /// Iterates over all timers in the order in which they fire. Each item has the time, the id,
+    /// and a bit set of the partitions of the service's state that the timer needs. The set is 0
+    /// for a timer that needs only its own partition.
     pub(crate) fn with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
         self.iter().map(|(at, id)| (at, id, self.pending().across.get(&(at, id)).copied().unwrap_or(0)))
     }
@@ -162,8 +171,8 @@ impl Timers {
         self.pending().sum
     }
 
-    /// Checks that both indices and the hash describe the same timers. Returns the violated
-    /// invariant.
+    /// Checks that the index by time, the index by id and the running hash all describe the same
+    /// timers. The error names the violated invariant.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_listed = self.pending().by_time.len() == self.pending().by_id.len()
             && self.iter().all(|(at, id)| self.get(id) == Some(at));
@@ -186,7 +195,8 @@ impl Timers {
 }
 
 impl Pending {
-    /// Removes the time, the hash and the partitions of a timer that has ended or was moved.
+    /// Removes a timer that has ended or was rescheduled from the index by time and from the hash
+    /// of all timers. Also forgets which partitions of the service it needs.
     fn forget(&mut self, id: u64, at: Instant) {
         self.by_time.remove(&(at, id));
         let partitions = self.across.remove(&(at, id)).unwrap_or(0);

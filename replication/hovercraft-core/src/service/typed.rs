@@ -81,11 +81,11 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     fn query(&self, request: Self::Request, context: &QueryContext) -> Self::Reply;
 
     /// Names the keys that a request is going to read or write, with
-    /// [`Table::prefetch`](crate::table::Table::prefetch). Other threads then read them from the disk
-    /// while earlier requests are executed.
+    /// [`Table::prefetch`](crate::table::Table::prefetch). Other threads then read them from the
+    /// disk while earlier requests are executed.
     ///
-    /// A node calls this only while its reads wait for the disk, and on a state before the
-    /// request's turn. So it must have no other effect.
+    /// A node calls this only while its table reads wait for the disk, and earlier requests may not
+    /// be executed yet. So it must have no other effect.
     fn prefetch(&self, request: &Self::Request) {
         let _ = request;
     }
@@ -143,14 +143,15 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         None
     }
 
-    /// Returns the partitions that workers can borrow. Only [`Parallel`](super::Parallel) has any.
+    /// Returns the partitions of the service's state, which worker threads can borrow to execute
+    /// requests in parallel. Only [`Parallel`](super::Parallel) has any.
     #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None
     }
 }
 
-/// A [`Service`] or a [`StateMachine`]: what a node can run.
+/// A type that a node can run: a [`Service`] or a [`StateMachine`].
 ///
 /// `Kind` is [`Valuewise`] for a service and [`Bytewise`] for a state machine. It only keeps the
 /// two blanket implementations apart, and the compiler infers it.

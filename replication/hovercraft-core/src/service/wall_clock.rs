@@ -15,7 +15,7 @@ impl UnixTime {
     /// 1 January 1970.
     pub const EPOCH: Self = Self(0);
 
-    /// Returns the time so many nanoseconds after the epoch.
+    /// Returns the time `nanos` nanoseconds after the Unix epoch.
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
@@ -39,7 +39,7 @@ impl UnixTime {
 impl Add<Duration> for UnixTime {
     type Output = Self;
 
-    /// Saturates at the last time that fits, in the year 2554.
+    /// Adds a duration. Saturates at the latest representable time, in the year 2554.
     fn add(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
@@ -72,7 +72,7 @@ impl fmt::Debug for UnixTime {
 pub struct AgreedClock {
     /// Time of day at log time 0.
     pub zero: UnixTime,
-    /// Lower bound: the time of day at the last correction.
+    /// Lower bound on this clock's readings: its time of day when a log entry last corrected it.
     pub floor: UnixTime,
 }
 

@@ -11,14 +11,16 @@ pub enum Admission {
     /// Execute the request. A write counts as executed from now on, and
     /// [`record`](super::SessionTable::record) may add its reply.
     Execute,
-    /// The client does not fit the version in force. Refuse the request, also if it looks like a
-    /// read. It counts as an executed write from now on, and the refusal is its reply.
+    /// The client is incompatible with the service version that the cluster runs. Refuse the
+    /// request, even if it looks like a read. It counts as an executed write from now on, and the
+    /// refusal is its reply.
     Refuse,
     /// The write was executed before. Do not execute it, and answer with the remembered result.
     Duplicate(Remembered),
     /// The client has received the reply or has given up. Neither execute nor answer the request.
     BelowWindow,
-    /// The seq is above the window. Do not execute the request, and refuse it.
+    /// The request's sequence number is beyond the session's window. Do not execute the request,
+    /// and refuse it.
     AboveWindow,
     /// The session is unknown or has expired. Do not execute the request, and answer EXPIRED.
     Expired,
@@ -27,11 +29,12 @@ pub enum Admission {
 /// Result of a write that was executed before.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Remembered {
-    /// The reply is cached.
+    /// The write's original reply is still cached, and can be sent again.
     Reply(CachedReply),
     /// The reply has been evicted. The client gets the status REPLY GONE.
     Gone,
-    /// The write was refused, and the reason has been evicted.
+    /// The write was refused at its first attempt, and the reason has since been evicted from the
+    /// reply cache.
     Refused,
 }
 
@@ -40,7 +43,7 @@ pub enum Remembered {
 pub struct CachedReply {
     /// Index of the entry that executed the write.
     pub index: LogIndex,
-    /// `None` for success.
+    /// The error status of the reply; `None` for success.
     pub status: Option<ReplyStatus>,
     /// Body of the reply.
     pub body: Bytes,
@@ -51,9 +54,11 @@ pub struct CachedReply {
 pub enum Lookup {
     /// The operation is a write and was executed.
     Executed(Remembered),
-    /// The operation is a write that was not executed, or a read.
+    /// The session has no record that the operation was executed: it is a write that has not run,
+    /// or a read.
     NotExecuted,
-    /// The client has received the reply or has given up.
+    /// The operation's sequence number is below the first one that the client still waits for. The
+    /// client has received the reply or has given up.
     BelowWindow,
     /// The session is unknown or has expired.
     NoSession,

@@ -1,8 +1,8 @@
 //! The replies that the sessions keep for retransmissions: [`ReplyCache`].
 //!
-//! The replies of one entry lie in one buffer, a *run*, which mostly leaves the cache as a whole.
-//! Replicas may cut their runs differently. So limits, evictions, hashes and snapshots know only single
-//! replies.
+//! The replies of one log entry are stored in one buffer, a *run*, which usually leaves the cache
+//! as a whole. Replicas may divide replies into runs differently. So limits, evictions, hashes and
+//! snapshots are defined on single replies, never on runs.
 
 use bytes::{Buf, BufMut, Bytes};
 use r2p2::wire::ReplyStatus;
@@ -16,23 +16,25 @@ use crate::small_bytes::SmallBytes;
 
 const _: () = assert!(size_of::<Run>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
 
-/// Bytes in front of each body in a run: the distance of its seq from the base u16, its status u8, and
-/// its length u32.
+/// Length in bytes of the header before each reply body in a run's buffer. It has the seq's offset
+/// from the run's base (u16), the status (u8) and the body's length (u32).
 const HEAD_LEN: usize = 7;
 
-/// Maximum length of a run with several replies, in bytes. The loss of some of them copies the others.
+/// Maximum length in bytes of a run (a buffer of cached replies) with several replies. Removing
+/// some of its replies copies the others.
 const RUN_BYTES_MAX: usize = 2048;
 
 /// The cached replies of all sessions in log order, and the memory that each client key uses.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyCache {
     runs: OrderedSlab<Run>,
-    /// The newest run while it can grow. Its replies are in `buffer` until then.
+    /// The newest run of replies, while more replies can be added to it. Its bytes are in `buffer`
+    /// until it is closed.
     open: Option<Handle>,
     buffer: Vec<u8>,
     len: usize,
     bytes: Shares,
-    /// Sum of the hashes of all replies.
+    /// Wrapping sum of the hashes of all cached replies, which serves as the hash of the cache.
     sum: u64,
     hasher: BodyHasher,
 }
@@ -41,7 +43,8 @@ pub(super) struct ReplyCache {
 /// short replies, such as "OK".
 #[derive(Clone, Debug, Default)]
 struct BodyHasher {
-    /// The bytes of that body behind a leading 1, and their hash. The number is 0 at first.
+    /// The latest short reply body, packed into a number after a leading 1 byte, and its hash. It
+    /// saves hashing the same body again. The number is 0 before the first body.
     latest: (u64, u64),
 }
 
@@ -77,26 +80,28 @@ impl Written {
     }
 }
 
-/// Replies of one session and one entry, with rising seqs.
+/// The cached replies of one session and one log entry, in one buffer and in ascending order of
+/// seq.
 #[derive(Clone, Debug)]
 struct Run {
     client: u64,
     index: LogIndex,
-    /// The seq from which those of the replies are counted.
+    /// The seq of the first reply that was added. Each reply stores its seq as an offset from it.
     base: u64,
     /// Sum of the hashes of the replies.
     sum: u64,
     /// Number of the client key that owns the session.
     owner: u32,
-    /// Distance of the last seq from the base.
+    /// Sequence number of the last reply in this buffer, as an offset from `base`.
     last: u16,
     count: u16,
     replies: SmallBytes,
 }
 
 impl ReplyCache {
-    /// Adds the newest reply, of a session with the client key `owner`. Returns its hash, and the handle
-    /// of its run if that is new.
+    /// Caches the newest reply. `owner` identifies the key with which the session's client has
+    /// authenticated. The replies of one log entry share a buffer (a run). Returns the reply's
+    /// hash, and the handle of a new buffer if the reply begins one.
     #[inline(always)]
     pub(super) fn push(&mut self, write: Written, owner: u32, body: &[u8]) -> (u64, Option<Handle>) {
         let hash = write.hash(self.hasher.hash(body));
@@ -132,7 +137,8 @@ impl ReplyCache {
         *self.open.insert(self.runs.push_back(run))
     }
 
-    /// Gives the newest run memory of its own, of the size that it needs.
+    /// Finishes the run (the cached replies of one log entry) that is being filled. Moves its
+    /// replies out of the shared `buffer` into memory of exactly their size.
     fn close(&mut self) {
         let Some(open) = self.open.take() else { return };
         self.runs.get_mut(open).replies = match self.buffer.len() {
@@ -142,7 +148,9 @@ impl ReplyCache {
         self.buffer.clear();
     }
 
-    /// Removes the replies of a run whose seqs are at most `seq`. Returns the first seq that is left.
+    /// Removes the replies with a sequence number of at most `seq` from the run `handle` (the
+    /// cached replies of one log entry). Returns the first remaining sequence number, or `None` if
+    /// the whole run is removed.
     #[inline]
     pub(super) fn trim(&mut self, handle: Handle, seq: u64) -> Option<u64> {
         let run = self.runs.get(handle);
@@ -177,13 +185,15 @@ impl ReplyCache {
         first
     }
 
-    /// Takes `count` replies out of the sums. They have `len` bytes in their run.
+    /// Subtracts `count` removed replies from the cache's count, size and hash. They took `len`
+    /// bytes in their shared buffer, and `sum` is the sum of their hashes.
     fn forget(&mut self, owner: u32, (count, len): (u16, usize), sum: u64) {
         self.bytes.remove(owner, len + usize::from(count) * (REPLY_COST - HEAD_LEN));
         (self.sum, self.len) = (self.sum.wrapping_sub(sum), self.len - usize::from(count));
     }
 
-    /// Returns the reply to the write `seq`, if this run has it.
+    /// Returns the cached reply to the write with sequence number `seq`, if it is in the buffer of
+    /// replies that `handle` names.
     pub(super) fn get(&self, handle: Handle, seq: u64) -> Option<CachedReply> {
         let run = Some(self.runs.get(handle)).filter(|run| seq <= run.base + u64::from(run.last))?;
         let (Written { index, status, .. }, body) = self.replies_of(handle).find(|(write, _)| write.seq == seq)?;
@@ -194,7 +204,8 @@ impl ReplyCache {
         Some(CachedReply { index, status, body })
     }
 
-    /// The writes of a run, each with the body of its reply.
+    /// Iterates over the writes whose replies are cached in the buffer `handle`, each with the body
+    /// of its reply. All belong to one log entry.
     pub(super) fn replies_of(&self, handle: Handle) -> impl Iterator<Item = (Written, &[u8])> {
         let (&Run { client, index, base, .. }, mut rest) = (self.runs.get(handle), self.bytes_of(handle));
         std::iter::from_fn(move || {
@@ -210,7 +221,8 @@ impl ReplyCache {
         if self.open == Some(handle) { &self.buffer } else { &self.runs.get(handle).replies }
     }
 
-    /// The client key of a run.
+    /// Returns the id of the client's authentication key for the run `handle` (the cached replies
+    /// of one log entry).
     pub(super) fn owner_of(&self, handle: Handle) -> u32 {
         self.runs.get(handle).owner
     }
@@ -219,8 +231,8 @@ impl ReplyCache {
         self.runs.front()
     }
 
-    /// The run whose first reply is evicted for a new one of the client key `owner`, so that no key
-    /// displaces another (protocol.md §3.5).
+    /// Chooses the run whose first reply is evicted to make room for a new reply of the client key
+    /// `owner`, so that no key displaces another (protocol.md §3.5).
     ///
     /// A key is *heavy* if it uses at least the average amount of memory. The victim is the first
     /// reply of a heavy key among the oldest replies. If there is none, it is the oldest reply of
@@ -247,7 +259,7 @@ impl ReplyCache {
         self.bytes.total()
     }
 
-    /// Sum of the hashes of all replies.
+    /// Wrapping sum of the hashes of all cached replies.
     pub(super) fn sum(&self) -> u64 {
         self.sum
     }
@@ -267,7 +279,8 @@ impl ReplyCache {
         }
     }
 
-    /// Checks the sums against the replies. Returns the violated invariant.
+    /// Checks that the cache's running totals (count, bytes and hash) match the replies that it
+    /// holds. The error names the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
         let (mut len, mut bytes, mut sum) = (0, 0, 0_u64);
         for (handle, run) in self.runs.handles().zip(self.runs.iter()) {
@@ -294,7 +307,8 @@ pub(super) fn cost(body: &[u8]) -> usize {
     body.len() + REPLY_COST
 }
 
-/// Decodes one reply of a snapshot, and returns its write and its body. Any bytes are safe.
+/// Decodes one cached reply from a snapshot. Returns the description of the write that it answers,
+/// and the reply's body. It is safe to call with untrusted input.
 pub(super) fn parse_reply<'a>(from: &mut &'a [u8]) -> Result<(Written, &'a [u8]), SnapshotError> {
     let (client, seq, index) = (from.try_get_u64()?, from.try_get_u64()?, from.try_get_u64()?);
     let status = status_from(from.try_get_u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;

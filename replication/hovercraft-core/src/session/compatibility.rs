@@ -1,8 +1,9 @@
-//! Whether the client of a session fits the version of the service in force: [`Compatibility`]
-//! (protocol.md §3.3).
+//! Whether the client of a session is compatible with the service version in force:
+//! [`Compatibility`] (protocol.md §3.3).
 //!
 //! The compatibility follows from the client's ClientHello and the descriptors in the log, never
-//! from the program of a node. The table keeps no ClientHello, because one may have many kilobytes.
+//! from the program of a node. The session table stores no ClientHello, because one may have many
+//! kilobytes.
 
 use bytes::{Buf, BufMut};
 
@@ -10,40 +11,48 @@ use super::SnapshotError;
 use crate::mixing::mix;
 use crate::service::{ClientHello, Descriptor, Fit};
 
-/// The verdict on the client of a session. The default is that of a client that states nothing.
+/// Whether a session's client is compatible with the service version that the cluster currently
+/// runs. The default value is that of a client that states neither a service name nor types.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Compatibility {
     verdict: Verdict,
-    /// Fingerprint of the client's ClientHello; 0 if that states no types.
+    /// Hash of the service name and message schemas that the client stated when it opened the
+    /// session; 0 if it stated no schemas.
     fingerprint: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[repr(u8)]
 enum Verdict {
-    /// The version in force knows all requests of the client.
+    /// The service version that the cluster runs understands every request that the client can
+    /// send.
     #[default]
     Covered,
-    /// The client has appended variants, which the service refuses one by one.
+    /// The client is newer than the service version that the cluster runs, and knows enum variants
+    /// that this version lacks. The service refuses only the requests that use them.
     Ahead,
-    /// The client fitted an earlier version, so the service knows its session.
+    /// The client's message types are incompatible with the active service version, but were
+    /// compatible with an earlier one. The service has therefore been told about its session.
     Outdated,
-    /// The client has never fitted, and the service does not know its session.
+    /// The client has never been compatible with the service's name or message types, so the
+    /// service was never told about its session.
     Foreign,
 }
 
 /// The relation between the types of two consecutive versions, as clients see them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Change {
-    /// Requests, replies and events have the same types.
+    /// Both service versions have the same types for requests, replies and events.
     Same,
     /// The new version has appended variants.
     Extended,
-    /// The new version lacks the last variants of an enum.
+    /// An enum in the service's requests, replies or events has lost its last variants in the new
+    /// version.
     Reduced,
-    /// Some bytes have another meaning.
+    /// The two service versions are incompatible for clients: the same encoded bytes may mean
+    /// something else in the new one.
     Broken,
-    /// Only one of the two versions states types.
+    /// Only one of the two versions has schemas for its types, so they cannot be compared.
     Unknown,
 }
 
@@ -61,8 +70,8 @@ impl Change {
 }
 
 impl Compatibility {
-    /// Judges the body of a request for a session. Also returns the difference, if the client does
-    /// not fit.
+    /// Checks the `client_hello` of a request that opens a session against the service version
+    /// `in_force`. For an incompatible client, also returns a text that states the difference.
     pub(crate) fn of(client_hello: &[u8], in_force: &Descriptor) -> (Self, Option<String>) {
         if client_hello.is_empty() || mutated!(ClientHelloIgnored) {
             return (Self::default(), None);
@@ -79,8 +88,10 @@ impl Compatibility {
         (Self { verdict, fingerprint }, difference)
     }
 
-    /// Returns the compatibility under the version `new`. `None` if the fingerprint is not enough
-    /// to tell, so that the client must introduce itself again.
+    /// Returns whether a session's client is compatible with the service after an upgrade to the
+    /// version `new`. `None` if the stored fingerprint of the client's message types is not enough
+    /// to tell. The client must then open a new session, and state its types again in its
+    /// ClientHello.
     pub(super) fn after(self, change: Change, new: &Descriptor) -> Option<Self> {
         // The name of a service never changes.
         if self.fingerprint == 0 || change == Change::Same {
@@ -96,18 +107,21 @@ impl Compatibility {
         Some(Self { verdict, ..self })
     }
 
-    /// Whether the bytes of the client have the same meaning for the version in force.
+    /// Whether the client is compatible: its encoded values have the same meaning for the service
+    /// version in force.
     #[inline]
     pub(crate) fn fits(self) -> bool {
         matches!(self.verdict, Verdict::Covered | Verdict::Ahead)
     }
 
-    /// Whether the client has requests that the version in force does not know.
+    /// Whether the client's request type has variants that the cluster's active service version
+    /// does not know.
     pub(crate) fn is_ahead(self) -> bool {
         self.verdict == Verdict::Ahead
     }
 
-    /// Whether the service has not been told of the session, because its client has never fitted.
+    /// Whether the service has not been told of the session, because its client has never been
+    /// compatible.
     pub(super) fn is_hidden(self) -> bool {
         self.verdict == Verdict::Foreign
     }
@@ -117,13 +131,14 @@ impl Compatibility {
         if self == Self::default() { 0 } else { mix(&[7, client, self.verdict as u64, self.fingerprint]) }
     }
 
-    /// Encodes the verdict u8 and the fingerprint u64.
+    /// Appends the encoding to `to`: the verdict on the client's compatibility as a `u8`, then the
+    /// hash of the client's schemas as a `u64`.
     pub(super) fn emit(self, to: &mut Vec<u8>) {
         to.put_u8(self.verdict as u8);
         to.put_u64(self.fingerprint);
     }
 
-    /// Decodes what [`emit`](Self::emit) has written. Any bytes are safe.
+    /// Decodes what [`emit`](Self::emit) has written. It is safe to call with untrusted input.
     pub(super) fn parse(from: &mut &[u8]) -> Result<Self, SnapshotError> {
         let verdict = match from.try_get_u8()? {
             0 => Verdict::Covered,

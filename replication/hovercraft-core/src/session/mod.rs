@@ -45,7 +45,8 @@ const LOOKED_AT_MAX: usize = 64;
 /// Version of the format of [`SessionTable::snapshot`].
 const FORMAT: u16 = 3;
 
-/// Counters of a table. They are not replicated: a table restored from a snapshot starts at 0.
+/// Counters of a session table. They are not replicated: a session table restored from a snapshot
+/// starts at 0.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct SessionCounters {
     /// Sessions opened.
@@ -69,12 +70,12 @@ pub struct SessionCounters {
 #[derive(Clone, Debug)]
 pub struct SessionTable {
     limits: SessionLimits,
-    /// Log time: the latest time of all entries.
+    /// The highest timestamp of all log entries so far, by which sessions expire.
     time: Instant,
     by_client: BTreeMap<u64, Handle>,
     owners: Owners,
-    /// Ids of the sessions that the service never sees. The set is small, so a lookup for each
-    /// request is cheap.
+    /// Ids of the anonymous client sessions, which only deduplicate requests and are hidden from
+    /// the service. The set is small, so a lookup for each request is cheap.
     anonymous: BTreeSet<u64>,
     /// The sessions, least recently used first.
     sessions: OrderedSlab<SessionState>,
@@ -105,16 +106,18 @@ struct SessionState {
     /// Expiry time that the client has chosen; zero for that of the cluster.
     own_expiry: Duration,
     window: Window,
-    /// The seqs in `window` that were refused. The refusal may leave the cache, and the client must
-    /// not take it for an executed write then. Most sessions never need this window.
+    /// The sequence numbers in `window` whose requests were refused. They are recorded here because
+    /// a refusal may be evicted from the reply cache, and the client must not then mistake it for
+    /// an executed write. Most sessions never need this field.
     refused: Option<Box<Window>>,
-    /// The runs of cached replies, each with its first seq and ordered by that. The seqs of two runs may
-    /// alternate.
+    /// The session's runs (buffers of cached replies), each with its first seq and ordered by that
+    /// seq. The seqs of two runs may interleave.
     runs: VecDeque<(u64, Handle)>,
-    /// Hash of the fields above, except the executed seqs and the replies.
+    /// Hash of this session's state. It leaves out the executed sequence numbers, the cached
+    /// replies and the field `compatibility`.
     hash: u64,
-    /// Whether the client fits the version in force. It has a hash of its own, so that requests do
-    /// not pay for it.
+    /// Whether the client is compatible with the service version in force. It is hashed separately
+    /// from `hash`, so that each request need not hash it again.
     compatibility: Compatibility,
 }
 
@@ -202,9 +205,9 @@ impl SessionTable {
         index
     }
 
-    /// Opens a session that expires when it is unused for the time in `terms`, or for the cluster's
-    /// expiry time if that is shorter. A time of zero stands for that of the cluster. See
-    /// [`Self::open`].
+    /// Like [`Self::open`], with the client's own `terms`. The session expires when it is unused
+    /// for the time in `terms`, or for the cluster's expiry time if that is shorter. A time of zero
+    /// stands for the cluster's expiry time.
     pub fn open_with_terms(
         &mut self,
         index: LogIndex,
@@ -223,22 +226,25 @@ impl SessionTable {
         client
     }
 
-    /// Sets whether the client of an open session fits the version in force.
+    /// Sets whether the client of an open session is compatible with the service version that the
+    /// cluster currently runs.
     pub(crate) fn set_compatibility(&mut self, client: u64, compatibility: Compatibility) {
         let session = self.sessions.get_mut(self.by_client[&client]);
         self.sum = self.sum.wrapping_sub(session.compatibility.hash(client)).wrapping_add(compatibility.hash(client));
         session.compatibility = compatibility;
     }
 
-    /// Whether the client of a session fits the version in force; the default if it is not open.
+    /// Whether the client of a session is compatible with the service version in force. Returns the
+    /// default value if the session is not open.
     pub(crate) fn compatibility(&self, client: u64) -> Compatibility {
         self.by_client
             .get(&client)
             .map_or_else(Compatibility::default, |handle| self.sessions.get(*handle).compatibility)
     }
 
-    /// Judges all sessions again, because the version `new` replaces `former`, and ends those that
-    /// cannot be judged. Returns the sessions that fit for the first time, the oldest first.
+    /// Checks the compatibility of all sessions again, because the service version `new` replaces
+    /// `former`. Ends the sessions for which it cannot be determined. Returns the sessions that are
+    /// compatible for the first time, the oldest first.
     pub(crate) fn change_version(&mut self, former: &Descriptor, new: &Descriptor) -> Vec<u64> {
         let (change, mut fit_at_last) = (Change::between(former, new), Vec::new());
         // Many clients run the same program, and comparing a fingerprint takes time.
@@ -265,7 +271,8 @@ impl SessionTable {
         self.own_expiries.prune(self.sessions.len(), |client| own_end(&self.by_client, &self.sessions, client));
     }
 
-    /// The session to evict when the client key `owner` opens one too many.
+    /// Chooses the session to evict when the table is full and the client key `owner` opens
+    /// another.
     ///
     /// It is the least recently used session of the keys with the most sessions. So no client can
     /// end the sessions of another key by opening its own (protocol.md §3.5).
@@ -282,9 +289,9 @@ impl SessionTable {
         self.by_client.get(&found.map_or(oldest, |session| session.client)).copied()
     }
 
-    /// Decides whether to execute the request of the entry at `index`, and updates the session. The
-    /// request comes from this address, of a client with the key `owner`. Another client's session
-    /// counts as unknown.
+    /// Decides whether to execute the request of the entry at `index`, and updates the session.
+    /// `sender` is the client's address and the number of its key. A session of another key counts
+    /// as unknown.
     ///
     /// The session counts as used, and everything below its first unacknowledged seq is dropped. A
     /// write that is to be executed counts as executed.
@@ -304,11 +311,12 @@ impl SessionTable {
             .map_or(Admission::Expired, |session| self.admit_in(session, request.seq, read_only))
     }
 
-    /// Does the part of [`admit`](Self::admit) that all operations of an entry share. Returns the
-    /// session, unless it is unknown.
+    /// Does the part of [`admit`](Self::admit) that all operations of a log entry share. It marks
+    /// the session as used, and forgets the sequence numbers that the client has acknowledged.
+    /// Returns the session, or `None` if it is unknown.
     ///
-    /// This comes first, because a request may be below the first unacknowledged seq that it carries
-    /// itself.
+    /// Call this before admitting the operations, because a request's sequence number may be below
+    /// the first unacknowledged one that the request itself states.
     pub(crate) fn enter(
         &mut self,
         request: Session,
@@ -318,7 +326,9 @@ impl SessionTable {
         self.find(request.client, owner).inspect(|handle| self.touch(*handle, index, request.first_unacked, address))
     }
 
-    /// Decides about one operation of the entry that has [entered](Self::enter) its session last.
+    /// Decides whether to execute the operation with the sequence number `seq` in the log entry
+    /// being applied, or to treat it as a duplicate or refuse it. `handle` is the client's session,
+    /// as `enter` has returned it for that entry.
     #[inline(always)]
     pub(crate) fn admit_in(&mut self, handle: Handle, seq: u64, read_only: bool) -> Admission {
         let session = self.sessions.get_mut(handle);
@@ -360,7 +370,8 @@ impl SessionTable {
         self.record_in(handle, (seq, index), status, body)
     }
 
-    /// Like [`record`](Self::record), for the session that the entry has [entered](Self::enter).
+    /// Caches the reply to a write like [`record`](Self::record), but in the session `handle` that
+    /// `enter` has already looked up.
     #[inline(always)]
     pub(crate) fn record_in(
         &mut self,
@@ -384,7 +395,8 @@ impl SessionTable {
         Some(self.keep_reply((handle, owner), Written { client, seq, index, status }, body))
     }
 
-    /// Evicts replies for a new one of the client key `owner`. Returns `None` if that is not cached.
+    /// Evicts cached replies until a new reply of `cost` bytes of the client key `owner` fits.
+    /// Returns `None` if the new reply must not be cached.
     #[cold]
     fn make_room(&mut self, owner: u32, cost: usize) -> Option<()> {
         while self.cache.bytes() + cost > self.limits.cache_bytes_max {
@@ -394,7 +406,8 @@ impl SessionTable {
         Some(())
     }
 
-    /// Caches a reply, which must be the newest of all. Returns its hash.
+    /// Caches the reply to a write for answering retransmissions, and returns the reply's hash. It
+    /// must be newer than every cached reply of any session.
     #[inline(always)]
     fn keep_reply(&mut self, (session, owner): (Handle, u32), write: Written, body: &[u8]) -> u64 {
         let (hash, new) = self.cache.push(write, owner, body);
@@ -404,7 +417,8 @@ impl SessionTable {
         hash
     }
 
-    /// Evicts the first reply of a run from the cache. Its write still counts as executed.
+    /// Evicts the first reply of `run`, a buffer of cached replies. Its write still counts as
+    /// executed.
     fn evict_reply(&mut self, run: Handle) {
         let (Written { client, seq, .. }, _) = self.cache.replies_of(run).next().expect("no run is empty");
         let session = self.sessions.get_mut(self.by_client[&client]);
@@ -431,7 +445,7 @@ impl SessionTable {
         true
     }
 
-    /// Ends a session because its client wants that. Returns whether it was open.
+    /// Ends a session at its client's request. Returns whether it was open.
     pub fn close(&mut self, client: u64, reason: SessionEnd) -> bool {
         let Some(&handle) = self.by_client.get(&client) else { return false };
         self.end(handle, reason);
@@ -462,7 +476,8 @@ impl SessionTable {
         !self.ended.is_empty()
     }
 
-    /// Address from which the client of an open session was last heard, and its key.
+    /// Returns the address from which the client of an open session has sent its last request, and
+    /// the id of that client's authentication key.
     pub fn owner(&self, client: u64) -> Option<(Address, u32)> {
         let session = self.sessions.get(*self.by_client.get(&client)?);
         Some((session.address, session.owner))
@@ -509,12 +524,12 @@ impl SessionTable {
         Caller { client: client.map(ClientId), key: request.key, is_operator }
     }
 
-    /// Whether a read without an entry may be executed. Such a read bypasses `admit`, so its
-    /// session is checked here: the service may grant access by client id, and only the session
+    /// Whether a direct read (a read without a log entry) may be executed. It bypasses `admit`, so
+    /// its session is checked here. The service may grant access by client id, and only the session
     /// shows that the bytes are meant for this service.
     ///
-    /// The session may also keep a refusal of this operation, from a version that its client did
-    /// not fit. That refusal stays the reply.
+    /// The session may also hold a refusal of this operation, from a service version with which its
+    /// client was incompatible. That refusal remains the reply.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
         let Some(Session { client, seq, .. }) = request.session else { return true };
         self.find(client, request.key)
@@ -522,14 +537,16 @@ impl SessionTable {
             .is_some_and(|session| session.compatibility.fits() && !session.window.contains(seq))
     }
 
-    /// Whether this session is open, and its client has asked to hide it from the service.
+    /// Whether the session `client` is open and anonymous: its client has asked that the replicated
+    /// service not be told about the session.
     #[inline]
     pub(crate) fn is_anonymous(&self, client: u64) -> bool {
         self.anonymous.contains(&client) && !mutated!(AnonymousSessionShown)
     }
 
-    /// Whether the service knows nothing of this open session: it is anonymous, or its client has
-    /// never fitted the version in force.
+    /// Whether the replicated service is not told about the open session `client`. Either the
+    /// client has asked for that, or its message types have never been compatible with the active
+    /// service version.
     pub(crate) fn is_hidden(&self, client: u64) -> bool {
         self.is_anonymous(client) || self.compatibility(client).is_hidden()
     }
@@ -576,8 +593,9 @@ impl SessionTable {
         self.time
     }
 
-    /// Changes the limits. The least recently used sessions and the oldest replies that exceed them
-    /// end at once. Another `seq_window` ends all sessions.
+    /// Changes the limits of the session table. The least recently used sessions and the oldest
+    /// cached replies that exceed them are evicted at once. A change of `seq_window` ends all
+    /// sessions.
     ///
     /// # Panics
     /// If `sessions_max` or `seq_window` is 0.
@@ -611,13 +629,15 @@ impl SessionTable {
         &self.counters
     }
 
-    /// Finds the session of a client with the key `owner`.
+    /// Finds the session with the id `client`. Returns `None` unless it belongs to the client
+    /// authentication key with the number `owner`.
     fn find(&self, client: u64, owner: u32) -> Option<Handle> {
         let handle = *self.by_client.get(&client)?;
         (self.sessions.get(handle).owner == owner || mutated!(SessionsOfOthersUsed)).then_some(handle)
     }
 
-    /// Marks a session as used by the entry at `index`, and drops everything below `first_unacked`.
+    /// Marks a session as used by the entry at `index`. Forgets its executed operations and cached
+    /// replies with sequence numbers below `first_unacked`.
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let session = self.sessions.get_mut(handle);
         verify!(session.used_index <= index, "entry {index} does not precede entry {}", session.used_index);
@@ -696,8 +716,8 @@ impl SessionTable {
         to
     }
 
-    /// Decodes a table from the bytes of [`SessionTable::snapshot`]. Any bytes are safe. `limits`
-    /// are those that were in force when the snapshot was taken.
+    /// Decodes a table from the bytes of [`SessionTable::snapshot`], which need not be trusted.
+    /// `limits` are the limits that were in force when the snapshot was taken.
     ///
     /// # Errors
     /// See [`SnapshotError`].
@@ -786,8 +806,9 @@ impl SessionTable {
         Ok(used)
     }
 
-    /// Decodes and caches a reply, and returns the index of its entry. That must reach `newest`,
-    /// the index of the previous reply in the snapshot. `restored` has session and seq of all earlier ones.
+    /// Decodes and caches one reply of a snapshot, and returns the index of its entry. That index
+    /// must be at least `newest`, the index of the previous reply. `restored` has the session and
+    /// seq of all earlier replies, to detect duplicates.
     fn restore_reply(
         &mut self,
         from: &mut &[u8],
@@ -900,7 +921,8 @@ impl SessionState {
         session
     }
 
-    /// Marks an admitted seq as refused. `width` is that of the session's window.
+    /// Marks the operation with the sequence number `seq` as refused, after the session has
+    /// admitted it. `width` is the size of the session's sliding window of sequence numbers.
     #[cold]
     fn note_refused(&mut self, seq: u64, width: u64) {
         let refused = self.refused.get_or_insert_with(|| Box::new(Window::new(width)));
@@ -908,7 +930,8 @@ impl SessionState {
         refused.insert(seq);
     }
 
-    /// The refused seqs in ascending order.
+    /// The sequence numbers of this session's requests that are recorded as refused, in ascending
+    /// order.
     fn refused(&self) -> impl Iterator<Item = u64> {
         self.refused.iter().flat_map(|refused| refused.iter())
     }
@@ -919,14 +942,15 @@ impl SessionState {
         executed.chain(self.refused().map(|seq| refused_hash(self.client, seq))).fold(0, u64::wrapping_add)
     }
 
-    /// The cached reply to the write `seq`. The search for an evicted one passes all earlier runs, of which
-    /// there are fewer than `seq_window`.
+    /// Returns the cached reply to the write `seq`. If it was evicted, the search visits all
+    /// earlier runs of replies, of which there are fewer than `seq_window`.
     fn cached(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
         let earlier = self.runs.range(..self.runs.partition_point(|(first, _)| *first <= seq));
         earlier.rev().find_map(|(_, run)| cache.get(*run, seq))
     }
 
-    /// Lists a run that begins with the seq `first`.
+    /// Adds a buffer of cached replies (`run`) to this session's list, which is sorted by sequence
+    /// number. `first` is the sequence number of the buffer's first reply.
     fn list(&mut self, first: u64, run: Handle) {
         // A session's operations are mostly ordered by seq, so the place is nearly always the last
         // one.
@@ -937,7 +961,8 @@ impl SessionState {
         }
     }
 
-    /// Removes the replies up to `seq` from the run at `place`.
+    /// Removes the cached replies with sequence numbers up to `seq` from `runs[place]`. A run is a
+    /// buffer with this session's replies for one log entry.
     #[inline]
     fn trim(&mut self, place: usize, seq: u64, cache: &mut ReplyCache) {
         let removed = if place == 0 { self.runs.pop_front() } else { self.runs.remove(place) };
@@ -946,7 +971,8 @@ impl SessionState {
         }
     }
 
-    /// Updates `hash` after a change of the fields, and replaces the old hash in `sum`.
+    /// Recomputes this session's `hash` after its fields have changed, and updates `sum`, the sum
+    /// of the hashes of all sessions.
     fn rehash(&mut self, sum: &mut u64) {
         let before = self.hash;
         self.hash = self.hash_now();
@@ -968,7 +994,8 @@ fn own_end(by_client: &BTreeMap<u64, Handle>, sessions: &OrderedSlab<SessionStat
     (!session.own_expiry.is_zero()).then(|| session.used_time + session.own_expiry)
 }
 
-/// Whether the admission of a request can make the table refuse a later one.
+/// Whether admitting the request `earlier` can keep `later` from being executed: both are of one
+/// session, and `earlier` has the same seq or acknowledges the seq of `later`.
 #[inline]
 pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
     earlier.client == later.client && (earlier.seq == later.seq || earlier.first_unacked > later.seq)

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use r2p2::Instant;
 
-/// Lower bounds on the ends of the sessions that have an expiry time of their own.
+/// Tracks the sessions whose client has chosen its own expiry time, by a lower bound on the time at
+/// which each expires.
 ///
 /// All other sessions expire in the order of their last use, in which the table keeps them anyway.
 /// A request does not update the bound of its session, so it costs nothing here. When a bound has
-/// passed, the real end replaces it. The methods get real ends from `end_of(session id)`, which
-/// returns `None` for a session that has ended.
+/// passed, the actual expiry time replaces it. The methods get actual times from `end_of(session
+/// id)`, which returns `None` for a session that has ended.
 ///
-/// The bounds depend on when a replica last looked, so they never decide anything. All sessions
-/// that have expired by some time end together, ordered by their real ends.
+/// The bounds depend on when a replica last checked them, so they never decide anything. All
+/// sessions that have expired by some time end together, ordered by their actual expiry times.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnExpiries {
     bounds: BTreeSet<(Instant, u64)>,
@@ -24,21 +25,23 @@ impl OwnExpiries {
         self.bounds.insert((end, client));
     }
 
-    /// Drops the bounds of ended sessions if there are more than twice as many bounds as `open`
-    /// sessions. A client chooses its bound, which might otherwise stay for years.
+    /// Drops the recorded expiry times of ended sessions, if there are more than twice as many
+    /// records as `open` sessions. Clients choose their expiry times, so these records might
+    /// otherwise stay for years.
     pub(super) fn prune(&mut self, open: usize, end_of: impl Fn(u64) -> Option<Instant>) {
         if self.bounds.len() > 2 * open {
             self.bounds.retain(|(_, client)| end_of(*client).is_some());
         }
     }
 
-    /// Whether a session may have expired at the log time `now`.
+    /// Whether any session with a client-chosen expiry time may have expired at `now`, which is on
+    /// the clock of the log's timestamps.
     pub(super) fn may_be_due(&self, now: Instant) -> bool {
         self.bounds.first().is_some_and(|(bound, _)| *bound <= now)
     }
 
-    /// Removes the sessions that have expired at `now`, and returns them in the order of their
-    /// ends.
+    /// Removes the sessions that have expired at `now`, and returns their ids in the order of their
+    /// expiry.
     pub(super) fn take_expired(&mut self, now: Instant, end_of: impl Fn(u64) -> Option<Instant>) -> Vec<u64> {
         let mut expired = Vec::new();
         while self.may_be_due(now)
@@ -54,7 +57,9 @@ impl OwnExpiries {
         expired.into_iter().map(|(_, client)| client).collect()
     }
 
-    /// Checks the bounds against the real `ends` of the open sessions. Returns the violated invariant.
+    /// Checks that each session in `ends` has a stored lower bound on its expiry time, which is not
+    /// after the actual time. `ends` has the ids and actual expiry times of open sessions. Returns
+    /// the violated invariant.
     pub(super) fn check(&self, mut ends: impl Iterator<Item = (u64, Instant)>) -> Result<(), String> {
         let bounds: BTreeMap<u64, Instant> = self.bounds.iter().map(|(bound, client)| (*client, *bound)).collect();
         let are_bounded = ends.all(|(client, end)| bounds.get(&client).is_some_and(|bound| *bound <= end));
@@ -62,7 +67,9 @@ impl OwnExpiries {
         Ok(())
     }
 
-    /// The earliest real end of any session here.
+    /// Returns the earliest expiry among the sessions whose client has chosen its own expiry time.
+    /// `end_of` gives a session's actual expiry, by which outdated stored times are corrected
+    /// during the search.
     pub(super) fn next(&mut self, end_of: impl Fn(u64) -> Option<Instant>) -> Option<Instant> {
         loop {
             let &(bound, client) = self.bounds.first()?;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The open sessions, grouped by the number of the client key that owns them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owners {
-    /// Ids of the sessions of each owner.
+    /// Ids of the open sessions, by the number of the client key with which each was opened.
     sessions: BTreeMap<u32, BTreeSet<u64>>,
-    /// The owners by the number of their sessions.
+    /// The client keys that own sessions, as (number of sessions, key number), in ascending order.
     by_count: BTreeSet<(usize, u32)>,
 }
 
@@ -38,7 +38,8 @@ impl Owners {
         self.sessions.get(&owner).is_some_and(|sessions| sessions.contains(&session))
     }
 
-    /// Checks the counts against the number of `open` sessions. Returns the violated invariant.
+    /// Checks that the session counts of all client keys are consistent, and add up to the number
+    /// of `open` sessions. The error names the violated invariant.
     pub(super) fn check(&self, open: usize) -> Result<(), String> {
         let counts: BTreeSet<_> = self.sessions.iter().map(|(owner, sessions)| (sessions.len(), *owner)).collect();
         let total: usize = counts.iter().map(|(count, _)| count).sum();
@@ -46,12 +47,13 @@ impl Owners {
         Ok(())
     }
 
-    /// The session that this owner has opened first.
+    /// The id of the oldest open session of the client key `owner`.
     pub(super) fn first(&self, owner: u32) -> Option<u64> {
         self.sessions.get(&owner)?.first().copied()
     }
 
-    /// The largest number of sessions that one owner has, and the session that it opened first.
+    /// The largest number of open sessions that one client key has, and the id of that key's oldest
+    /// session.
     pub(super) fn most(&self) -> Option<(usize, u64)> {
         let (count, owner) = self.by_count.last()?;
         Some((*count, *self.sessions.get(owner)?.first()?))

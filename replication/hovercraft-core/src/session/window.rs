@@ -1,17 +1,19 @@
 //! [`Window`]: the recent seqs that a session has executed, with one bit for each.
 
-/// The executed seqs in [first, first + width).
+/// The sequence numbers (seqs) that a session has executed, within the sliding range [first, first
+/// + width).
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     first: u64,
     width: u64,
     executed: u64,
-    /// A ring of bits. Their number is a power of two and at least `width`, so the bit of a seq
-    /// does not depend on `first`.
+    /// A ring with one bit for each sequence number, set if it was executed. The number of bits is
+    /// a power of two and at least `width`, so a bit's position does not depend on `first`.
     words: Box<[u64]>,
 }
 
-/// Position of a seq relative to the window.
+/// Position of a sequence number relative to the sliding window in which a session records its
+/// executed operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Place {
     Below,
@@ -54,8 +56,9 @@ impl Window {
         self.executed += 1;
     }
 
-    /// Moves the start of the window up to `first`, never down. Calls `forget` for each executed
-    /// seq that leaves the window, in ascending order.
+    /// Moves the start of a session's window of recent sequence numbers up to `first`, never down.
+    /// Calls `forget` for each sequence number of an executed operation that leaves the window, in
+    /// ascending order.
     pub(super) fn advance(&mut self, first: u64, mut forget: impl FnMut(u64)) {
         while self.first < first && self.executed > 0 {
             let (word, bit) = self.bit(self.first);
@@ -69,18 +72,21 @@ impl Window {
         self.first = self.first.max(first);
     }
 
-    /// The executed seqs in ascending order.
+    /// Returns the sequence numbers of the session's recently executed operations, in ascending
+    /// order.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
         let seqs = (0..self.width).map_while(|offset| self.first.checked_add(offset));
         seqs.filter(|&seq| self.contains(seq)).take(self.executed as usize)
     }
 
-    /// Number of executed seqs in the window.
+    /// Number of operations that the session has executed within this window of recent sequence
+    /// numbers.
     pub(super) const fn len(&self) -> u64 {
         self.executed
     }
 
-    /// Checks that no bit is left of a seq that has left the window. Returns the violated invariant.
+    /// Checks that this bitmap of a session's recently executed sequence numbers has no bit left
+    /// over from an older number. Returns the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
         let bits: u64 = self.words.iter().map(|word| u64::from(word.count_ones())).sum();
         invariant!(bits == self.executed, "a window has one bit for each executed seq");

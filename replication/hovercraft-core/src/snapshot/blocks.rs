@@ -1,12 +1,13 @@
-//! A stream of unknown length inside another one: blocks of length u32 and as many bytes. The last
-//! block is empty.
+//! Embeds a stream of unknown length in another stream, as blocks. Each block has a u32 length,
+//! followed by that many bytes. An empty block ends the stream.
 
 use std::io::{self, Read, Write};
 
 /// Maximum length of a written block in bytes. A reader accepts any length.
 const BLOCK_MAX: usize = 64 << 10;
 
-/// Writes bytes in blocks.
+/// Writes a byte stream of unknown length as blocks with a length prefix, so that it can be
+/// embedded in another stream.
 pub(crate) struct BlockWriter<'a> {
     to: &'a mut dyn Write,
     block: Vec<u8>,
@@ -49,14 +50,16 @@ impl Write for BlockWriter<'_> {
     }
 }
 
-/// Reads the bytes in the blocks.
+/// Reads a stream that was written as length-prefixed blocks, and returns its contents without the
+/// lengths.
 pub(crate) struct BlockReader<'a> {
     from: &'a mut dyn Read,
     /// Number of bytes left in the present block.
     left: usize,
     /// Whether the empty block at the end was read.
     ended: bool,
-    /// The first error of `from`. The service may return it in another form, or not at all.
+    /// The first error from reading `from`. It is kept because the service may return it in another
+    /// form, or not at all.
     pub(crate) error: Option<io::Error>,
 }
 

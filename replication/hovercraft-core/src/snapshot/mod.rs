@@ -57,7 +57,7 @@ pub struct Chunk {
     pub number: u64,
     /// Checksum of the chunk, see [`chunk_checksum`].
     pub checksum: u64,
-    /// The bytes of the stream.
+    /// This chunk's part of the serialized snapshot.
     pub bytes: Bytes,
 }
 
@@ -86,7 +86,7 @@ impl SnapshotView for Vec<u8> {
 pub struct Opened {
     /// The snapshot's identification.
     pub info: SnapshotInfo,
-    /// The node core's metadata.
+    /// The snapshot's metadata, which the node core defines: the membership, the settings and more.
     pub meta: Bytes,
     /// The state. An error of the kind [`io::ErrorKind::InvalidData`] means that it is
     /// damaged.
@@ -102,7 +102,7 @@ impl std::fmt::Debug for Opened {
 /// Result of receiving a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Received {
-    /// The chunk was stored.
+    /// The snapshot chunk had not been received before, and is now stored.
     New,
     /// The chunk had been stored before.
     Known,
@@ -115,7 +115,7 @@ pub enum Received {
 pub enum Refusal {
     /// No snapshot is being received.
     NothingBegun,
-    /// The snapshot has no chunk of this number, or none of this length.
+    /// The snapshot has no chunk with this number, or that chunk has another length.
     Mismatch,
     /// The chunk does not match its checksum.
     Checksum,
@@ -126,7 +126,8 @@ pub enum Refusal {
 pub enum Sealed {
     /// The snapshot is complete and in the snapshot store.
     Whole(SnapshotInfo),
-    /// Chunks are missing; this is the first. The snapshot store continues to receive.
+    /// Chunks are missing, and the value is the number of the first of them. The snapshot store
+    /// continues to receive.
     Missing(u64),
     /// All chunks are there, but they are not the announced snapshot. They were discarded.
     Another,
@@ -163,9 +164,9 @@ pub trait SnapshotStore: Send {
     /// See the trait.
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError>;
 
-    /// Checks `count` chunks from the number `first` on, as the disk has them. With the first chunk
-    /// it checks all other parts that a restart would read. Missing snapshots and chunks beyond the
-    /// end are no error.
+    /// Verifies `count` chunks of a snapshot on the disk, from the number `first` on. With the
+    /// first chunk it also verifies all other parts that a restart would read. A missing snapshot,
+    /// or chunks beyond its end, are not an error.
     ///
     /// # Errors
     /// See the trait.

@@ -10,14 +10,14 @@ const LEN_MAX: u64 = 1 << 44;
 #[derive(Clone, Debug)]
 pub struct Reception {
     info: SnapshotInfo,
-    /// One bit per chunk. It grows with the highest received number, so a forged length alone takes
-    /// no memory.
+    /// One bit per chunk of the snapshot, set once that chunk has arrived. The vector grows with
+    /// the highest received chunk number, so a forged snapshot length alone takes no memory.
     there: Vec<u64>,
     count: u64,
 }
 
 impl Reception {
-    /// Creates a record without any chunk.
+    /// Starts tracking which chunks of the snapshot `info` have arrived, with none so far.
     pub fn new(info: SnapshotInfo) -> Self {
         Self { info, there: Vec::new(), count: 0 }
     }

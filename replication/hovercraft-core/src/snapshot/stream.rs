@@ -11,7 +11,7 @@ use super::{CHUNK_LEN, Chunk, SnapshotInfo};
 use crate::id::{LogIndex, Term};
 use crate::storage::error::StorageError;
 
-/// Maximum length of the metadata in bytes.
+/// Maximum length in bytes of the metadata at the start of a snapshot.
 pub(crate) const META_MAX: usize = 4 << 20;
 
 /// Checksum of a chunk, over its number and its bytes.
@@ -80,7 +80,8 @@ struct Cutter<'a> {
     number: u64,
     identity: SnapshotHasher,
     keep: &'a mut dyn FnMut(Chunk) -> Result<(), StorageError>,
-    /// First error of `keep`. The writer may return it in another form, or not at all.
+    /// The first error that `keep` has returned. It is kept because the service may return it in
+    /// another form, or not at all.
     error: Option<StorageError>,
 }
 
@@ -121,7 +122,8 @@ pub struct Joined<F> {
     read: F,
     next: u64,
     bytes: Bytes,
-    /// `None` once all chunks have been read and checked.
+    /// Computes the snapshot's id from the chunks read so far. `None` once all chunks have been
+    /// read and checked.
     identity: Option<SnapshotHasher>,
 }
 

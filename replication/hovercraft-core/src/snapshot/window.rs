@@ -1,4 +1,4 @@
-//! The window of a node or an operator that copies a snapshot (protocol.md §7.4).
+//! The congestion window of a node or an operator that copies a snapshot (protocol.md §7.4).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,49 +9,58 @@ use r2p2::congestion::PathDelay;
 use super::CHUNK_LEN;
 use crate::flow::{Flow, Queueing};
 
-/// Time by which a chunk may be later than one that was asked for after it, in addition to a
-/// quarter of the round trip.
+/// Tolerance for reordering: how much a chunk may lag behind a later requested one before it counts
+/// as lost. A quarter of the round trip is added.
 const REORDERING: Duration = Duration::from_millis(1);
 
-/// Number of chunks that are worth a question of their own, however large the window is.
+/// Room in the congestion window, in snapshot chunks, at which more chunks are always requested.
+/// With a small window, a quarter of its size suffices.
 const GROUP: usize = 16;
 
-/// Size of the window, in chunks, below which rare losses do not count. If 1 % of the datagrams are
-/// lost, so is one of the first 17 chunks, and the window would stop doubling far below its balance.
+/// Window size in chunks below which rare losses do not shrink the window. If 1 % of the datagrams
+/// are lost, so is one of the first 17 chunks, and the window would stop doubling far too early.
 const TOLERANT_BELOW: usize = 64;
 
-/// Number of chunks that must arrive for each loss that counts as rare.
+/// Number of snapshot chunks that must arrive per lost chunk for the loss to count as rare. Rare
+/// losses do not shrink a small congestion window.
 const ARRIVALS_PER_RARE_LOSS: usize = 8;
 
-/// Decides how many chunks may be asked of one source. That number grows to bandwidth times delay,
-/// and shrinks when chunks wait in a queue or are lost.
+/// The congestion window of a snapshot transfer: decides how many chunks may be in flight from one
+/// source. It grows to the bandwidth-delay product, and shrinks when chunks wait in a queue or are
+/// lost.
 #[derive(Debug)]
 pub struct ChunkWindow {
     flow: Flow,
     path: PathDelay,
     /// The chunks in flight, by their numbers.
     asked: BTreeMap<u64, Asked>,
-    /// The numbers of these chunks, by their turns.
+    /// The numbers of the chunks in flight, keyed by the order in which they were requested.
     order: BTreeMap<u64, u64>,
     turns: u64,
-    /// The number behind the highest one that was asked for.
+    /// One more than the highest chunk number that was requested. A request for a lower number
+    /// counts as a retransmission.
     fresh: u64,
-    /// Turn of the latest chunk that has arrived, and the latest round trip that is certain.
+    /// The sequence number (`Asked::turn`) of the most recently sent request whose snapshot chunk
+    /// has arrived, and the latest unambiguous round-trip time.
     latest: (u64, Duration),
-    /// Number of recent arrivals that have not explained a loss.
+    /// Allowance for tolerating random loss, counted in snapshot chunks. Each chunk that arrives
+    /// adds one. While the congestion window is small, a loss spends a fixed part of the allowance,
+    /// if there is enough, instead of shrinking the window.
     arrivals: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Asked {
     at: Instant,
-    /// Position among all questions.
+    /// Serial number of the request for this snapshot chunk, in the order in which all chunk
+    /// requests were sent.
     turn: u64,
     is_retransmitted: bool,
 }
 
 impl ChunkWindow {
-    /// Creates a window that grows to at most `chunks_max` chunks, and has room for at least one.
+    /// Creates the congestion window for downloading a snapshot. It grows to at most `chunks_max`
+    /// chunks in flight, and has room for at least one.
     pub fn new(chunks_max: usize) -> Self {
         Self {
             flow: Flow::new(chunks_max.max(1).saturating_mul(CHUNK_LEN)),
@@ -65,8 +74,8 @@ impl ChunkWindow {
         }
     }
 
-    /// Returns the number of chunks to ask for now. It is 0 while the window has little room,
-    /// because every question is a datagram too.
+    /// Returns the number of snapshot chunks to request now. It is 0 while the congestion window
+    /// has little room, because each request costs a datagram too.
     pub fn room(&self) -> usize {
         let (room, size) = (self.flow.room() / CHUNK_LEN, self.flow.size() / CHUNK_LEN);
         if room >= (size / 4).min(GROUP) { room } else { 0 }
@@ -97,7 +106,8 @@ impl ChunkWindow {
         self.latest.1
     }
 
-    /// Notes that the chunks before `end` were asked for earlier, so that they measure nothing.
+    /// Notes that the chunks below the number `end` were requested before, so that they count as
+    /// retransmitted and give no round-trip sample.
     pub fn note_asked_earlier(&mut self, end: u64) {
         self.fresh = self.fresh.max(end);
     }
@@ -138,7 +148,8 @@ impl ChunkWindow {
         round_trip
     }
 
-    /// Ends the flight of a chunk that an earlier source has sent. It says nothing about this path.
+    /// Removes a chunk from the window without measuring it. An earlier source has sent it, so it
+    /// says nothing about the current path.
     pub fn forget(&mut self, number: u64) {
         if let Some(asked) = self.asked.remove(&number) {
             self.order.remove(&asked.turn);
@@ -146,19 +157,20 @@ impl ChunkWindow {
         }
     }
 
-    /// Takes the chunks for lost that later ones have overtaken by far. Returns their numbers.
+    /// Declares those chunks lost that later requested chunks have overtaken by more than the
+    /// tolerance for reordering. Returns their numbers.
     pub fn take_overtaken(&mut self, now: Instant) -> Vec<u64> {
         let (turn, round_trip) = self.latest;
         self.take_lost(now, |asked| asked.turn < turn && now.since(asked.at) > round_trip * 5 / 4 + REORDERING)
     }
 
-    /// Takes all chunks in flight for lost, because the source is silent. Returns their numbers.
+    /// Declares all chunks in flight lost, because the source is silent. Returns their numbers.
     pub fn take_all(&mut self, now: Instant) -> Vec<u64> {
         self.take_lost(now, |_| true)
     }
 
-    /// Starts again with another source, which has another path. Returns the numbers of the chunks
-    /// that were in flight.
+    /// Resets the congestion window, because the snapshot now comes from another node over another
+    /// network path. Returns the numbers of the chunks that were in flight.
     pub fn change_source(&mut self, chunks_max: usize) -> Vec<u64> {
         std::mem::replace(self, Self::new(chunks_max)).asked.into_keys().collect()
     }

@@ -17,28 +17,29 @@ use crate::storage::{StorageError, StoredRecord};
 /// Number of chunks that one [`SnapshotStoreWork::Scrub`] checks.
 pub const SCRUB_STEP_CHUNKS: u64 = (SCRUB_STEP_BYTES / CHUNK_LEN) as u64;
 
-/// The receiver of a chunk.
+/// The party for which a snapshot chunk is read: another node, or an operator who takes a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reader {
-    /// Another node.
+    /// The snapshot chunk is read for another node.
     Peer(NodeId),
-    /// An operator, for a backup.
+    /// The snapshot chunk goes to an administration client that is downloading a backup.
     Operator {
         /// Address of the operator.
         from: Address,
         /// Request id of the operator's request.
         rid: u16,
-        /// The operator's key, if it has one.
+        /// The client key with which the operator has authenticated its request for the snapshot
+        /// chunk, if any.
         key: Option<ClientKey>,
-        /// The number that the reply repeats.
+        /// The nonce of the operator's request, which the reply echoes.
         nonce: Option<u64>,
     },
 }
 
 /// Work for a snapshot store.
 ///
-/// Taking and installing snapshots are missing here, because they have a place in the order of
-/// execution. See [`crate::applier::Work`].
+/// Taking and installing snapshots are not here, because they must happen at a specific point in
+/// the order of execution. See [`crate::applier::Work`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotStoreWork {
     /// Read a chunk. Results in [`SnapshotStoreEvent::Read`], [`SnapshotStoreEvent::NotHere`] or
@@ -68,23 +69,27 @@ pub enum SnapshotStoreWork {
     Scrub {
         /// Id of the snapshot.
         id: u64,
-        /// Number of the first chunk.
+        /// Number of the first snapshot chunk to check for damage.
         first: u64,
     },
-    /// Take the next step towards a view of the newest checkpoint. Results in
-    /// [`SnapshotStoreEvent::Taking`], or after the last step in [`SnapshotStoreEvent::Taken`].
+    /// Take the next step in exporting the newest checkpoint as a snapshot that others can read.
+    /// Results in [`SnapshotStoreEvent::Taking`], or after the last step in
+    /// [`SnapshotStoreEvent::Taken`].
     Export,
-    /// Drop the steps of an export so far. Has no result.
+    /// Cancel the running conversion of a checkpoint (the incrementally saved state on disk) into a
+    /// snapshot, and drop its progress. No event reports a result.
     CancelExport,
-    /// Remove the tables to make room for newer ones. If they are intact, this fails, and the next
-    /// process finds them damaged. Has no result.
+    /// Remove the tables to make room for newer ones. Intact tables are only set aside, and the
+    /// node stops with an error; after its restart they count as damaged. Has no result.
     DiscardTables,
-    /// Check the next part of the tables. Results in [`SnapshotStoreEvent::TablesScrubbed`].
+    /// Check the next part of the service's on-disk tables for damage. Results in
+    /// [`SnapshotStoreEvent::TablesScrubbed`].
     ScrubTables,
-    /// Read records; see [`Journal::read`](crate::storage::Journal::read). Results in
+    /// Read log entries from the on-disk journal; see
+    /// [`Journal::read`](crate::storage::Journal::read). Results in
     /// [`SnapshotStoreEvent::JournalRead`].
     ReadJournal {
-        /// Index of the first record.
+        /// Log index of the first record to read from the journal.
         first: LogIndex,
         /// Length in bytes after which no further record is wanted.
         bytes_max: usize,
@@ -96,26 +101,28 @@ pub enum SnapshotStoreWork {
 /// Result of a snapshot store's work.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotStoreEvent {
-    /// A snapshot was taken and is safe.
+    /// A snapshot was taken, and is stored as durably as the node's policy demands.
     Taken(SnapshotInfo),
     /// The snapshot that is being taken has this many bytes so far. A driver may omit this event,
     /// except for an export.
     Taking(u64),
-    /// A checkpoint is safe.
+    /// A checkpoint was written and synced: the changes to the service's key-value tables, and the
+    /// rest of the replicated state.
     Saved {
-        /// The checkpoint.
+        /// Identifies the state that was saved to disk, including its log index and term.
         info: SnapshotInfo,
         /// Bytes of changes to the tables, from the start of this node up to the checkpoint; see
         /// [`table_growth`](crate::applier::ApplyReport::table_growth).
         growth: u64,
     },
-    /// No checkpoint was written: for this reason, or because a snapshot has replaced its state.
+    /// No checkpoint was written. The value is the error, or `None` if a snapshot has replaced the
+    /// state meanwhile.
     NotSaved(Option<StorageError>),
     /// A chunk was read.
     Read {
-        /// Receiver of the chunk.
+        /// The node or operator that has asked for this snapshot chunk.
         to: Reader,
-        /// The snapshot.
+        /// The snapshot to which the chunk belongs.
         info: SnapshotInfo,
         /// The chunk.
         chunk: Chunk,
@@ -126,10 +133,10 @@ pub enum SnapshotStoreEvent {
         to: Reader,
         /// Id of the requested snapshot.
         id: u64,
-        /// Number of the requested chunk.
+        /// Number of the requested chunk within the snapshot.
         number: u64,
     },
-    /// A chunk could not be read.
+    /// The snapshot store could not read a requested chunk of a snapshot.
     Unreadable {
         /// The node or operator that requested the chunk.
         to: Reader,
@@ -140,22 +147,26 @@ pub enum SnapshotStoreEvent {
     },
     /// Chunks of the snapshot with this id were checked.
     Scrubbed(u64, Result<(), StorageError>),
-    /// A part of the tables was checked, and whether that has ended a pass.
+    /// A part of the tables was checked for damage. The value says whether that has completed a
+    /// pass over all tables.
     TablesScrubbed(bool),
-    /// The records from this index on were read.
+    /// The result of reading journal records, with the index of the first requested one.
     JournalRead(LogIndex, Result<Vec<StoredRecord>, StorageError>),
-    /// A part of the journal was checked; see [`Journal::scrub`](crate::storage::Journal::scrub).
+    /// A part of the on-disk journal was checked for damage; see
+    /// [`Journal::scrub`](crate::storage::Journal::scrub).
     JournalScrubbed(Result<bool, StorageError>),
     /// A received chunk was stored or refused.
     Received {
         /// Number of the chunk.
         number: u64,
-        /// Result for the chunk.
+        /// Whether the snapshot store has stored the received chunk, already had it, or has refused
+        /// it.
         received: Received,
     },
-    /// The received snapshot was checked.
+    /// The snapshot store has checked whether the snapshot that it was receiving is complete, and
+    /// is the announced one.
     Sealed {
-        /// Result of the check.
+        /// Result of verifying the snapshot that was received from another node.
         sealed: Sealed,
         /// The snapshot's metadata, if the snapshot is complete.
         meta: Option<Bytes>,
@@ -165,8 +176,8 @@ pub enum SnapshotStoreEvent {
     /// A snapshot at this index could not be taken, because the disk is full. Nothing of it is
     /// left.
     NotTaken(LogIndex),
-    /// A snapshot at this index could not be taken, because the service has failed to write its
-    /// state, for this reason. Nothing of it is left.
+    /// The snapshot at this index could not be taken, because the service has failed to write its
+    /// state. The text is the reason. Nothing of the snapshot is left.
     NotWritten(LogIndex, String),
     /// The snapshot could not be received, because the disk is full. Nothing of it is left.
     NotReceived(SnapshotInfo),
@@ -177,9 +188,9 @@ pub enum SnapshotStoreEvent {
 pub struct SnapshotWanted {
     /// Index of the last entry that the snapshot is to contain.
     pub index: LogIndex,
-    /// Term of that entry.
+    /// Term of the last entry that the snapshot is to contain.
     pub term: Term,
-    /// The node core's metadata.
+    /// The encoded metadata to store with the snapshot, such as the membership and the settings.
     pub meta: Bytes,
 }
 

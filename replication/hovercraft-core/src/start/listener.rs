@@ -1,10 +1,10 @@
-//! The sockets of a node that has no identity yet.
+//! The sockets of a node that has no identity yet, and so is no member of a cluster.
 //!
-//! Such a node reports its status, takes the command `cluster init`, and refuses all other commands
-//! with the reason why it waits. It ignores the requests of clients.
+//! Such a node reports its status, accepts the command `cluster init`, and refuses all other
+//! commands with the reason why it waits. It ignores the requests of clients.
 //!
-//! Its configuration may list none of the present members. So it also asks a node whose messages
-//! reach it for the members, and believes a reply that lists this node at its own address.
+//! Its configuration may list none of the current members. So it also asks any node whose messages
+//! reach it for the membership, and trusts a reply that lists this node at its own address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,28 +28,32 @@ use crate::message::{Envelope, MembersQuery, Message};
 use crate::node::{AdminRequest, StatusReport};
 use crate::operator::Transport;
 
-/// The transport of a start's operator. It serves the node's own sockets whenever the operator
-/// waits, and interrupts the operator when the node has an identity or is to stop.
+/// The transport of the admin client (`Operator`) that a starting node uses to join its cluster. It
+/// serves the node's own sockets whenever that client waits, and interrupts it when the node has an
+/// identity or must stop.
 #[derive(Debug)]
 pub(super) struct Listener<'a, H> {
     config: &'a StartConfig,
     host: &'a mut H,
     server: Server,
-    /// The state of data that the node has and cannot use, as a clause.
+    /// Why the node cannot use the data that it has, as a clause such as "its store is stale".
+    /// `None` if it has no data.
     unusable_data: Option<String>,
     /// Why the node waits, and what to do; `None` until the first attempt has failed.
     reason: Option<String>,
     /// Whether a node with data has ever answered this process.
     has_heard_data: bool,
-    /// Whether a node with data has answered the present attempt or the last one.
+    /// Whether a node that has the cluster's data has answered this node's current or previous
+    /// attempt to join.
     hears_data: bool,
     /// The identity that `cluster init` has given to this process.
     initial_identity: Option<Identity>,
-    /// The `requests` addresses of the members that a node has told.
+    /// The `requests` addresses of the members, as another node has reported them.
     members: Vec<Address>,
-    /// Whether the next message of a node is answered by a question for the members.
+    /// Whether this starting node asks for the membership when it next receives a message from
+    /// another node. The query goes to the sender of that message.
     may_ask: bool,
-    /// Nodes whose members do not include this one. They are not asked again.
+    /// Addresses of nodes whose membership does not include this node. They are not asked again.
     strangers: Vec<Address>,
 }
 
@@ -76,12 +80,14 @@ impl<'a, H: Host> Listener<'a, H> {
         self.host
     }
 
-    /// Notes that the node has data, so that no cluster may begin with it.
+    /// Notes that the node has data that it cannot use, so that `cluster init` must not begin a
+    /// cluster with it. `clause` says what is wrong with the data.
     pub(super) fn set_unusable_data(&mut self, clause: String) {
         self.unusable_data = Some(clause);
     }
 
-    /// Notes that a node with data has answered.
+    /// Notes that a node which already has cluster data has answered this starting node, so a
+    /// cluster exists.
     pub(super) fn note_data(&mut self) {
         (self.has_heard_data, self.hears_data) = (true, true);
     }
@@ -91,12 +97,13 @@ impl<'a, H: Host> Listener<'a, H> {
         self.initial_identity.take()
     }
 
-    /// Takes the `requests` addresses of the members that a node has told since the last call.
+    /// Takes the members' `requests` addresses that another node has reported since the last call.
     pub(super) fn take_members(&mut self) -> Vec<Address> {
         std::mem::take(&mut self.members)
     }
 
-    /// Records why the last attempt has failed, and logs that if it is new.
+    /// Records why this node's last attempt to join its cluster has failed, and logs the reason if
+    /// it has changed.
     pub(super) fn set_wait(&mut self, wait: &Wait) {
         let is_silent = matches!(wait, Wait::NoNode);
         let may_be_new = !self.has_heard_data && self.unusable_data.is_none() && !self.config.join;
@@ -177,7 +184,8 @@ impl<'a, H: Host> Listener<'a, H> {
         }
     }
 
-    /// Takes this process's place in the cluster that begins with the processes `boot_ids`.
+    /// Handles `cluster init`: takes this process's identity in the new cluster, whose initial
+    /// processes have these `boot_ids`.
     ///
     /// # Errors
     /// Why the command is not for this process.
@@ -207,7 +215,8 @@ impl<'a, H: Host> Listener<'a, H> {
         Ok(())
     }
 
-    /// Asks the sender of a message for the members, or learns them from its reply.
+    /// Handles a message from another node: learns the membership if the message has one, and
+    /// otherwise may ask the sender for it.
     fn handle_message(&mut self, from: Address, packet: &Bytes) {
         let Some((sender, message)) = parse(packet).filter(|(sender, _)| sender.group == self.config.group) else {
             return;
@@ -240,7 +249,8 @@ impl<'a, H: Host> Listener<'a, H> {
     }
 }
 
-/// Parses a message of a node that has only one packet.
+/// Parses a message from another node. Returns `None` unless it is well-formed and consists of a
+/// single packet.
 fn parse(bytes: &Bytes) -> Option<(Envelope, Message)> {
     let packet = Packet::new_checked(bytes).ok().filter(|packet| packet.is_first() && packet.is_last())?;
     Header::parse(&packet).ok().filter(|header| header.kind == MessageType::RaftMessage)?;

@@ -55,14 +55,15 @@ use listener::Listener;
 pub use refusal::Refusal;
 use refusal::Wait;
 
-/// Time for which one attempt looks for the members, and then for their leader.
+/// Time limit for each of the two searches in an attempt to join: for the members, and then for
+/// their leader.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time for which one attempt asks a leader to add the node.
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two attempts.
+/// Pause between two attempts to join the cluster.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The driver of a start: the machine of the node, with its network, its files and its clock.
+/// The environment of a starting node: its network, its files and its clock.
 ///
 /// As a [`Transport`] it knows the nodes of the configuration. [`Transport::completions`] must also
 /// return soon after a datagram has arrived for [`Host::receive`], or the node was asked to stop.
@@ -105,9 +106,10 @@ pub struct StartConfig {
     pub node: NodeId,
     /// Host name of the node, if the configuration has one.
     pub name: Option<HostName>,
-    /// Whether the node belongs to a group. It does not in mode `unreplicated`.
+    /// Whether the node is a replica in a Raft group. False in mode `unreplicated`.
     pub is_replicated: bool,
-    /// The nodes with which the configuration begins a cluster: those without `join`.
+    /// The initial membership of a new cluster: the nodes of the configuration that do not have
+    /// `join` set.
     pub first: Membership,
     /// Addresses of all nodes in the configuration.
     pub configured: BTreeMap<NodeId, Addresses>,
@@ -117,7 +119,8 @@ pub struct StartConfig {
     pub learner: bool,
     /// The versions of the service that the program can execute.
     pub versions: Arc<Versions>,
-    /// Random number of this process, which becomes the boot id of a new identity. It is not
+    /// Random number that this process has drawn. If the node becomes a new member, this is its
+    /// boot id, which identifies its copy of the state. It is not
     /// [`UNCLAIMED`](crate::membership::UNCLAIMED).
     pub boot_id: u64,
     /// The fields of the node's status that only the driver knows, such as mode and durability.
@@ -127,27 +130,30 @@ pub struct StartConfig {
 /// The member as which a node runs. It never changes, and a durable node stores it with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The group.
+    /// Id of the replication group to which the node belongs.
     pub group: GroupId,
-    /// The member.
+    /// Id of the group member as which this node runs.
     pub member: MemberId,
     /// Random number that tells this copy of the member's state from any other (protocol.md §7.5).
     pub boot_id: u64,
-    /// The cluster, as far as it was known when the node got the identity. A restored node has that
-    /// in its snapshot instead.
+    /// The id of the cluster, as far as it was known when the node became this member. A node
+    /// restored from a backup has the id in its snapshot instead.
     pub cluster: ClusterId,
     /// The membership with which the node's log begins. Later edits of the configuration must not
     /// change which nodes vote.
     pub membership: Membership,
 }
 
-/// The traces of earlier processes in the data directory of a node. In memory mode there are none.
+/// What earlier processes have left in the data directory of a node. In memory mode there is
+/// nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Found {
-    /// The contents of the directory.
+    /// What the node has found in its data directory at startup.
     pub data: Data,
-    /// The mark on data that is to be replaced: the last incarnation whose data that is, and the
-    /// proof if the store is stale. Without a proof the data is damaged.
+    /// The marker in the data directory that says that its data must be replaced, if there is one.
+    /// It has the last incarnation (generation of this node's storage) that owned the data. It also
+    /// has the proof that the directory has reverted to an earlier state; without a proof, the data
+    /// is damaged.
     pub mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
@@ -161,7 +167,8 @@ pub enum Data {
     Store(Identity),
     /// The directory has a store that cannot be loaded, so the node's term and vote are lost.
     Damaged {
-        /// The incarnation that owns the store, if its identity is intact.
+        /// The incarnation to which the damaged store belongs, if that is still readable. A node
+        /// gets a new incarnation number each time it loses its storage.
         owner: Option<Incarnation>,
         /// A description of the damage.
         what: String,
@@ -173,13 +180,15 @@ pub enum Data {
 /// A change of the files of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// Mark the data of this incarnation and of all earlier ones as damaged.
+    /// Mark the node's data of this incarnation and of all earlier ones as damaged. A node gets a
+    /// new incarnation number each time it loses its storage.
     Mark(Incarnation),
-    /// Move the data of this incarnation out of the data directory. The mark stays.
+    /// Move the data of this incarnation (one generation of the node's storage) out of the data
+    /// directory. The marker which says that the node's data must be replaced stays.
     SetAside(Incarnation),
     /// Create a store in the empty data directory.
     Store(Identity),
-    /// Remove the mark.
+    /// Remove the marker that says that the node's data must be replaced.
     RemoveMark,
 }
 
@@ -188,14 +197,17 @@ pub enum Write {
 pub struct Startup {
     /// The member as which the node runs.
     pub identity: Identity,
-    /// Whether the identity comes from the node's store. Otherwise no process has had it before.
+    /// Whether the identity was loaded from the node's store. Otherwise it is new, and no earlier
+    /// process has used it.
     pub is_stored: bool,
-    /// Set if the store is stale, and no leader has added the node.
+    /// Evidence that the node's data directory has gone back to an earlier state, unless a leader
+    /// has since added the node as a new member. With `Some`, the node runs but does not vote.
     pub stale_store: Option<StaleStore>,
 }
 
 impl StartConfig {
-    /// Returns the startup with an identity.
+    /// Returns the result of a start with `identity`. If its membership is still the initial one,
+    /// the addresses are updated from the configuration.
     ///
     /// A cluster may move to other addresses as long as its membership has not changed. After the
     /// first change, the log defines the addresses.
@@ -208,7 +220,9 @@ impl StartConfig {
         Startup { identity, is_stored, stale_store: None }
     }
 
-    /// Returns the identity that a committed membership of `cluster` gives to this process.
+    /// Returns the member identity under which this process may run, given a committed `membership`
+    /// of `cluster`. `None` unless the membership lists this node with the boot id (random id) of
+    /// this process.
     fn identity_in(&self, cluster: ClusterId, membership: &Membership) -> Option<Identity> {
         let (member, _) = membership.of_node(self.node)?;
         let is_mine = membership.boot_ids.get(&member) == Some(&self.boot_id) || mutated!(AnyIdentityTaken);
@@ -219,14 +233,15 @@ impl StartConfig {
         Identity { group: self.group, member, boot_id: self.boot_id, cluster, membership }
     }
 
-    /// Returns the first incarnation of the node, in a cluster of the configured nodes.
+    /// Returns the identity with which this node starts for the first time, as a member of a new
+    /// cluster of the configured nodes.
     fn first_identity(&self) -> Identity {
         self.identity(MemberId::new(self.node, Incarnation(1)), ClusterId::UNKNOWN, self.first.clone())
     }
 }
 
-/// Decides the start of a node that needs neither its group nor a write. Returns `None` for any
-/// other node, which needs [`Start::run`].
+/// Decides the start of a node that needs neither to contact its group nor to change its files.
+/// Returns `None` for any other node, which needs [`Start::run`].
 ///
 /// # Errors
 /// Why the node may not run.
@@ -241,35 +256,38 @@ pub fn resume<E>(config: &StartConfig, found: &Found) -> Result<Option<Startup>,
     }
 }
 
-/// The start of one process of a node.
+/// The startup procedure of a node's process, which decides as which member it runs.
 #[derive(Debug)]
 pub struct Start<'a, H> {
     config: &'a StartConfig,
     operator: Operator<Listener<'a, H>>,
-    /// Whether the node asks to be a permanent learner, because it is to be one or was one.
+    /// Whether the node asks to be added as a permanent learner, because it is configured as one or
+    /// was one before.
     is_learner: bool,
 }
 
-/// The result of a start.
+/// The outcome of a node's startup: the identity with which it runs, or the reason why it refuses
+/// to run.
 type Decision<H> = Result<Startup, Refusal<<H as Host>::Error>>;
 
-/// The reason why one attempt has found no identity.
+/// The reason why one attempt to join the cluster has not given the node an identity.
 enum Setback {
     Wait(Wait),
     Incompatible(Incompatibility),
 }
 
-/// The incarnation before the first one.
+/// Incarnation 0, which stands for a node that has never been a member.
 const NEVER: Incarnation = Incarnation(0);
 
 impl<'a, H: Host> Start<'a, H> {
-    /// Creates a start that has sent and written nothing yet.
+    /// Creates the startup procedure of a node, which decides under which identity the node runs.
+    /// It has sent and written nothing yet.
     pub fn new(config: &'a StartConfig, host: &'a mut H) -> Self {
         Self { config, operator: Operator::new(Listener::new(config, host)), is_learner: config.learner }
     }
 
-    /// Decides the identity of a node that has `found` these traces, and stores it. This takes as
-    /// long as the node has to wait for its group or its operator.
+    /// Decides the identity of a node, given what it has `found` in its data directory, and stores
+    /// that identity. This takes as long as the node has to wait for its group or its operator.
     ///
     /// # Errors
     /// Why the node may not run.
@@ -299,10 +317,11 @@ impl<'a, H: Host> Start<'a, H> {
         }
     }
 
-    /// Lets the group add the node as an incarnation after `old`, whose store is stale.
+    /// Asks the group to add the node as a new incarnation after `old`, whose store is an outdated
+    /// copy.
     ///
-    /// If the group does not, the node runs with the copy, but without a vote: its data may be the
-    /// newest that exists, and only a running node can continue alone.
+    /// If the group does not, the node runs with the copy, but without a vote. Its data may be the
+    /// newest that exists, and only a running node can recover the cluster alone.
     async fn replace_stale_store(&mut self, copy: Identity, old: Incarnation, proof: StaleStore) -> Decision<H> {
         self.listener().set_unusable_data("its store is stale".to_owned());
         match self.attempt(Some(old)).await {
@@ -333,7 +352,8 @@ impl<'a, H: Host> Start<'a, H> {
         self.replace_marked(old, identity).await
     }
 
-    /// Replaces the marked data of the incarnation `old` by an empty store.
+    /// Replaces the data of the incarnation `old`, which is marked for replacement, by an empty
+    /// store for `identity`.
     async fn replace_marked(&mut self, old: Incarnation, identity: Identity) -> Decision<H> {
         // The mark goes last. Without it, the next process would take the remaining files for
         // complete data.
@@ -361,7 +381,8 @@ impl<'a, H: Host> Start<'a, H> {
         }
     }
 
-    /// Looks for the members once, and asks their leader to add the node.
+    /// Makes one attempt to join the cluster: finds its members, and asks their leader to add this
+    /// starting node.
     async fn attempt(&mut self, last: Option<Incarnation>) -> Result<Identity, Setback> {
         let config = self.config;
         let identity_in = |report: &MembersReport| config.identity_in(report.cluster, &report.membership);
@@ -385,7 +406,8 @@ impl<'a, H: Host> Start<'a, H> {
         Ok(identity)
     }
 
-    /// Returns the request to add this process in place of the incarnation that `membership` lists.
+    /// Builds this process's request to be added to the group, in place of any earlier incarnation
+    /// that `membership` lists. `last` is the incarnation in the node's data.
     fn apply(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
         let StartConfig { node, boot_id, join, .. } = *self.config;
         let listed = membership.of_node(node);

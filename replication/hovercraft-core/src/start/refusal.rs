@@ -6,28 +6,31 @@ use crate::service::Incompatibility;
 /// The reason why a node may not run. `E` is the error of its [`Host`](super::Host).
 #[derive(Debug)]
 pub enum Refusal<E> {
-    /// The program cannot execute the service that the cluster has in force.
+    /// This program cannot execute the service, or the version of it, that the cluster currently
+    /// runs.
     Incompatible(Incompatibility),
-    /// The data directory cannot be used, and has no mark.
+    /// The node's data directory cannot be read, and has no mark that tells the node to set the
+    /// data aside as stale or damaged.
     Unreadable,
-    /// The node's data is damaged, and the configuration has no node that could add it.
+    /// The node's data is damaged, and the configuration lists no other node that could add it to
+    /// the group again.
     Alone {
         /// A description of the damage.
         what: String,
     },
     /// The node was asked to stop while it waited.
     Stopped,
-    /// The host cannot change a file.
+    /// The node's environment (its `Host`) has failed to change one of the node's files.
     Host(E),
 }
 
-/// The reason why a process has no identity yet.
+/// The reason why a starting process has not become a member of its cluster yet.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Wait {
     /// No running member has answered.
     #[error("no node with data answers")]
     NoNode,
-    /// Members have answered, but cannot add a node.
+    /// Members have answered, but have no leader that could add the node.
     #[error(
         "its cluster has no leader that could add it. Start the missing nodes; if a majority has lost its data, read \
          `hovercraft cluster recover --help`"

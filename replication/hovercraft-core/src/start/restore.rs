@@ -1,8 +1,9 @@
 //! The decisions of a restore: which backup it takes, and how a new group continues from it.
 //!
-//! A log index orders only the states of one timeline (protocol.md §3.7). A cluster that was
-//! restored, recovered or started empty is another cluster, and counts on from another index. Its
-//! later backup may even be the worthless one. So [`latest`] chooses only within one timeline.
+//! Log indexes are comparable only within one timeline, the part of a log that one cluster has
+//! written (protocol.md §3.7). A cluster that was restored, recovered or started empty is another
+//! cluster, and continues from another index. Its more recent backup may even be the worthless one.
+//! So [`latest`] chooses only within one timeline.
 
 use bytes::Bytes;
 use hovercraft_multicast::message::NUMBER_MAX;
@@ -12,14 +13,15 @@ use crate::membership::Membership;
 use crate::node::for_new_group;
 use crate::snapshot::SnapshotInfo;
 
-/// The place of a backup in the timeline of its cluster, and in time.
+/// The facts by which backups are ordered: the cluster, the position in its log, and the time of
+/// writing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BackupPlace {
     /// The cluster that has taken the snapshot.
     pub cluster: ClusterId,
     /// Index of the last entry in the snapshot.
     pub index: LogIndex,
-    /// Term of that entry.
+    /// Term of the last entry in the snapshot.
     pub term: Term,
     /// Time at which the backup was written, in microseconds since 1970, if it is known.
     pub written_us: Option<u64>,
@@ -27,16 +29,16 @@ pub struct BackupPlace {
 
 impl BackupPlace {
     /// Returns whether this backup is of the same cluster as `old`, has a higher index, and was not
-    /// written earlier. The last condition notices a cluster that has kept its id while all its
-    /// data went back, as with snapshots of its machines.
+    /// written earlier. The last condition detects a cluster that has kept its id while all its
+    /// data was rolled back, as with snapshots of its machines.
     fn supersedes(&self, old: &Self) -> bool {
         let is_earlier = self.written_us.zip(old.written_us).is_some_and(|(new, old)| new < old);
         self.index > old.index && (self.cluster == old.cluster && !is_earlier || mutated!(BackupsOrderedByIndex))
     }
 }
 
-/// Returns the latest backup of each timeline, ordered by the time at which they were written. If
-/// there are several, the operator has to choose.
+/// Returns the latest backup of each timeline (the history of one cluster), ordered by the time at
+/// which they were written. If there are several, the operator has to choose.
 pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
     let places: Vec<BackupPlace> = all.iter().map(&place).collect();
     let is_copy = |at: usize, old: &BackupPlace| {
@@ -51,8 +53,9 @@ pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
     latest
 }
 
-/// Chooses the backup that a restore takes: the latest one, if all are of one timeline. Otherwise
-/// it takes the one that was written last, if the operator has asked for that (`takes_last`).
+/// Chooses the backup to restore: the latest one, if all belong to one timeline (the history of one
+/// cluster). Otherwise it chooses the one that was written last, if the operator has asked for that
+/// (`takes_last`).
 ///
 /// # Errors
 /// The latest backup of each timeline, among which the operator has to choose. The list is empty if
@@ -70,11 +73,12 @@ pub fn choose<T>(all: &[T], takes_last: bool, place: impl Fn(&T) -> BackupPlace)
 /// The data with which a member of a restored group begins, beside the state in the backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Restored {
-    /// The identity of the node, which the old group has not known.
+    /// The node's member id in the new group. The old group never used this id.
     pub member: MemberId,
     /// The members of the new group.
     pub membership: Membership,
-    /// The metadata of the node's snapshot. It names the new members and another cluster.
+    /// The metadata for the snapshot from which the restored node starts. It names the new group's
+    /// members, and another cluster than the backup did.
     pub meta: Bytes,
     /// The term in which the node begins.
     pub term: Term,
@@ -83,7 +87,7 @@ pub struct Restored {
 /// The reason why a node cannot continue from a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RestoreRefusal {
-    /// The backup names an index or a term that no log has.
+    /// The backup has an index or a term that is too large for any log.
     Damaged,
     /// Another version of the program wrote the backup.
     Version,

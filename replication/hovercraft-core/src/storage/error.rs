@@ -29,7 +29,7 @@ pub enum StorageError {
          LimitNOFILE= for systemd), and start the node again"
     )]
     OpenFiles(String),
-    /// The data is not what was written.
+    /// The stored data differs from what was written.
     #[error(
         "the stored data is damaged: {0}. A node that starts gets the missing data from the other members of its \
          group. If there are none, repair the disk or restore a backup"
@@ -63,7 +63,7 @@ pub enum StorageError {
         found_group: u32,
         /// The node that opened the directory.
         expected: NodeId,
-        /// The group of that node.
+        /// The group of the node that opened the directory.
         expected_group: u32,
     },
     /// Another user of the machine can change the data. The text names the file and the remedy.

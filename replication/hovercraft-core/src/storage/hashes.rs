@@ -1,60 +1,69 @@
-//! The hashes with which a restarted node compares the replay of its log (protocol.md §7.13).
+//! The stored state hashes against which a restarted node checks the replay of its log (protocol.md
+//! §7.13).
 
 use crate::id::{LogIndex, Program};
 
-/// Maximum number of hashes that are kept. Each costs a restart one hash of the state.
+/// Maximum number of state hashes that a node stores to check its replay of the log after a
+/// restart. For each of them, the restart has to hash the state once.
 pub const HASHES_MAX: usize = 256;
 
-/// Hashes of the replicated state after an entry (§7.13). The sender has no hash yet if the index
-/// is 0. Its envelope then still tells the others how much the sender has stored.
+/// Hashes of the replicated state after an entry, which replicas compare (§7.13). In a message,
+/// index 0 means that the sender has no hash yet. The message's envelope then still reports how
+/// much the sender has stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StateHash {
     /// Index of the entry.
     pub index: LogIndex,
-    /// See [`StateDigest::replies`](crate::applier::StateDigest::replies).
+    /// Hash of all replies to writes and all messages to clients since the first entry, and of the
+    /// sessions, timers and settings. See
+    /// [`StateDigest::replies`](crate::applier::StateDigest::replies).
     pub replies: u64,
-    /// The hash of the service's state. `None` if it has none. While another version than that of
-    /// `program` is in force, there is only that of the tables.
+    /// The hash of the service's state, or `None` if it has none. While another service version
+    /// than that of `program` is in force, only a hash of the tables is available.
     pub state: Option<u64>,
     /// Whether `state` is the hash of the tables, and not one that the service computes.
     pub is_of_tables: bool,
-    /// The program that has computed the hashes.
+    /// Service version and build of the executable that has computed these state hashes.
     pub program: Program,
 }
 
 impl StateHash {
-    /// Whether two replicas differ that have computed these hashes at the same index.
+    /// Whether `self` and `other`, the hashes of two replicas at the same index, show that the
+    /// replicas differ.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
         self.replies != other.replies || self.state.zip(other.state_like(self)).is_some_and(|(one, two)| one != two)
     }
 
-    /// The hash of the state, if it is of the same kind as that of `other`.
+    /// Returns the hash of the service's state, if it is comparable with that in `other`. That is
+    /// so if both are hashes of the service's tables, or both were computed by the service itself.
     pub(crate) fn state_like(&self, other: &Self) -> Option<u64> {
         self.state.filter(|_| self.is_of_tables == other.is_of_tables)
     }
 }
 
-/// Hashes that a quorum has confirmed, in the order of the log.
+/// State hashes that a quorum has confirmed, in the order of the log.
 ///
 /// A hash covers all replies up to its entry, so the newest one suffices to find a difference. The
 /// older ones only tell where it begins. At [`HASHES_MAX`], every second one is dropped.
 ///
-/// A replica whose repair is held also stores the hash with which it has [lost](Outcome::Held).
+/// A replica that keeps its state although the quorum differs also stores its own [differing
+/// hash](Outcome::Held).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfirmedHashes(Vec<(StateHash, Outcome)>);
 
-/// The verdict of the quorum on a stored hash.
+/// The result of comparing a stored hash of this replica's state with the hash that a quorum has
+/// computed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The quorum has the same hash.
+    /// A quorum of replicas has computed the same state hash at this log index.
     Confirmed,
-    /// The quorum has another hash and another program. A replay that gives this hash again has the
-    /// state that was held.
+    /// The quorum has another hash and runs another program, so this replica has kept its state
+    /// instead of repairing it. A replay that gives this hash again has reached that same state.
     Held,
 }
 
 impl ConfirmedHashes {
-    /// Adds a hash. It replaces those from its index on.
+    /// Adds a hash. It replaces all stored hashes at its index or later.
     pub fn push(&mut self, hash: StateHash, outcome: Outcome) {
         self.remove_from(hash.index);
         if self.0.len() == HASHES_MAX {
@@ -67,7 +76,7 @@ impl ConfirmedHashes {
         );
     }
 
-    /// Adds the hashes of a later batch.
+    /// Adds the state hashes that a later batch of journal writes has recorded.
     pub fn update(&mut self, later: &Self) {
         later.iter().for_each(|(hash, outcome)| self.push(hash, outcome));
     }
@@ -83,7 +92,8 @@ impl ConfirmedHashes {
         while self.0.pop_if(|(hash, _)| hash.index >= index).is_some() {}
     }
 
-    /// The hashes, the oldest first.
+    /// Iterates over the stored hashes of the replicated state, oldest first, each with the outcome
+    /// of its comparison with the other replicas.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (StateHash, Outcome)> + DoubleEndedIterator {
         self.0.iter().copied()
     }

@@ -17,24 +17,27 @@ use std::collections::VecDeque;
 use super::{ENTRY_LEN, StorageError, StoredRecord, Terms};
 use crate::id::{LogIndex, Term};
 
-/// Number of bytes that one step of a scrub reads, approximately.
+/// Approximate number of bytes that one step of a scrub (a background check for damage) reads.
 pub const SCRUB_STEP_BYTES: usize = 256 << 10;
 
-/// The records in a storage. See the [module](self) for the contract.
+/// Read access to the log entries and request bodies that a node has stored. See the [module](self)
+/// for the contract.
 pub trait Journal: Send {
-    /// Reads the records from the index `first` on. It ends at the latest with the record that
-    /// brings the length of entries and bodies to `bytes_max`. The result is empty only if the
-    /// journal does not have the record `first`.
+    /// Reads the records from the index `first` on. It stops at the latest after the record with
+    /// which entries and bodies reach `bytes_max` bytes. The result is empty only if the journal
+    /// does not have the record `first`.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] or [`StorageError::Io`] if the record `first` cannot be read.
-    /// Damage behind it only ends the result early.
+    /// Damage after that record only shortens the result.
     fn read(&mut self, first: LogIndex, bytes_max: usize) -> Result<Vec<StoredRecord>, StorageError>;
 
-    /// Checks the next [`SCRUB_STEP_BYTES`] of the journal. Returns whether that has ended a pass.
+    /// Checks the next [`SCRUB_STEP_BYTES`] of the journal for damage. Returns whether that has
+    /// completed a pass over the whole journal.
     ///
-    /// A pass covers everything that was safe when it began and that a restart would read, also
-    /// compacted records and batches without records. The call after its end begins the next one.
+    /// A pass covers everything that was persisted when it began and that a restart would read,
+    /// including compacted records and batches without records. The next call after its end begins
+    /// a new pass.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] or [`StorageError::Io`] if a part cannot be read. That ends the
@@ -49,12 +52,12 @@ pub trait Journal: Send {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryJournal {
     terms: Terms,
-    /// The records behind the base of `terms`.
+    /// The records after the last compacted entry, which is the base of `terms`.
     records: VecDeque<StoredRecord>,
 }
 
 impl MemoryJournal {
-    /// The terms of the records.
+    /// Returns the Raft terms of the log entries in this journal.
     pub fn terms(&self) -> &Terms {
         &self.terms
     }

@@ -62,16 +62,18 @@ pub struct HardState {
 /// Progress of another member's storage, as far as a node knows (§7.5).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerStorage {
-    /// The member.
+    /// The member whose storage progress this is.
     pub member: MemberId,
-    /// Random number of the process that was heard last.
+    /// Random id of the member's process from which the last message came.
     pub process: u32,
-    /// Number of the last batch that the member is known to have stored.
+    /// Sequence number of the last journal write (batch) that the member is known to have
+    /// persisted.
     pub stored: u64,
 }
 
 impl PeerStorage {
-    /// Updates a list that has one item for each member.
+    /// Merges `news` into `all`, which records for each member how much it has written to its disk.
+    /// A new record replaces the old record of the same member.
     pub fn update(all: &mut Vec<Self>, news: &[Self]) {
         for new in news {
             match all.iter_mut().find(|known| known.member == new.member) {
@@ -82,7 +84,8 @@ impl PeerStorage {
     }
 }
 
-/// The next batch to persist.
+/// One batch of changes to a node's durable state, such as term, vote and log entries, that the
+/// storage must persist next.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Persist {
     /// Number of the batch, one more than that of the last.
@@ -93,33 +96,38 @@ pub struct Persist {
     pub boot_ids: Vec<(MemberId, u64)>,
     /// Progress of other members' storage. It replaces older values of the same members.
     pub peers: Vec<PeerStorage>,
-    /// The starts of this node, which replace the stored ones. They are empty except in the first
-    /// batch of a process.
+    /// The record of this node's process starts, which replaces the stored one. It is empty except
+    /// in the first batch of a process.
     pub starts: Starts,
     /// Hashes that a quorum has confirmed since the last batch (§7.13). A hash is removed when
     /// its entry is compacted.
     pub hashes: ConfirmedHashes,
-    /// Index and term of the last entry of a snapshot that is safe. The log up to there may be
+    /// Index and term of the last entry of a persisted snapshot. The log up to there may be
     /// removed. If the stored entry at this index has another term, the whole log must be removed.
     pub compacted: Option<(LogIndex, Term)>,
-    /// Whether the journal is damaged. The storage then keeps this batch and all later ones apart
-    /// from the earlier ones. Once the records of the earlier ones are compacted, a restart reads
-    /// nothing of them. The flag itself is not stored.
+    /// Whether this batch begins a fresh part of the journal, because the earlier part is damaged
+    /// or its disk space is needed. The storage keeps this batch and all later ones apart from the
+    /// earlier ones. Once their records are compacted, a restart reads nothing of the earlier
+    /// batches. The flag itself is not stored.
     pub starts_afresh: bool,
-    /// Whether a checkpoint was saved since the last batch, so that a start needs few of the records so
-    /// far. The storage may then note how to find them without reading them. The flag is not stored.
+    /// Whether a checkpoint was saved since the last batch, so that a restart needs few of the
+    /// earlier records. The storage may then note where they are, so that a restart need not read
+    /// them. The flag is not stored.
     pub follows_checkpoint: bool,
-    /// Whether the records are copies of ones that the storage has lost. They change no term and
-    /// remove no record. A repair without records gives them up: the log then ends before `first`.
+    /// Whether the records replace records that the storage has lost. A repair changes no term and
+    /// removes no record. The exception is a repair without records, which truncates the log before
+    /// `first`.
     pub is_repair: bool,
     /// Index of the first record. Except in a repair, the records replace everything stored from there on.
     pub first: LogIndex,
-    /// The records in log order. If there are none, only a repair changes the log.
+    /// The log entries to persist, in log order. If there are none, the batch leaves the stored log
+    /// unchanged, unless it is a repair (`is_repair`).
     pub records: Vec<StoredRecord>,
 }
 
 impl Persist {
-    /// Whether the batch gives up the entries from [`Self::first`] on.
+    /// Whether the batch discards the entries from [`Self::first`] on, as a repair without records
+    /// does.
     pub fn is_truncation(&self) -> bool {
         self.is_repair && self.records.is_empty()
     }
@@ -132,20 +140,24 @@ pub struct Stored {
     pub number: u64,
     /// Term and vote.
     pub hard_state: HardState,
-    /// Boot id of each member, as received in its first message.
+    /// Boot id of each member, as received in its first message. It is a random number that a node
+    /// draws when it starts without data.
     pub boot_ids: Vec<(MemberId, u64)>,
     /// Progress of the other members' storage.
     pub peers: Vec<PeerStorage>,
-    /// The latest starts of this node.
+    /// The latest process starts of this node, which tell which process has written each batch.
     pub starts: Starts,
-    /// The hashes that a quorum has confirmed.
+    /// Hashes of the replicated state that a quorum has confirmed. After a restart, the replay of
+    /// the log is checked against them.
     pub hashes: ConfirmedHashes,
-    /// The terms of the records. A snapshot contains the state up to their base.
+    /// The terms of the stored entries. A snapshot contains the state up to the last compacted
+    /// entry, their base.
     pub log: Terms,
     /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver fills
     /// it in ([`crate::table::load_newest`]).
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
-    /// Whether `snapshot` is a checkpoint of which only the metadata is left, because its tables are lost.
+    /// Whether the service's on-disk tables are lost. `snapshot` then describes their last saved
+    /// state (checkpoint), of which only the metadata is left.
     pub are_tables_lost: bool,
     /// Newer snapshots in the snapshot store that cannot be read.
     pub damaged_snapshots: Vec<SnapshotInfo>,
@@ -194,7 +206,7 @@ pub trait Storage {
     }
 
     /// Notes on the disk that the last sync has succeeded, so that later damage to its batches is
-    /// not taken for an incomplete write. Called after a sync, unless
+    /// not mistaken for an incomplete write. Called after a sync, unless
     /// [`Storage::prepare_nonblocking`] has returned true. The note itself is not synced.
     ///
     /// # Errors
@@ -203,7 +215,8 @@ pub trait Storage {
         Ok(())
     }
 
-    /// Does work that nothing waits for. Called when no batch has arrived for a while after a sync.
+    /// Does background work that no write waits for. Called when no batch has arrived for a while
+    /// after a sync.
     ///
     /// # Errors
     /// See [`StorageError`].

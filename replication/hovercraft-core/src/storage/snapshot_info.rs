@@ -12,7 +12,7 @@ pub struct SnapshotInfo {
     pub id: u64,
     /// Index of the last entry in the snapshot.
     pub index: LogIndex,
-    /// Term of that entry.
+    /// Term of the last entry in the snapshot.
     pub term: Term,
     /// Length of the stream in bytes, including the metadata.
     pub len: u64,
@@ -38,8 +38,9 @@ impl SnapshotInfo {
         Self { id: word(0), index: word(1), term: word(2), len: word(3) }
     }
 
-    /// Whether this is the checkpoint in a node's [`Store`](crate::table::Store). No snapshot store
-    /// has it, and no other node can fetch it.
+    /// Whether this names the state that a node has saved in place in its on-disk tables
+    /// ([`Store`](crate::table::Store)), instead of a separate snapshot. Such a checkpoint is in no
+    /// snapshot store, and no other node can fetch it.
     pub fn is_checkpoint(&self) -> bool {
         self.id == 0
     }

@@ -1,21 +1,24 @@
 //! The processes that have written a node's data (protocol.md §7.5).
 //!
-//! The number of a batch alone does not name its contents. A process that continues from a stale
-//! store numbers its batches like those that the copy lacks. So the data also says which process
-//! has written each batch, and every process writes one batch when it starts.
+//! The number of a batch alone does not identify its contents. A process that starts from an
+//! outdated copy of the store reuses the numbers of the batches that the copy lacks. So the data
+//! also records which process has written each batch, and every process writes one batch when it
+//! starts.
 
 use std::collections::VecDeque;
 
-/// Maximum number of starts that are kept. A Members query with all of them fits the shortest
-/// datagram that a configuration permits.
+/// Maximum number of process starts that a node remembers. A Members query with all of them fits
+/// into the smallest datagram that a configuration permits.
 pub const STARTS_MAX: usize = 24;
 
 /// The start of one process of a durable node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Start {
-    /// Random number of the process.
+    /// Random number that the process drew at its start, which tells it apart from other processes
+    /// of the same node.
     pub process: u32,
-    /// Number of the last batch in the data when the process started; 0 if there was none.
+    /// Sequence number of the last journal write (batch) in the node's data when the process
+    /// started; 0 if there was none.
     pub loaded: u64,
 }
 
@@ -32,30 +35,32 @@ impl Starts {
         self.0.push_back(start);
     }
 
-    /// Adopts the starts that a later batch states. Most batches state none, and change nothing.
+    /// Replaces this list of the processes that have written the node's data by the list in a
+    /// `later` journal batch, unless that is empty. It is empty in most batches.
     pub fn update(&mut self, later: &Self) {
         if !later.is_empty() {
             self.clone_from(later);
         }
     }
 
-    /// The starts, the oldest first.
+    /// Returns the recorded starts of the processes that have written this node's data, oldest
+    /// first.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Start> {
         self.0.iter().copied()
     }
 
-    /// Whether there is no start.
+    /// Whether no start of a process is recorded in the node's data.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether the data with which the newest process has started contains the batch `number` that
-    /// the earlier process `process` has written.
+    /// Whether the data that this node's newest process loaded at its start contains the journal
+    /// batch `number`, as written by the earlier process with the id `process`.
     ///
     /// For example, process 7 starts after batch 10, and process 8 after batch 13. Then the data
     /// has the batches 11 to 13 of process 7. It lacks a batch 14 of process 7, and a batch 12 of
-    /// any other process. A batch from before the oldest start counts as contained, because its
-    /// writer is no longer known.
+    /// any other process. A batch from before the oldest recorded start counts as contained,
+    /// because its writer is no longer known.
     pub fn has_batch(&self, process: u32, number: u64) -> bool {
         let loaded = self.0.back().map_or(0, |newest| newest.loaded);
         let writer = self.0.iter().rev().find(|start| start.loaded < number);

@@ -2,13 +2,13 @@
 
 use crate::id::{LogIndex, Term};
 
-/// Terms of the entries behind a base, stored as runs of equal terms, which are few however long
-/// the log is.
+/// The terms of the log entries after the base (the last compacted entry). They are stored as runs
+/// of equal terms, which are few however long the log is.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Terms {
     /// Index and term of the last compacted entry.
     base: (LogIndex, Term),
-    /// Index and term of the first entry of each run. All are behind the base.
+    /// Index and term of the first entry of each run of equal terms. All runs begin after `base`.
     runs: Vec<(LogIndex, Term)>,
     last: LogIndex,
 }
@@ -24,13 +24,13 @@ impl Terms {
         self.base
     }
 
-    /// Index of the last entry, or of the base if there is none.
+    /// Index of the last entry, or of the last compacted entry if the log is empty.
     #[inline]
     pub fn last(&self) -> LogIndex {
         self.last
     }
 
-    /// Term of the last entry, or of the base if there is none.
+    /// Term of the last entry, or of the last compacted entry if the log is empty.
     pub fn last_term(&self) -> Term {
         self.runs.last().map_or(self.base.1, |(_, term)| *term)
     }
@@ -48,14 +48,16 @@ impl Terms {
         }
     }
 
-    /// Term of the entry at `index`, also for the base.
+    /// Term of the entry at `index`, which may also be the last compacted entry. `None` outside the
+    /// log.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         let run = self.runs.partition_point(|(first, _)| *first <= index).checked_sub(1);
         (self.base.0..=self.last).contains(&index).then(|| run.map_or(self.base.1, |at| self.runs[at].1))
     }
 
-    /// Appends entries with these terms at `first`, and removes all entries that were there or
-    /// behind. `first` must be behind the base, and at most one behind the last entry.
+    /// Writes entries with these terms from the index `first` on, and removes all entries that were
+    /// there or later. `first` must be after the last compacted entry, and leave no gap after the
+    /// last entry.
     pub fn put(&mut self, first: LogIndex, terms: impl IntoIterator<Item = Term>) {
         for (index, term) in (first..).zip(terms) {
             if index <= self.last {
@@ -69,7 +71,7 @@ impl Terms {
         }
     }
 
-    /// Removes the entries from `first` on, as far as they are behind the base.
+    /// Removes the entries from `first` on. Compacted entries are not affected.
     pub fn truncate(&mut self, first: LogIndex) {
         self.last = first.saturating_sub(1).clamp(self.base.0, self.last);
         self.runs.truncate(self.runs.partition_point(|(run, _)| *run <= self.last));
@@ -109,7 +111,7 @@ impl Terms {
         }
     }
 
-    /// Whether the runs cover exactly the entries behind the base, in order.
+    /// Whether the runs of equal terms are in order, and cover exactly the entries after `base`.
     fn is_ordered(&self) -> bool {
         let starts = || self.runs.iter().map(|(first, _)| *first);
         starts().next().map_or(self.last == self.base.0, |first| first - 1 == self.base.0)

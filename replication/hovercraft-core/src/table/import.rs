@@ -12,19 +12,23 @@ use crate::service::table::layers::Totals;
 use crate::snapshot::SnapshotWanted;
 use crate::storage::StorageError;
 
-/// Length in bytes of the pairs that one commit adds, and that wait in memory for it.
+/// Bytes of key-value pairs that an import buffers in memory before it commits them to the file.
 const BATCH_BYTES: usize = 8 << 20;
 
-/// A file that has no checkpoint yet. A start ignores it, and dropping this value removes it.
+/// The import of a snapshot's tables into a new file. Until the file has its checkpoint, a restart
+/// ignores it, and dropping this value removes it.
 pub(super) struct Import {
     file: Arc<TableFile>,
-    /// The bytes that are not parsed yet. Behind the tables, these are the rest of the snapshot.
+    /// The received bytes that are not parsed yet. After the last table, the rest of the snapshot
+    /// accumulates here.
     buffer: BytesMut,
-    /// Number of tables that have not begun; `None` before the head.
+    /// Number of tables that have not begun yet; `None` until the header with the number of tables
+    /// is parsed.
     tables_left: Option<u32>,
-    /// The tables so far, with the sums over the pairs that have arrived.
+    /// The id of each table so far, with the count, size and hash of its pairs that have arrived.
     tables: Vec<(TableId, Totals)>,
-    /// Number of pairs that the last table still lacks, and its last key.
+    /// Number of pairs that the current table still lacks, and its latest key, to check their
+    /// order.
     pairs_left: (u64, Option<Bytes>),
     batch: Vec<(TableId, Bytes, Bytes)>,
     batch_bytes: usize,
@@ -36,7 +40,8 @@ impl Import {
         Self { file, buffer, tables_left: None, tables, pairs_left: (0, None), batch, batch_bytes: 0 }
     }
 
-    /// Takes the next bytes of a state that [has tables](stream::has_tables). Any bytes are safe.
+    /// Parses and stores the next bytes of a snapshot's state that [has
+    /// tables](stream::has_tables). The bytes need not be trusted.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if they are malformed, or the error of the disk.
@@ -50,7 +55,8 @@ impl Import {
         Ok(())
     }
 
-    /// Takes the next item from the buffer. Returns false if it is incomplete, or if the tables have ended.
+    /// Parses the next item in the buffer: the header, a table's length or a pair. Returns false if
+    /// the item is incomplete, or if the tables have ended.
     fn parse_item(&mut self) -> Result<bool, StorageError> {
         let mut rest = &self.buffer[..];
         match (&mut self.tables_left, self.tables.last_mut()) {
@@ -90,8 +96,9 @@ impl Import {
         })
     }
 
-    /// Writes the checkpoint, for the journal with the boot id `owner`. The caller has checked that the
-    /// bytes were those of the snapshot `wanted`.
+    /// Completes the import of a snapshot by committing it as a checkpoint, the saved state from
+    /// which a restart continues. `owner` is the boot id (the random id) of this node's storage.
+    /// The caller has checked that the bytes were those of the snapshot `wanted`.
     ///
     /// # Errors
     /// As for [`push`](Self::push).

@@ -1,9 +1,10 @@
-//! The part of a checkpoint beside the pairs of its tables: [`Record`], in table 0 of the file.
+//! The part of a checkpoint other than the pairs of its tables: [`Record`], in table 0 of the file.
 //!
-//! The record names the pieces of a snapshot without tables: sessions, replies, timers, messages,
-//! idempotency keys and the other fields of the service. Each piece is stored under its hash, so a
-//! checkpoint writes only the pieces that have changed. The contents decide where a piece ends, as
-//! in FastCDC (USENIX ATC 2016). An insertion therefore changes only the pieces around it.
+//! The rest of the state (sessions, replies, timers, messages, idempotency keys and the other
+//! fields of the service) is cut into *pieces*, which the record lists. Each piece is stored under
+//! its hash, so a checkpoint writes only the pieces that have changed. The contents decide where a
+//! piece ends, as in FastCDC (USENIX ATC 2016). An insertion therefore changes only the pieces
+//! around it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,42 +19,54 @@ use crate::service::{decode, encode};
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 use crate::storage::StorageError;
 
-/// The table of the record and its pieces.
+/// Id of the internal table in which a checkpoint stores its own description, and the replicated
+/// state outside the service's tables, such as sessions and timers.
 const TABLE: TableId = 0;
-/// Key of the record. The keys of pieces are longer.
+/// Key under which a checkpoint's record is stored in table 0. The other keys there, for pieces of
+/// the state outside the service's tables, are longer.
 const KEY: &[u8] = b"checkpoint";
-/// Version of the format. It is the first field of a record.
+/// Format version of the metadata record that is saved with the tables in each checkpoint. It is
+/// the record's first field.
 const FORMAT: u16 = 2;
 
-/// Bounds on the length of a piece in bytes. The average is about 12 KiB.
+/// Bounds on the length in bytes of the pieces into which a checkpoint cuts the state outside the
+/// tables. The average is about 12 KiB.
 const PIECE_LEN: std::ops::Range<usize> = 4 << 10..48 << 10;
-/// Number of bits of the rolling hash that are zero where a piece ends.
+/// Number of leading zero bits in the rolling hash that mark a boundary in content-defined
+/// chunking. A checkpoint cuts the state outside its tables into pieces at these boundaries.
 const BOUNDARY_BITS: u32 = 13;
 
-/// See the [module](self).
+/// The description of a checkpoint: its index, its metadata, its tables, and the hashes of the
+/// pieces that hold the rest of the state. See the [module](self).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     format: u16,
-    /// Boot id of the journal that continues this checkpoint.
+    /// Boot id (the random id of its storage) of the node whose write-ahead log continues from this
+    /// saved state. It detects files of another node.
     owner: u64,
     index: LogIndex,
     term: Term,
     meta: Vec<u8>,
-    /// The tables, in the order in which the service serializes them.
+    /// The id and the size of each of the service's tables, in the order in which the service
+    /// serializes them.
     tables: Vec<(TableId, Totals)>,
     /// The highest id that a table of the file has ever had.
     last_id: TableId,
     pieces: Vec<PieceHash>,
-    /// Length of all pieces in bytes.
+    /// Length in bytes of the serialized state outside the tables, such as sessions and timers. A
+    /// checkpoint stores that state cut into pieces.
     state_len: u64,
 }
 
 type PieceHash = [u8; 16];
-/// The different pieces of a state, by their hashes.
+/// The serialized replicated state other than the tables (sessions, timers and so on), cut into
+/// pieces for a checkpoint on disk. Each distinct piece is stored once, under its hash.
 pub(super) type Pieces = BTreeMap<PieceHash, Bytes>;
 
 impl Record {
-    /// Returns the record of a checkpoint with this `state`, and its pieces.
+    /// Creates the record that describes a checkpoint (the replicated state saved to disk). `state`
+    /// is the encoded state outside the key-value tables. It is cut into pieces, which are returned
+    /// too.
     pub(super) fn new(
         (owner, wanted): (u64, &SnapshotWanted),
         (tables, last_id): (Vec<(TableId, Totals)>, TableId),
@@ -67,7 +80,9 @@ impl Record {
         (record, hashed.into_iter().collect())
     }
 
-    /// Begins a batch with this record and its `pieces`. It replaces the `previous` one of that file.
+    /// Writes this description of a checkpoint as the first changes of `batch`, with those `pieces`
+    /// of the state outside the tables that are not stored yet. It replaces the `previous`
+    /// checkpoint's description, and deletes the pieces that only that checkpoint used.
     pub(super) fn write(
         &self,
         batch: &mut dyn Batch,
@@ -86,7 +101,8 @@ impl Record {
         batch.write(TABLE, &mut BTreeMap::from_iter(gone.chain(new).chain([(KEY.to_vec(), Some(encoded))])).into_iter())
     }
 
-    /// Reads the record of a file; `None` if the file has no checkpoint.
+    /// Reads the metadata that the last checkpoint (a save of the tables) has stored in the table
+    /// file. `None` if the file has no checkpoint.
     pub(super) fn read(version: &dyn Version, owner: u64) -> Result<Option<Self>, StorageError> {
         let Some(bytes) = version.get(TABLE, KEY)? else { return Ok(None) };
         if let Ok((found, _)) = postcard::take_from_bytes::<u16>(&bytes)
@@ -101,7 +117,9 @@ impl Record {
         Ok(Some(record))
     }
 
-    /// Reads the snapshot without tables from the `version` that has this record.
+    /// Reassembles the checkpoint's state outside the service's tables, such as sessions and
+    /// timers, from its stored pieces. `version` must be the version of the table file from which
+    /// this record was read.
     pub(super) fn state(&self, version: &dyn Version) -> Result<Vec<u8>, StorageError> {
         let mut state = Vec::new();
         for at in 0..self.pieces.len() {
@@ -110,7 +128,8 @@ impl Record {
         Ok(state)
     }
 
-    /// Reads one piece of that snapshot.
+    /// Reads piece number `at` of the saved state other than the service's tables, such as sessions
+    /// and timers. That state is stored in pieces.
     pub(super) fn piece(&self, version: &dyn Version, at: usize) -> Result<Bytes, StorageError> {
         let missing = || StorageError::Damaged("a part of its checkpoint is missing".into());
         version.get(TABLE, &self.pieces[at])?.ok_or_else(missing)
@@ -128,7 +147,8 @@ impl Record {
         self.last_id
     }
 
-    /// Identifies the checkpoint to the node core. The length is that of the pairs.
+    /// Describes this checkpoint (the state saved in the tables' file) as a `SnapshotInfo`, with
+    /// its log index and term. Its `len` is the size of the tables' keys and values in bytes.
     pub(super) fn info(&self) -> SnapshotInfo {
         let len = self.tables.iter().map(|(_, totals)| totals.bytes).sum();
         SnapshotInfo { id: 0, index: self.index, term: self.term, len }
@@ -143,14 +163,16 @@ impl Record {
     }
 }
 
-/// The facts of a record that a node needs to vote. They lie outside the tables too, and so outlast them.
+/// The metadata of a checkpoint (the state saved in the on-disk tables) that a node needs in order
+/// to vote in elections. It is also stored outside the tables' file, so it survives the loss of the
+/// tables.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Label {
     format: u16,
     owner: u64,
     index: LogIndex,
     term: Term,
-    /// Length of the pairs in bytes.
+    /// Length in bytes of the key-value pairs in the saved tables.
     len: u64,
     meta: Vec<u8>,
 }
@@ -161,14 +183,17 @@ impl Label {
         encode(&Self { format, owner, index, term, len: record.info().len, meta: record.meta.clone() })
     }
 
-    /// Returns the checkpoint and its metadata, if the label belongs to the journal with the boot id `owner`.
+    /// Decodes a label, the summary of a checkpoint that is stored outside the tables. Returns the
+    /// checkpoint's description and metadata. `None` if the label is invalid, or was written for a
+    /// journal with another boot id (random id of a node's storage) than `owner`.
     pub(super) fn parse(bytes: &[u8], owner: u64) -> Option<(SnapshotInfo, Bytes)> {
         let label = decode::<Self>(bytes).ok().filter(|label| (label.format, label.owner) == (FORMAT, owner))?;
         Some((SnapshotInfo { id: 0, index: label.index, term: label.term, len: label.len }, label.meta.into()))
     }
 }
 
-/// Cuts bytes into pieces, whose ends depend only on the 64 bytes before them.
+/// Cuts `rest` into content-defined pieces. Within the bounds of `PIECE_LEN`, each boundary depends
+/// only on the 64 bytes before it.
 pub(super) fn cut(mut rest: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
         let (mut hash, len_max) = (0_u64, rest.len().min(PIECE_LEN.end));

@@ -8,15 +8,17 @@ use crate::service::table::file::{Base, TableFile};
 use crate::service::table::layers::Layers;
 use crate::storage::StorageError;
 
-/// A checkpoint and its file. It has no version of that file, which would keep the room of all that a
-/// compaction replaces.
+/// A checkpoint (the replicated state, saved together with the service's tables) and its file. It
+/// holds no `Version` of the file, because that would keep compactions from freeing the disk space
+/// of replaced data.
 pub(super) struct Saved {
     record: Record,
     file: Arc<TableFile>,
 }
 
 impl Saved {
-    /// Returns the checkpoint that the last commit of `file` has written. The file now outlasts the process.
+    /// Creates the handle of the checkpoint that the last commit of `file` has written. The file is
+    /// no longer removed when it is closed.
     pub(super) fn new(file: Arc<TableFile>, record: Record) -> Arc<Self> {
         file.set_obsolete(false);
         Arc::new(Self { record, file })
@@ -30,8 +32,9 @@ impl Saved {
         &self.file
     }
 
-    /// Returns the tables, which read the newest contents of the file, and the snapshot without them.
-    /// The file must have no later checkpoint.
+    /// Returns the key-value tables that this checkpoint has saved, and the encoded rest of the
+    /// replicated state. The tables read the newest contents of the file, so the file must have no
+    /// later checkpoint.
     pub(super) fn read(&self) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
         let rest = self.record.state(&*self.file.engine().version()).map_err(|error| self.file.fail(&error))?;
         let table = |&(id, totals): &(_, _)| ByteTable::of(Layers::stored(Base::new(&self.file, id), totals));

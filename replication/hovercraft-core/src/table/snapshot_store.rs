@@ -17,7 +17,8 @@ use crate::snapshot::stream::{Joined, META_MAX, SnapshotHasher};
 use crate::snapshot::{Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, SnapshotWanted};
 use crate::storage::StorageError;
 
-/// Maximum distance in chunks from the first missing chunk to one that waits in memory for it.
+/// Size in chunks of the reorder buffer of a received snapshot. A chunk is accepted only if it is
+/// less than this far ahead of the first missing chunk.
 pub(crate) const EARLY_CHUNKS_MAX: u64 = 1024;
 
 /// A snapshot store that also offers the tables of a [`Store`] as snapshots, and receives such
@@ -25,37 +26,39 @@ pub(crate) const EARLY_CHUNKS_MAX: u64 = 1024;
 pub struct DurableSnapshotStore {
     files: Box<dyn SnapshotStore>,
     store: Arc<Store>,
-    /// The snapshot that is being received, unless it has turned out to be one for `files`.
+    /// The snapshot that is being received from another node. It becomes `None` if the snapshot
+    /// turns out to contain no key-value tables, because `files` then receives it.
     incoming: Option<Incoming>,
 }
 
 /// A snapshot that is parsed in order while it arrives.
 struct Incoming {
     reception: Reception,
-    /// The chunks that are not parsed yet.
+    /// The received chunks of the snapshot that are not parsed yet, by chunk number.
     waiting: BTreeMap<u64, Chunk>,
-    /// Number of the next chunk to parse.
+    /// Number of the next chunk of the incoming snapshot to parse.
     next: u64,
     hasher: SnapshotHasher,
     target: Target,
 }
 
 enum Target {
-    /// The stream so far, which does not show yet whether there are tables.
+    /// The bytes received so far, which do not show yet whether the snapshot has tables.
     Unknown(Vec<u8>),
-    /// The metadata, and the new tables.
+    /// The snapshot has tables: its metadata, and the import that writes them into a new file.
     Tables(Bytes, Box<Import>),
     /// The chunks match their checksums, but are no snapshot.
     Malformed,
 }
 
 impl DurableSnapshotStore {
-    /// Joins the store of a node's snapshot files with its tables.
+    /// Creates a snapshot store that keeps snapshots without tables in `files`, and serves those
+    /// with tables from the node's table storage `store`.
     pub fn new(files: impl SnapshotStore + 'static, store: &Arc<Store>) -> Self {
         Self { files: Box::new(files), store: Arc::clone(store), incoming: None }
     }
 
-    /// Parses the waiting chunks as far as they have no gap.
+    /// Parses the buffered chunks in order, up to the first missing one.
     fn parse(&mut self, mut incoming: Incoming) -> Result<(), StorageError> {
         while let Some(chunk) = incoming.waiting.get(&incoming.next).cloned() {
             incoming.next += 1;
@@ -92,7 +95,8 @@ impl DurableSnapshotStore {
     }
 }
 
-/// Splits the beginning of a stream into its metadata and the beginning of its state.
+/// Splits the first bytes of a snapshot into its length-prefixed metadata and the beginning of the
+/// serialized state. `None` if the metadata is incomplete.
 fn split_meta(start: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = start.split_first_chunk()?;
     rest.split_at_checked(u32::from_be_bytes(*len) as usize)
@@ -122,7 +126,8 @@ impl SnapshotStore for DurableSnapshotStore {
         self.store.with_view(id, read).unwrap_or_else(|| self.files.read(id, number))
     }
 
-    /// A view shares its file with the checkpoint, whose scrub covers it.
+    /// Checks a snapshot for damage, if it has a file of its own. A snapshot that is read directly
+    /// from the saved tables shares their file, which is checked separately.
     fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError> {
         self.files.scrub(id, first, count)
     }

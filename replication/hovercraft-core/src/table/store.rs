@@ -1,4 +1,4 @@
-//! The checkpoints of a durable node, and the views of them: [`Store`].
+//! [`Store`]: the checkpoints of a durable node, and the views that present them as snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,7 +20,8 @@ use crate::service::table::file::{Base, Directory, TableFile};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotWanted};
 use crate::storage::StorageError;
 
-/// Number of pairs of a copied table that wait in memory for the engine.
+/// Number of pairs that a checkpoint buffers in memory at a time when it writes a whole table to
+/// the engine.
 const COPIED_PAIRS_MAX: usize = 256;
 
 /// The tables of a durable node on its disk. See the [module](super) for the contract.
@@ -29,41 +30,51 @@ const COPIED_PAIRS_MAX: usize = 256;
 /// service without tables has none.
 pub struct Store {
     directory: Arc<Directory>,
-    /// Boot id of the node's journal.
+    /// Boot id of the node's journal: the random number that the node drew when it started without
+    /// data. It ties the stored checkpoints to that journal.
     owner: u64,
-    /// No thread holds this lock while it waits for the disk.
+    /// The current checkpoint, files and tables. No thread holds this lock while it waits for the
+    /// disk.
     state: Mutex<State>,
-    /// Held during a commit, so that the applier's state is not replaced meanwhile.
+    /// Lock that is held while the tables are committed to disk, so that the replica's state is not
+    /// replaced meanwhile.
     committing: Mutex<()>,
-    /// The exported and the received checkpoints. The applier's threads need this lock only to install one.
+    /// The checkpoints (states saved with the on-disk tables) that can be read as snapshots,
+    /// because they were exported or received. Also the export in progress. The threads that
+    /// execute the log need this lock only to install such a snapshot.
     views: Mutex<(Vec<View>, Option<Box<Export>>)>,
-    /// Index of the checkpoint whose label is on the disk. It is held while a label is written.
+    /// Index of the checkpoint whose label (a summary stored outside the tables) is on the disk.
+    /// The lock is held while a label is written.
     labelled: Mutex<LogIndex>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The newest checkpoint of the applier's state.
+    /// The newest checkpoint: the replicated state as it was last saved to disk.
     saved: Option<Arc<Saved>>,
-    /// The file for the next checkpoint, unless that must create one.
+    /// The file to which the next checkpoint is written; `None` if that checkpoint must create a
+    /// new file.
     live: Option<Arc<TableFile>>,
-    /// The tables in `live`, each with its object in the service.
+    /// The service's key-value tables that are stored in the current checkpoint file (`live`), each
+    /// with a weak handle to the table in memory.
     tables: BTreeMap<TableId, WeakTable>,
     /// Counts how often the applier's state was replaced.
     generation: u64,
     /// Highest number of a file so far.
     last_number: u64,
-    /// The files of earlier processes that this one does not use.
+    /// Numbers of the table files that earlier runs of this node have left behind, and that can be
+    /// removed.
     leftovers: Vec<u64>,
 }
 
-/// The start of a node.
+/// Opening the store when a node starts.
 impl Store {
-    /// Finds the newest intact checkpoint in `files` for the journal with the boot id `owner`. It
-    /// reads no pair of a table, and removes no file. The other files stay until there are newer tables,
-    /// or until those need their room.
+    /// Finds the newest intact checkpoint (a save of the service's tables) in `files` that belongs
+    /// to the journal with the id `owner`. It reads no table contents, and removes no file. The
+    /// other files stay until there are newer tables, or until those need their disk space.
     ///
     /// # Errors
+    ///
     /// The files cannot be opened, are in use, or have the format of another version. A damaged
     /// file is logged and left out.
     pub fn open(files: Box<dyn EngineFiles>, owner: u64) -> Result<Arc<Self>, StorageError> {
@@ -95,12 +106,15 @@ impl Store {
         Ok(Arc::new(Self { directory, owner, state, committing, views, labelled }))
     }
 
-    /// The newest checkpoint, with the metadata of the node core.
+    /// The newest checkpoint (the replicated state as last saved with the tables on disk), with the
+    /// metadata that the node stored in it.
     pub fn checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
         self.state().saved.as_ref().map(|saved| (saved.record().info(), saved.record().wanted().meta))
     }
 
-    /// Like [`checkpoint`](Self::checkpoint), but from its label outside the tables, which may be lost.
+    /// Returns the description and metadata of the last saved state of the tables, like
+    /// [`checkpoint`](Self::checkpoint). It reads them from the label, a summary stored outside the
+    /// tables, so it works even if the tables are lost.
     pub fn labelled_checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
         Label::parse(&self.directory.files.label()?, self.owner)
     }
@@ -121,10 +135,11 @@ impl Store {
     }
 }
 
-/// Checkpoints.
+/// Writing and loading checkpoints, which save the replicated state to disk.
 impl Store {
-    /// Writes a checkpoint, and blocks until it is synced. Returns `None` if the applier has
-    /// another state by now.
+    /// Saves the replicated state to disk as a checkpoint, and blocks until it is synced. `images`
+    /// are frozen copies of the service's tables, and `rest` is the remaining state. Returns `None`
+    /// if the node's state has been replaced since the caller read the counter `generation`.
     pub(crate) fn commit(
         &self,
         wanted: &SnapshotWanted,
@@ -195,7 +210,8 @@ impl Store {
         }
     }
 
-    /// Makes `saved` the checkpoint of the applier, whose state has these `tables` in its file.
+    /// Makes `saved` the current checkpoint, the on-disk copy of the replicated state. `tables` are
+    /// the service's tables that are stored in its file.
     fn adopt(&self, saved: &Arc<Saved>, tables: BTreeMap<TableId, WeakTable>) {
         let mut state = self.state();
         let before = (state.saved.replace(Arc::clone(saved)), state.live.replace(Arc::clone(saved.file())));
@@ -208,8 +224,9 @@ impl Store {
             .for_each(|old| old.file().set_obsolete(true));
     }
 
-    /// Notes a checkpoint outside the tables, unless a later one is noted. Without room the old label
-    /// stays, which only keeps a node with damaged tables from voting.
+    /// Writes the label of a checkpoint (a summary stored outside the tables), unless a later one
+    /// is written. If the disk is full the old label stays, which only keeps a node with damaged
+    /// tables from voting.
     fn put_label(&self, record: &Record) -> Result<(), StorageError> {
         let mut labelled = lock(&self.labelled);
         if record.info().index > *labelled {
@@ -221,28 +238,34 @@ impl Store {
         Ok(())
     }
 
-    /// Checks the next part of the tables on the disk. Returns whether that has ended a pass.
+    /// Checks the next part of the on-disk tables for damage. Returns whether that has completed a
+    /// pass over all of them.
     ///
     /// # Errors
+    ///
     /// As for [`check`](Self::check).
     pub fn scrub(&self) -> Result<bool, StorageError> {
         let Some(file) = self.state().saved.as_ref().map(|saved| Arc::clone(saved.file())) else { return Ok(true) };
         file.engine().scrub().map_err(|error| file.fail(&error))
     }
 
-    /// The number of the applier's present state, which a frozen state carries to `Self::commit`.
+    /// Number of times that the replica's state was replaced as a whole. A copy of the state that
+    /// is being saved to disk passes this number to `Self::commit`, which skips the save if the
+    /// copy is outdated.
     pub(crate) fn generation(&self) -> u64 {
         self.state().generation
     }
 
-    /// Whether the applier can [resume](crate::applier::Applier::resume) from this checkpoint or
-    /// snapshot, and so need not read its pairs.
+    /// Whether the tables of the saved state `info` are already in this store. The node can then
+    /// [resume](crate::applier::Applier::resume) from that state without reading its key-value
+    /// pairs from a snapshot.
     pub fn has(&self, info: &SnapshotInfo) -> bool {
         info.is_checkpoint() || self.views().contains(info)
     }
 
-    /// Lets the applier continue from the newest checkpoint, or from the view `id`. Returns the tables,
-    /// and the snapshot without them.
+    /// Loads the state from which execution continues: the exported or received snapshot `id`, or
+    /// if there is none, the state last saved to disk. Returns the service's key-value tables, and
+    /// the encoded rest of the state.
     pub(crate) fn resume(&self, id: u64) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
         let _committing = lock(&self.committing);
         let newest = self.state().saved.clone();
@@ -262,7 +285,8 @@ impl Store {
         Ok((tables, rest))
     }
 
-    /// Notes that a snapshot file replaces the applier's state. The next checkpoint begins a new file.
+    /// Closes the current table file, because a snapshot file replaces the replicated state. The
+    /// next checkpoint (save of the tables) begins a new file.
     pub(crate) fn detach(&self) {
         let _committing = lock(&self.committing);
         let mut state = self.state();
@@ -271,7 +295,8 @@ impl Store {
         drop(state);
     }
 
-    /// Creates a file, which is removed unless it gets a checkpoint.
+    /// Creates a new file for the service's tables. It is removed again unless a checkpoint of the
+    /// state is committed to it.
     fn create_file(&self) -> Result<Arc<TableFile>, StorageError> {
         let mut state = self.state();
         state.last_number += 1;
@@ -291,8 +316,9 @@ impl Store {
         self.check().and_then(|()| files.remove_set_aside())
     }
 
-    /// Makes room for the tables of another member. Intact tables are set aside first, which survives a
-    /// crash. The next process finds them damaged, and this call then removes them.
+    /// Discards this node's on-disk tables, to free space for a copy from another member. Intact
+    /// tables are first only set aside, which survives a crash. After the restart they count as
+    /// damaged, and a second call removes them.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if there were intact tables. The node must start again.
@@ -306,9 +332,9 @@ impl Store {
     }
 }
 
-/// Views, for other nodes and for backups.
+/// Views, which present checkpoints as snapshots to other nodes and to backups.
 impl Store {
-    /// Takes the next step towards a view of the newest checkpoint. Returns
+    /// Takes the next step in exporting the newest checkpoint as a snapshot. Returns
     /// [`SnapshotStoreEvent::Taking`], or after the last step [`SnapshotStoreEvent::Taken`].
     ///
     /// # Errors
@@ -335,12 +361,13 @@ impl Store {
         })
     }
 
-    /// Drops the steps of an [export](Self::export) so far.
+    /// Cancels the running [export](Self::export), and drops its progress.
     pub(crate) fn cancel_export(&self) {
         lock(&self.views).1 = None;
     }
 
-    /// The snapshots that are views.
+    /// The snapshots that this store serves directly from its checkpoints (saved states of the
+    /// tables), without a copy. They include this node's own snapshots and received ones.
     pub(super) fn views(&self) -> Vec<SnapshotInfo> {
         lock(&self.views).0.iter().map(View::info).collect()
     }
@@ -349,7 +376,9 @@ impl Store {
         lock(&self.views).0.iter_mut().find(|view| view.info().id == id).map(using)
     }
 
-    /// Removes views, and the files of received ones from which the applier has not continued.
+    /// Removes the views (checkpoints presented as snapshots to other nodes and backups) that
+    /// `is_removed` selects. Their table files are removed too, except the file of this node's
+    /// current checkpoint.
     pub(super) fn remove_views(&self, is_removed: impl Fn(&SnapshotInfo) -> bool) {
         let removed: Vec<_> = lock(&self.views).0.extract_if(.., |view| is_removed(&view.info())).collect();
         let saved = self.state().saved.clone();
@@ -359,7 +388,8 @@ impl Store {
             .for_each(|file| file.set_obsolete(true));
     }
 
-    /// Begins a file for the tables of a snapshot. The applier's state and its checkpoints go on.
+    /// Creates a new file for the tables of a snapshot. The applier keeps its state and continues
+    /// to take checkpoints meanwhile.
     pub(super) fn begin_import(&self) -> Result<Import, StorageError> {
         // Files without a checkpoint would otherwise pile up while the node fails to catch up.
         if self.state().saved.is_some() {
@@ -368,7 +398,8 @@ impl Store {
         self.create_file().map(Import::new)
     }
 
-    /// Makes the imported tables a view with this id. A start continues from them if they are the newest.
+    /// Completes the import of a snapshot's tables into a new file, and offers these tables to
+    /// readers as the snapshot `id`. A restart continues from them if they are the newest.
     pub(super) fn finish_import(&self, import: Import, wanted: &SnapshotWanted, id: u64) -> Result<(), StorageError> {
         if self.with_view(id, |_| ()).is_some() {
             return Ok(());
@@ -378,11 +409,12 @@ impl Store {
         self.put_label(saved.record()).and_then(|()| self.remove_leftovers())
     }
 
-    /// Writes the `state` of a backup as the checkpoint `wanted`, from which the next start continues. The
-    /// state must [have tables](super::has_tables), and its reader must report damage before its end.
+    /// Writes the `state` of a backup to disk as the checkpoint (saved state) described by
+    /// `wanted`, from which the node's next start continues. The state must [have
+    /// tables](super::has_tables), and its reader must report damage before its end.
     ///
     /// # Errors
-    /// The backup is damaged, or the disk fails. Nothing of it is left.
+    /// The backup is damaged, or the disk fails. No partly restored data is left.
     pub fn restore(&self, wanted: &SnapshotWanted, state: &mut dyn Read) -> Result<SnapshotInfo, StorageError> {
         let (mut import, mut buffer) = (self.begin_import()?, vec![0; 64 << 10]);
         let unreadable = |error| StorageError::Damaged(format!("the backup cannot be read: {error}"));

@@ -16,7 +16,8 @@ use crate::service::table::layers::Totals;
 use crate::service::table::layout::ROWS_CHECKED;
 use crate::session::SnapshotError;
 
-/// The format version of a snapshot that announces tables. A snapshot without tables follows behind them.
+/// The format version with which the state of a snapshot with tables begins. After the tables, the
+/// rest of the state follows in the format without tables.
 pub(crate) const VERSION: u16 = 8;
 
 /// Whether the state of a snapshot that begins with these bytes has tables.
@@ -24,43 +25,46 @@ pub fn has_tables(state: &[u8]) -> bool {
     state.starts_with(&VERSION.to_be_bytes())
 }
 
-/// The bytes before the first table. Without tables there are none.
+/// Encodes the header that precedes the tables in a snapshot: the format version and the number of
+/// `tables`. It is empty if there are no tables.
 pub(super) fn head(tables: usize) -> Vec<u8> {
     let head = [&VERSION.to_be_bytes()[..], &(tables as u32).to_be_bytes()].concat();
     if tables == 0 { Vec::new() } else { head }
 }
 
-/// The bytes before a key or a value.
+/// The length prefix of a key or a value in a snapshot.
 pub(super) fn len_prefix(part: &[u8]) -> [u8; 4] {
     (part.len() as u32).to_be_bytes()
 }
 
-/// Length in bytes of a table with these sums.
+/// Encoded length in a snapshot, in bytes, of a table with these `totals`.
 pub(super) fn len_of(totals: Totals) -> u64 {
     8 + 8 * totals.len + totals.bytes
 }
 
-/// Takes a pair from the start of `from`; `None` if it is incomplete.
+/// Takes a length-prefixed key and value from the start of `from`; `None` if they are incomplete.
 pub(super) fn take_pair<'a>(from: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let mut part = || from.try_get_u32().ok().and_then(|len| from.split_off(..len as usize));
     part().zip(part())
 }
 
-/// The place for the tables of a snapshot.
+/// Where the tables of a restored snapshot are stored.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Destination {
     #[default]
     Memory,
-    /// Memory, until the next checkpoint in this store. Received tables go straight to a file instead.
+    /// The restored tables stay in memory until the node next saves its state to this store. Tables
+    /// received from another node go straight to a file instead.
     Disk(Arc<Store>),
-    /// The pairs only count for the hash of the state, apart from the first ones. A trial of a program needs
-    /// no more.
+    /// The tables are not stored. Only the first key-value pairs of each table are kept, and the
+    /// others only count towards the state hash. That is enough to test whether a program can load
+    /// the snapshot.
     Nowhere,
 }
 
 /// The contents of a table at one moment, which another thread can write.
 pub(crate) struct Image {
-    /// The table, which goes on changing.
+    /// The service's live table, which continues to change.
     pub(super) origin: ByteTable,
     pub(super) copy: ByteTable,
 }
@@ -85,7 +89,8 @@ pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the tables that [`write()`] has written, from behind their version. Any bytes are safe.
+/// Reads the tables that [`write()`] has written. The format version must already be consumed. The
+/// input need not be trusted.
 pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec<ByteTable>, RestoreError> {
     let mut tables = Vec::new();
     for _ in 0..u32::from_be_bytes(array(from)?) {
@@ -114,7 +119,8 @@ pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec
     Ok(tables)
 }
 
-/// Returns a function that lets these `tables` count only the pairs that they have, if they lack the others.
+/// Returns a function that recomputes the count, size and hash of `tables` from the pairs that they
+/// really hold. It does so only for `Destination::Nowhere`, which has dropped most pairs.
 pub(crate) fn recounter(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
     let counted = tables.iter().filter(|_| matches!(destination, Destination::Nowhere));
     let counted = Vec::from_iter(counted.map(ByteTable::downgrade));

@@ -1,8 +1,8 @@
-//! A checkpoint that reads as a snapshot, without a copy: [`View`] (protocol.md §7.18).
+//! A checkpoint that can be read as a snapshot, without a copy: [`View`] (protocol.md §7.18).
 //!
-//! The stream of a view has the bytes that a snapshot of the same state would have. They are made in
-//! *blocks* of whole chunks. A view remembers where some blocks begin among the pairs, so any chunk
-//! costs only a short scan.
+//! The stream of a view has the bytes that a snapshot of the same state would have. They are
+//! generated in *blocks* of whole chunks. A view remembers the keys at which some blocks begin, so
+//! any chunk costs only a short scan.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,48 +16,62 @@ use crate::snapshot::stream::SnapshotHasher;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, chunk_checksum};
 use crate::storage::StorageError;
 
-/// Maximum number of chunks in a block: 1 MiB. A short stream has 64 blocks, or blocks of one chunk.
+/// Maximum number of chunks in a block, the unit in which a view generates its stream: 1 MiB. A
+/// shorter stream is divided into about 64 blocks, or into blocks of one chunk.
 const BLOCK_CHUNKS_MAX: u64 = 128;
-/// Number of blocks that stay in memory, for retransmissions and for several readers.
+/// Number of generated blocks of a snapshot's byte stream that stay in memory, for retransmissions
+/// and for several readers.
 const BLOCKS_KEPT: usize = 6;
-/// Maximum number of places that a view remembers.
+/// Maximum number of positions that a view (a checkpoint read as a snapshot) remembers in the
+/// snapshot's byte stream. Table scans start from these positions.
 const PLACES_MAX: u64 = 4096;
-/// Number of blocks in one step of an [`Export`]. Chunks for other nodes wait meanwhile.
+/// Number of blocks that one step of an [`Export`] reads. Chunk reads for other nodes wait during a
+/// step.
 const STEP_BLOCKS: usize = 4;
 
-/// The beginning of an item in the stream.
+/// A position in a snapshot's stream at which an item begins: a header, a key-value pair or a piece
+/// of the remaining state.
 #[derive(Clone, Debug, Default)]
 struct Place {
     offset: u64,
-    /// The head is section 0. The tables follow, and then the pieces of the record.
+    /// Index of the section of the serialized snapshot in which this position lies. The header is
+    /// section 0. One section follows for each table, and then one for each piece of the state
+    /// outside the tables.
     section: usize,
-    /// The key of the pair; `None` at the beginning of the section.
+    /// Key of the table's key-value pair that begins at this position of the snapshot stream;
+    /// `None` at the beginning of a section.
     key: Option<Vec<u8>>,
 }
 
-/// A part of the stream.
+/// A run of whole chunks of a snapshot, generated on demand from the tables on disk.
 struct Block {
     number: u64,
     bytes: Bytes,
-    /// The item in which the next block begins.
+    /// The position of the item that contains the first byte of the next block.
     next: Place,
 }
 
-/// See the [module](self).
+/// Presents a checkpoint (the replicated state as saved in the tables' file) as a snapshot that can
+/// be read chunk by chunk, without a copy. See the [module](self).
 pub(super) struct View {
     info: SnapshotInfo,
-    /// The contents of the file at the checkpoint. They precede it, so that they are dropped first.
+    /// The contents of the file at the checkpoint. This field precedes `saved`, so that it is
+    /// dropped before the file.
     version: Arc<dyn Version>,
     saved: Arc<Saved>,
-    /// Places of blocks at equal distances, in the order of the stream.
+    /// Known positions in the snapshot's byte stream, at about equal distances and in ascending
+    /// order. To generate a block of the stream, the tables are scanned from the nearest preceding
+    /// one.
     places: Vec<Place>,
-    /// The blocks that were made last, the newest first.
+    /// Cache of the most recently generated blocks (runs of chunks) of the snapshot's byte stream,
+    /// the newest first.
     blocks: VecDeque<Block>,
 }
 
 impl View {
-    /// Returns the view of a checkpoint whose snapshot has the id `id`. It must be the last commit of its
-    /// file, and no other one may be under way.
+    /// Presents a checkpoint (the state saved in the table file) as a snapshot with the id `id`,
+    /// without copying it. The checkpoint must be the last commit of its file, and no other commit
+    /// may be under way.
     pub(super) fn new(saved: Arc<Saved>, id: u64) -> Self {
         let record = saved.record();
         let tables: u64 = record.tables().iter().map(|(_, totals)| stream::len_of(*totals)).sum();
@@ -66,7 +80,8 @@ impl View {
         Self { info, version, saved, places: vec![Place::default()], blocks: VecDeque::new() }
     }
 
-    /// Returns the same view for another reader.
+    /// Returns an independent reader of the same checkpoint, which it presents as a snapshot. The
+    /// new reader starts at the beginning.
     pub(super) fn reopen(&self) -> Self {
         let (version, saved) = (Arc::clone(&self.version), Arc::clone(&self.saved));
         Self { info: self.info, version, saved, places: vec![Place::default()], blocks: VecDeque::new() }
@@ -80,7 +95,8 @@ impl View {
         &self.saved
     }
 
-    /// Returns a chunk of the stream.
+    /// Returns the chunk `number` of the snapshot that this view generates on demand from the
+    /// tables on disk.
     ///
     /// # Errors
     /// The tables cannot be read, and the node must stop.
@@ -96,7 +112,8 @@ impl View {
         (self.info.chunks() / 64).clamp(1, BLOCK_CHUNKS_MAX)
     }
 
-    /// Makes a block and keeps it. `see` gets each pair that begins in it, with the position of its table.
+    /// Generates the block `number` of the stream, and caches it. `see` is called for each pair
+    /// that begins in the block, with the position of its table.
     fn make_block(&mut self, number: u64, mut see: impl FnMut(usize, &[u8], &[u8])) -> Result<Bytes, StorageError> {
         let block_len = self.block_chunks() * CHUNK_LEN as u64;
         let wanted = number * block_len..self.info.len.min((number + 1) * block_len);
@@ -137,16 +154,20 @@ impl View {
     }
 }
 
-/// The stream up to its first table.
+/// Returns the bytes with which the checkpoint `saved` begins when it is read as a snapshot: the
+/// metadata and the header before the first table.
 fn head(saved: &Saved) -> Vec<u8> {
     let (meta, tables) = (saved.record().wanted().meta, saved.record().tables().len());
     [&(meta.len() as u32).to_be_bytes()[..], &meta, &stream::head(tables)].concat()
 }
 
-/// Takes an item of a stream: its section, its pair if it is one, and its bytes. Returns whether it wants more.
+/// Callback for each item of a checkpoint that is serialized as a snapshot. It gets the number of
+/// the item's section, such as the header or one table. It also gets the key and value if the item
+/// is a table row, and the item's encoded bytes. It returns whether to continue.
 type Visitor<'a> = dyn FnMut(usize, Option<(&[u8], &[u8])>, &[&[u8]]) -> bool + 'a;
 
-/// Passes the items of the stream from a place on to `each`.
+/// Passes the items of the snapshot stream to `each`, starting at the position `from`, until `each`
+/// returns false.
 fn walk((saved, version): (&Saved, &dyn Version), from: &Place, each: &mut Visitor<'_>) -> Result<(), StorageError> {
     let (record, mut goes_on) = (saved.record(), from.section > 0 || each(0, None, &[&head(saved)]));
     for (section, (id, totals)) in (1..).zip(record.tables()).skip(from.section.saturating_sub(1)) {
@@ -168,19 +189,21 @@ fn walk((saved, version): (&Saved, &dyn Version), from: &Place, each: &mut Visit
     Ok(())
 }
 
-/// A view whose id is not known yet. It reads the checkpoint once, in steps, and so also compares the
-/// pairs with the hashes of their tables.
+/// The export of a checkpoint as a snapshot. It reads the checkpoint once, in steps, to compute the
+/// snapshot's id. It also checks the pairs against the hashes of their tables.
 pub(super) struct Export {
     view: View,
     hasher: SnapshotHasher,
-    /// The sums over the pairs so far, for each table.
+    /// For each table, the count, size and hash of the key-value pairs that this export has read so
+    /// far.
     totals: Vec<Totals>,
     next_chunk: u64,
 }
 
 /// The result of a step of an [`Export`].
 pub(super) enum Step {
-    /// So many bytes of the stream are read.
+    /// The export, which makes a checkpoint of the on-disk tables readable as a snapshot, is not
+    /// complete. Holds the export to continue, and the number of bytes read so far.
     Partial(Box<Export>, u64),
     Complete(View),
 }

@@ -1,10 +1,12 @@
-//! The work of a driver that needs the [`Store`] beside the snapshot store.
+//! Carries out the node core's work for the snapshot store, the journal and the [`Store`] of the
+//! tables.
 
 use super::Store;
 use crate::snapshot::{Reader, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use crate::storage::{Journal, StorageError, Stored};
 
-/// Does a piece of work. Only a durable node has a `store`.
+/// Carries out one item of the node core's work, and returns the event to report, if any. Only a
+/// durable node has a `store`.
 ///
 /// # Errors
 /// The node must stop after any error. A full disk and a failed read are not errors here, but
@@ -52,10 +54,12 @@ pub fn carry_out(
     }
 }
 
-/// Reads the snapshots from the newest one on, until one is intact, and notes them in `stored`.
-/// The checkpoint in `store` takes the place of all snapshots up to its index.
+/// Finds the newest intact saved state, and records it and any newer damaged snapshots in `stored`.
+/// It is either a snapshot or the checkpoint, the state committed in place to the on-disk tables in
+/// `store`. The checkpoint supersedes all snapshots up to its index.
 ///
-/// If none of them reaches the beginning of the journal, the label of a lost checkpoint may.
+/// If none of them reaches the beginning of the journal, it tries the label of a checkpoint whose
+/// tables are lost. The label is a summary stored outside the tables.
 ///
 /// # Errors
 /// [`StorageError::Version`] if another version has written a snapshot.

@@ -16,37 +16,42 @@ use super::Tree;
 use super::file::{FileWriter, SortedFile, weight};
 use super::runs::{Merged, Run, Runs};
 
-/// Minimum number of runs in a merge of similar ones.
+/// Minimum number of sorted runs in a merge of runs of similar size.
 const SIMILAR_RUNS_MIN: usize = 10;
-/// Minimum factor between the result of such a merge and its largest run.
+/// In a merge of runs of similar size: the minimum ratio of their total size to the size of the
+/// largest run.
 const GROWTH_MIN: u64 = 5;
-/// Number of runs from which on any are merged, and commits wait.
+/// Limit on the number of sorted runs. At this number, runs are merged even if their sizes differ.
+/// Above it, commits wait for the compaction.
 const RUNS_MAX: usize = 32;
 
-/// Weight of all runs in per cent of the live entries: from which on all are merged, and from which on
-/// commits wait.
+/// Thresholds for the total size of the LSM tree's sorted runs, in per cent of the size of the live
+/// entries. Above `MERGED_AT`, all runs are merged. Above `DELAYED_AT`, commits also wait for the
+/// compaction.
 const MERGED_AT: u64 = 150;
 const DELAYED_AT: u64 = 170;
-/// Weight of dead entries that is never worth a merge.
+/// Bytes of overwritten or deleted entries that are too few to be worth a merge.
 const GARBAGE_IGNORED: u64 = 256 << 10;
 
-/// Minimum room for a step, in bytes.
+/// Minimum disk space that one step of a merge needs to write its file, in bytes.
 const STEP_BYTES_MIN: u64 = 64 << 10;
 
-/// Returns the weight of all runs in per cent of the live entries, or 0 if those are unknown.
+/// Returns the space amplification: the size of all runs in per cent of the size of the live
+/// entries. It is 0 if the live size is unknown, or if there is at most one run.
 fn amplification(runs: &Runs) -> u64 {
     let all = runs.runs.iter().map(Run::weight).sum::<u64>().saturating_sub(GARBAGE_IGNORED);
     runs.live.as_ref().filter(|_| runs.runs.len() > 1).map_or(0, |live| all * 100 / live.weight.max(1))
 }
 
-/// Returns the number of steps for which a commit waits. It rises with the work that is left undone,
-/// so writes slow down gradually.
+/// Returns the number of compaction steps for which a commit must wait. The number rises with the
+/// backlog of the compaction, so writes slow down gradually.
 pub(super) fn debt(runs: &Runs) -> u64 {
     let by_room = amplification(runs).saturating_sub(DELAYED_AT).div_ceil(4).min(8);
     by_room.max(runs.runs.len().saturating_sub(RUNS_MAX) as u64)
 }
 
-/// Chooses consecutive runs to merge. Those that are `busy` are in other merges.
+/// Returns the positions of consecutive sorted runs of the LSM tree to merge, or `None` if no merge
+/// should begin now. `busy` has the ids of the runs that other merges use.
 pub(super) fn choose(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     let count = runs.runs.len();
     if amplification(runs) > MERGED_AT && (busy.is_empty() || count < RUNS_MAX) && !is_bottom_busy(runs, busy) {
@@ -63,8 +68,8 @@ pub(super) fn choose(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     windows.clone().filter(is_similar).max_by_key(Range::len).or_else(cheapest)
 }
 
-/// Bytes by which the files grow at most while these runs are merged: an input leaves only when the merge
-/// has passed all its keys.
+/// Returns the maximum extra disk space, in bytes, that a merge of the runs at `window` needs. An
+/// input file is deleted only after the merge has passed all its keys.
 pub(super) fn room_for(runs: &Runs, window: Range<usize>) -> u64 {
     let longest = runs.runs[window].iter().filter_map(|run| run.files.iter().map(|file| file.info().len).max());
     longest.sum::<u64>().min(runs.live.as_ref().map_or(u64::MAX, |live| live.weight))
@@ -74,17 +79,18 @@ fn is_bottom_busy(runs: &Runs, busy: &[u64]) -> bool {
     runs.runs.last().is_some_and(|run| busy.contains(&run.id))
 }
 
-/// A merge that is under way. Its result lies directly behind its inputs, and shares no key with them.
+/// A merge of sorted runs that is in progress. Its output run directly follows the input runs in
+/// the list of runs, and shares no key with them.
 pub(super) struct Merge {
     inputs: Vec<u64>,
     output: u64,
-    /// Whether no older run exists, so that deletions need no entry.
+    /// Whether no run is older than the inputs, so that the merge can drop tombstones.
     is_bottom: bool,
     entries: Merged,
 }
 
 impl Merge {
-    /// Begins to merge these runs into a new one with the id `output`.
+    /// Begins to merge the runs at the positions `window` into a new run with the id `output`.
     pub(super) fn new(runs: &Runs, window: Range<usize>, output: u64) -> Result<Self, StorageError> {
         let (is_bottom, inputs) = (window.end == runs.runs.len(), &runs.runs[window]);
         let all = |run: &Run| run.entries((Bound::Unbounded, Bound::Unbounded), false, SortedFile::all_entries);
@@ -92,12 +98,14 @@ impl Merge {
         Ok(Self { inputs: inputs.iter().map(|run| run.id).collect(), output, is_bottom, entries })
     }
 
-    /// The ids of the runs that no other merge may take.
+    /// The ids of this merge's input and output runs (sorted sequences of files), which no other
+    /// merge may use.
     pub(super) fn runs(&self) -> impl Iterator<Item = u64> {
         self.inputs.iter().copied().chain([self.output])
     }
 
-    /// Takes a step. Returns whether the merge is complete. After an error it must be dropped.
+    /// Merges the next range of keys into at most one new file. Returns whether the merge is
+    /// complete. After an error, the caller must drop the merge.
     pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         let (live, file_bytes) = (tree.newest().live.clone(), tree.file_bytes());
         let written_max = file_bytes.min(tree.directory().room_for_merges() / 2).max(STEP_BYTES_MIN.min(file_bytes));

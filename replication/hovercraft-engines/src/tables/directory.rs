@@ -1,4 +1,4 @@
-//! The directory of one tree, and what its files share.
+//! The directory of one LSM tree, with the lock and the caches that its files share.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -14,7 +14,8 @@ use hovercraft_core::storage::{Room, StorageError, io_error, io_error_at};
 use hovercraft_runtime::storage::{Activity, files};
 use lsm_tree::{Cache, DescriptorTable};
 
-/// Name of the manifest, and of its successor while that is written.
+/// File name of the LSM tree's manifest, which lists its sorted files. The next constant names a
+/// new manifest while it is being written.
 pub(super) const MANIFEST: &str = "manifest";
 const NEXT_MANIFEST: &str = "manifest.part";
 /// End of the name of a sorted file. Its number precedes it.
@@ -23,8 +24,8 @@ const SUFFIX: &str = ".sst";
 /// Maximum number of files that stay open for reads. Many systems permit a process only 1024.
 const OPEN_FILES_MAX: usize = 400;
 
-/// Number of attempts to lock the directory, and the pause between them. A worker of a node that has
-/// just stopped may still have it open.
+/// Number of attempts to lock the directory, and the pause between them. A worker thread of a node
+/// that has just stopped may still hold the lock.
 const LOCK_ATTEMPTS_MAX: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
@@ -40,8 +41,9 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Opens a directory, or creates it. A trial of a program `is_read_only`, and must not read the
-    /// files of a running node.
+    /// Opens and locks a directory, and creates it unless `is_read_only`. A trial run of a program
+    /// opens it read-only, and still takes a lock, because it must not read the files of a running
+    /// node.
     pub(super) fn open(path: &Path, activity: &Arc<Activity>, is_read_only: bool) -> Result<Self, StorageError> {
         if path.is_file() {
             return Err(StorageError::Damaged(format!("{} is no directory", path.display())));
@@ -110,29 +112,32 @@ impl Directory {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Bytes that the tables may still take. They leave half of the [floor](Room::floor), so that
-    /// the journal can record what a checkpoint has freed.
+    /// Bytes of disk space that the tables may still use. They leave half of the reserved free
+    /// space (the [floor](Room::floor)), so that the journal can record what a checkpoint has
+    /// freed.
     fn room(&self) -> u64 {
         files().room(&self.path).map_or(u64::MAX, |room: Room| room.available.saturating_sub(room.floor() / 2))
     }
 
-    /// Fails with [`StorageError::Full`] unless the tables may take so many `bytes`.
+    /// Fails with [`StorageError::Full`] unless the tables may use `bytes` more bytes of disk
+    /// space.
     pub(super) fn check_room(&self, bytes: u64) -> Result<(), StorageError> {
         if self.room() >= bytes { Ok(()) } else { Err(self.no_room()) }
     }
 
-    /// Bytes that merges may take. They never make the node stop taking entries, which may be deletions.
+    /// Bytes of disk space that merges may use. Merges leave enough space that the node keeps
+    /// accepting log entries, because those entries may delete data.
     pub(super) fn room_for_merges(&self) -> u64 {
         files().room(&self.path).map_or(u64::MAX, |room: Room| room.available.saturating_sub(room.floor() * 3 / 2))
     }
 
-    /// Counts a write that finds no room, and returns its error.
+    /// Counts a write that fails for lack of disk space, and returns the error for it.
     pub(super) fn no_room(&self) -> StorageError {
         self.activity.count_full_disk();
         StorageError::Full(format!("there is no room for the tables in {}", self.path.display()))
     }
 
-    /// Calls the library to write a file.
+    /// Runs `write`, which writes a file, and converts its `lsm-tree` error into a `StorageError`.
     pub(super) fn writing<T>(&self, write: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
         #[cfg(test)]
         super::tests::fault(&self.path).map_err(io_error)?;
@@ -142,10 +147,11 @@ impl Directory {
         })
     }
 
-    /// Replaces the manifest in one step, and syncs it.
+    /// Replaces the manifest atomically, and syncs it.
     ///
     /// # Errors
-    /// After [`StorageError::Full`] nothing has changed. After another error, either manifest may count.
+    /// After [`StorageError::Full`] nothing has changed. After another error, the disk may have
+    /// either the old or the new manifest.
     pub(super) fn put_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
         let next = self.path.join(NEXT_MANIFEST);
         let mut file = self.writing(|| Ok(File::create(&next)?))?;
@@ -156,13 +162,14 @@ impl Directory {
         self.sync().map_err(|error| StorageError::Io(error.detail()))
     }
 
-    /// Makes the names in the directory safe.
+    /// Syncs the directory, so that its file names survive a crash.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         self.writing(|| Ok(())).and_then(|()| files().sync_directory(&self.path))
     }
 }
 
-/// Calls the library to read a file. It panics on some contents that it cannot parse.
+/// Runs `read`, which reads a file with `lsm-tree`, and converts its errors and panics into a
+/// `StorageError`. The library panics on some contents that it cannot parse.
 pub(super) fn guarded<T>(read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
     let damaged = |what: &str| StorageError::Damaged(what.to_owned());
     catch_unwind(AssertUnwindSafe(read)).map_err(|_| damaged("it cannot be parsed"))?.map_err(|error| match error {

@@ -23,23 +23,25 @@ use serde::{Deserialize, Serialize};
 
 use super::directory::{Directory, guarded};
 
-/// Length from which on a key is stored in part with its value. The format permits only 64 KiB, and
-/// long keys would bloat its index.
+/// Length in bytes at which a key is split: the rest of the key is stored with the value. The file
+/// format permits keys of only 64 KiB, and long keys would bloat the index.
 const LONG_KEY: usize = 1024;
 
 /// Bytes that an entry takes beside its key and its value, roughly.
 pub(super) const ENTRY_OVERHEAD: u64 = 16;
 
-/// Key of the padding, which precedes all others, and exclusive upper bound on its length in bytes.
+/// Key of the padding entry that begins each file, and exclusive upper bound on the padding's
+/// length in bytes. The key sorts before all other keys.
 const PADDING_KEY: &[u8] = &[0];
 const PADDING_MAX: u64 = 4096;
 
-/// Length of the *footer*, the end of a file with its table of contents. The library allocates memory by a
-/// count in there before it verifies its checksum, so a flipped bit would abort the process.
+/// Length in bytes of the *footer*, the end of a file with its table of contents. The `lsm-tree`
+/// library allocates memory according to a count in the footer before it verifies the checksum. So
+/// a flipped bit there would abort the process.
 const FOOTER_LEN: u64 = 512;
 
-/// Number of bytes after which a writer syncs its file, and checks the room on the disk again. A sync of the
-/// journal would otherwise wait for a whole file.
+/// Number of bytes after which a writer syncs its file, and checks the free disk space again. A
+/// sync of the journal would otherwise wait until a whole file is written.
 const SYNCED_EVERY: u64 = 256 << 10;
 
 /// A key with its value, or without one if it is deleted.
@@ -47,12 +49,13 @@ pub(super) type Entry = (Slice, Option<Slice>);
 /// Entries in the order of their keys, or in the reverse order.
 pub(super) type Entries = Box<dyn Iterator<Item = Result<Entry, StorageError>>>;
 
-/// Returns two strings of bytes as one.
+/// Returns the concatenation of `start` and `end`.
 pub(super) fn joined(start: &[u8], end: &[u8]) -> Slice {
     [start, end].concat().into()
 }
 
-/// The size of an entry, by which compactions are planned.
+/// Returns the *weight* of an entry: its approximate stored size in bytes. Compactions are planned
+/// by weight.
 pub(super) fn weight((key, value): &Entry) -> u64 {
     (key.len() + value.as_ref().map_or(0, |value| value.len())) as u64 + ENTRY_OVERHEAD
 }
@@ -67,15 +70,15 @@ pub(super) struct FileInfo {
     pub(super) checksum: u128,
     /// CRC-32 of the [footer](FOOTER_LEN).
     footer: u32,
-    /// Sum of the [weights](weight) of its entries.
+    /// Sum of the [weights](weight) of the file's entries: their approximate size in bytes.
     pub(super) weight: u64,
     /// The lowest and the highest key.
     pub(super) keys: (Vec<u8>, Vec<u8>),
-    /// Sequence number of the first entry, and the one behind that of the last entry.
+    /// Sequence number of the first entry, and that of the last entry plus one.
     seqnos: (SeqNo, SeqNo),
 }
 
-/// See the [module](self). The first read opens the file.
+/// An immutable file of sorted entries, see the [module](self). The first read opens the file.
 pub(super) struct SortedFile {
     info: FileInfo,
     directory: Arc<Directory>,
@@ -86,7 +89,7 @@ pub(super) struct SortedFile {
 }
 
 impl SortedFile {
-    /// Returns a file that the manifest names.
+    /// Creates the handle of the file that `info` describes, without opening the file.
     pub(super) fn new(directory: &Arc<Directory>, info: FileInfo) -> Self {
         let (directory, table, metrics) = (Arc::clone(directory), OnceLock::new(), Arc::default());
         Self { info, directory, table, metrics, is_obsolete: AtomicBool::new(false) }
@@ -104,7 +107,8 @@ impl SortedFile {
         self.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
 
-    /// Returns the entry of a key between the first and the last one. `hash` is [`hash_of`] it.
+    /// Returns the entry of `key`, which must lie within the file's range of keys. `hash` is the
+    /// result of [`hash_of`] for `key`.
     pub(super) fn get(self: &Arc<Self>, key: &[u8], hash: u64) -> Result<Option<Entry>, StorageError> {
         if key.len() < LONG_KEY {
             let blocks = self.metrics.data_block_load_count();
@@ -149,13 +153,15 @@ impl SortedFile {
         })
     }
 
-    /// Returns all entries for a compaction, which bypasses the cache of blocks.
+    /// Returns all entries of this sorted file, for a compaction. Reading them bypasses the block
+    /// cache.
     pub(super) fn all_entries(self: &Arc<Self>) -> Result<Entries, StorageError> {
         let scanner = self.call(|| self.table()?.scan())?;
         Ok(self.checked(Box::new(scanner), self.info.seqnos.0, false))
     }
 
-    /// Decodes `items`, which must have all sequence numbers from `next` to one end of the file.
+    /// Decodes `items`, and checks that they have consecutive sequence numbers from `next` to the
+    /// end of the file, or to its start if `is_reversed`.
     fn checked(
         self: &Arc<Self>,
         mut items: Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>,
@@ -178,7 +184,7 @@ impl SortedFile {
         is_own.then_some(item.key.seqno).ok_or_else(|| self.foreign())
     }
 
-    /// Undoes [`encode`].
+    /// Converts a stored item back into an entry: the inverse of [`encode`].
     fn decode(&self, item: InternalValue) -> Result<Entry, StorageError> {
         self.seqno_of(&item)?;
         let (key, value) = (&item.key.user_key, &item.value);
@@ -218,7 +224,8 @@ impl SortedFile {
         Ok(crc32fast::hash(&footer))
     }
 
-    /// Calls the library. Every failure of a read counts as damage, except a lack of resources.
+    /// Runs `read`, a call of `lsm-tree` on this file. Every failure counts as damage of the file,
+    /// except a lack of resources.
     fn call<T>(&self, read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
         guarded(read).map_err(|error| match error {
             StorageError::Damaged(what) => StorageError::Damaged(format!("{}: {what}", self.path().display())),
@@ -242,13 +249,16 @@ impl Drop for SortedFile {
     }
 }
 
-/// The hash by which the filters know a key.
+/// Returns the hash of `key` that the Bloom filters use.
 pub(super) fn hash_of(key: &[u8]) -> u64 {
     standard_bloom::Builder::get_hash(key)
 }
 
-/// Returns an entry as it is stored. A long key is cut, and its sequence number keeps it in order. The
-/// value then has the length of the key's end, that end, and if there is a value, a byte and that value.
+/// Converts an entry into its stored form.
+///
+/// A long key is truncated, and its sequence number is appended to keep the order. The stored value
+/// then has the length of the rest of the key, and that rest. Unless the entry is a deletion, a
+/// marker byte and the real value follow.
 fn encode((key, value): Entry, seqno: SeqNo) -> InternalValue {
     let Some((start, end)) = key.split_at_checked(LONG_KEY) else {
         let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
@@ -263,9 +273,9 @@ fn encode((key, value): Entry, seqno: SeqNo) -> InternalValue {
 pub(super) struct FileWriter {
     writer: Writer,
     file: SortedFile,
-    /// The file once more, because the writer has no method that syncs.
+    /// A second descriptor of the file, because `writer` has no method that syncs.
     handle: fs::File,
-    /// The weight at which the next sync is due.
+    /// Total size of the written entries, in bytes, at which the next sync is due.
     check_at: u64,
 }
 
@@ -285,7 +295,7 @@ impl FileWriter {
         Ok(Self { writer, file, handle, check_at: 0 })
     }
 
-    /// Sum of the weights of the entries so far.
+    /// Approximate stored size in bytes of the key-value entries written to this file so far.
     pub(super) fn weight(&self) -> u64 {
         self.file.info.weight
     }

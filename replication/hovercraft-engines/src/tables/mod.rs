@@ -41,27 +41,32 @@ use self::prefetched::Lookup;
 use self::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
 use self::scrub::Scrub;
 
-/// Bounds on the size of a file in bytes.
+/// Bounds on the size in bytes at which the LSM tree cuts its sorted files.
 pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=64 << 20;
-/// Ratio between the live data and a file. A merge needs the room of one file for each of its runs.
+/// Ratio of the size of all live data to the target size of one file of the LSM tree. A merge needs
+/// free disk space of one file for each of its sorted runs.
 const FILES_PER_DATA: u64 = 256;
 
-/// Pause of the compaction after it has found no room, or has used up its credit.
+/// Pause of the compaction after it has run out of disk space, or has used up its write budget (its
+/// credit).
 const PAUSE: Duration = Duration::from_secs(1);
-/// While reads wait for the disk, the compaction writes only with *credit*: so many bytes for each one that
-/// is committed, and so many for each pause. A large merge would otherwise take the disk for minutes.
+/// Bytes that the LSM compaction may write for each byte committed to the tables, while reads wait
+/// for the disk. This write budget (*credit*) also gains `CREDIT_PER_PAUSE` bytes each time the
+/// compaction pauses. Without it, a large merge would occupy the disk for minutes.
 const CREDIT_PER_BYTE: i64 = 4;
 const CREDIT_PER_PAUSE: i64 = 1 << 20;
 
-/// Number of threads that read ahead. An SSD serves at least as many reads at once.
+/// Number of threads that prefetch keys from the tables on disk. An SSD serves at least as many
+/// reads at once.
 const READERS: usize = 8;
-/// Maximum number of keys that wait for these threads. Further ones are not read ahead.
+/// Maximum number of keys that wait for the prefetch threads. Further keys are not prefetched.
 const PREFETCHES_MAX: usize = 1024;
 
-/// A key to read ahead, with the version that is asked.
+/// A job for a prefetch thread: the version of the tree to search, and the lookup of the key.
 type Prefetch = (Arc<Runs>, Arc<Lookup>);
 
-/// An open tree with its threads.
+/// The storage engine for a service's tables: an open log-structured merge tree, with its
+/// compaction and prefetch threads.
 pub(super) struct Lsm {
     tree: Arc<Tree>,
     compactor: Option<JoinHandle<()>>,
@@ -74,7 +79,7 @@ struct Tree {
     directory: Arc<Directory>,
     file_bytes: RangeInclusive<u64>,
     newest: RwLock<Arc<Runs>>,
-    /// Held while the manifest is replaced.
+    /// Lock that is held while the manifest, which lists the files of the LSM tree, is replaced.
     updating: Mutex<()>,
     progress: Mutex<Progress>,
     /// Signals a change of `progress`.
@@ -87,13 +92,15 @@ struct Tree {
 struct Progress {
     /// Number of steps of the compaction so far.
     steps: u64,
-    /// Whether the compaction may have work, and has room for it.
+    /// Whether the compaction may have work, and has the disk space for it.
     is_compacting: bool,
     /// Whether a commit has come since the compaction has last looked for work.
     has_news: bool,
-    /// See [`CREDIT_PER_BYTE`]. A step may overdraw it.
+    /// Bytes that the compaction may still write while reads wait for the disk, see
+    /// [`CREDIT_PER_BYTE`]. One compaction step may overdraw it, which makes it negative.
     credit: i64,
-    /// The number of steps for which a commit waits.
+    /// The number of compaction steps (`steps`) that must be reached before a waiting commit can
+    /// continue.
     awaited: u64,
 }
 
@@ -221,7 +228,7 @@ impl Tree {
         self.is_closing.load(Ordering::Relaxed)
     }
 
-    /// The weight at which a new file is full.
+    /// Returns the total size of entries, in bytes, at which a new file is full.
     fn file_bytes(&self) -> u64 {
         let runs = self.newest();
         let data = runs.live.as_ref().map_or(u64::MAX, |live| live.weight);
@@ -232,7 +239,7 @@ impl Tree {
         self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Changes the runs, and returns when their manifest is safe.
+    /// Applies `change` to the sorted runs, and returns once the new manifest is durable.
     fn update(&self, change: impl FnOnce(&mut Runs)) -> Result<(), StorageError> {
         let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
         self.check()?;
@@ -251,7 +258,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Calls `check` with the contents that the manifest on the disk must have meanwhile.
+    /// Calls `check` with the bytes that the manifest on the disk should have. No thread can
+    /// replace the manifest during the call.
     fn with_manifest(&self, check: fn(&Self, &[u8]) -> Result<(), StorageError>) -> Result<(), StorageError> {
         let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
         self.check().and_then(|()| check(self, &self.newest().manifest()))
@@ -266,7 +274,8 @@ impl Tree {
         self.changed.notify_all();
     }
 
-    /// Waits for so many steps of the compaction, or until it cannot go on.
+    /// Waits until the background compaction of the LSM tree has taken `count` more steps, or
+    /// cannot continue.
     fn await_steps(&self, count: u64) {
         let mut progress = self.progress();
         let until = progress.steps.saturating_add(count);
@@ -277,7 +286,8 @@ impl Tree {
         drop(self.changed.wait_while(progress, waits));
     }
 
-    /// Merges runs until the tree is closed or fails. The merges that are under way take turns.
+    /// Runs the compaction of the LSM tree: merges sorted runs of files until the tree is closed or
+    /// fails. The merges that are under way take turns.
     fn compact(&self) {
         let mut merges = VecDeque::new();
         while !self.is_closing() {
@@ -298,7 +308,8 @@ impl Tree {
         }
     }
 
-    /// Waits until the compaction may take its next step.
+    /// Throttles the compaction: while reads are waiting for the disk, blocks until its write
+    /// budget permits the next step.
     fn await_credit(&self) {
         let mut progress = self.progress();
         while progress.credit < 0
@@ -311,14 +322,15 @@ impl Tree {
         }
     }
 
-    /// Charges the compaction for a file of this length.
+    /// Deducts a written file of `len` bytes from the compaction's write budget.
     fn charge(&self, len: u64) {
         let mut progress = self.progress();
         // The steps of an idle time leave no debt.
         progress.credit = progress.credit.max(0) - len as i64;
     }
 
-    /// Begins a merge if one is due, and takes a step of the next one. Returns whether there was one.
+    /// Begins a merge if one is due, and runs one step of the next merge in `merges`. Returns
+    /// `false` if there is no merge to run.
     fn take_step(&self, merges: &mut VecDeque<Merge>) -> Result<bool, StorageError> {
         let runs = self.newest();
         if let Some(window) = compaction::choose(&runs, &Vec::from_iter(merges.iter().flat_map(Merge::runs))) {
@@ -338,7 +350,7 @@ impl Tree {
     }
 }
 
-/// The files of a commit.
+/// The sorted run that a commit is writing, with its files so far.
 struct NewRun<'a> {
     tree: &'a Tree,
     files: Vec<Arc<SortedFile>>,

@@ -1,13 +1,15 @@
-//! The results of reads ahead: [`Prefetched`].
+//! The results of prefetching keys from the tables: [`Prefetched`].
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use lsm_tree::Slice;
 
-/// Number of results that are kept. A key replaces an earlier one with the same remainder of its hash.
+/// Number of prefetch results that are kept. A key replaces an earlier key whose hash selects the
+/// same slot.
 const SLOTS: usize = 2048;
-/// Length in bytes of the longest value that is kept. Only the cache of blocks keeps a longer one.
+/// Length in bytes of the longest value that is kept as a prefetch result. A longer value stays
+/// only in the block cache.
 const VALUE_LEN_MAX: usize = 2048;
 
 /// The recent lookups in one version of the tree, which may still be under way.
@@ -28,7 +30,7 @@ pub(super) struct Lookup {
 }
 
 impl Prefetched {
-    /// Announces a lookup, which any thread may then [run](Lookup::run).
+    /// Registers and returns a lookup of `key`, which any thread may then [run](Lookup::run).
     pub(super) fn insert(&self, key: Slice, hash: u64) -> Arc<Lookup> {
         let slots = self.0.get_or_init(|| (0..SLOTS).map(|_| Slot::default()).collect());
         let lookup = Arc::new(Lookup { key, hash, result: OnceLock::new() });
@@ -41,7 +43,8 @@ impl Prefetched {
     }
 }
 
-/// The clone belongs to another version, in which the results may be outdated. So it is empty.
+/// A clone is empty, because it belongs to another version of the tree, in which the results may be
+/// outdated.
 impl Clone for Prefetched {
     fn clone(&self) -> Self {
         Self::default()
@@ -53,7 +56,8 @@ fn slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
 }
 
 impl Lookup {
-    /// Calls `find` unless another thread has done so. Returns the result if it is kept.
+    /// Calls `find` unless another thread has done so, and returns the value of the key. The outer
+    /// `None` means that the read has failed, or that the value is too long to keep.
     pub(super) fn run<E>(&self, find: impl FnOnce(&[u8], u64) -> Result<Option<Bytes>, E>) -> Option<Option<Bytes>> {
         let is_short = |value: &Option<Bytes>| value.as_ref().is_none_or(|value| value.len() <= VALUE_LEN_MAX);
         self.result.get_or_init(|| find(&self.key, self.hash).ok().filter(is_short)).clone()

@@ -22,9 +22,10 @@ const FORMAT: u16 = 1;
 /// Files whose keys do not overlap, in the order of their keys.
 #[derive(Clone)]
 pub(super) struct Run {
-    /// Names the run while it changes. The manifest lacks it.
+    /// Identifies the run while merges change its files. The id is not stored in the manifest.
     pub(super) id: u64,
-    /// The keys up to this one are no part of the run, because a compaction has moved them.
+    /// Keys up to this one no longer belong to this sorted run, because a compaction has moved them
+    /// to another run.
     pub(super) moved: Vec<u8>,
     pub(super) files: Vec<Arc<SortedFile>>,
 }
@@ -34,7 +35,8 @@ impl Run {
         self.files.iter().map(|file| file.info().weight).sum()
     }
 
-    /// Returns the entries of the `files` in this run that lie within `keys`. `open` reads one file.
+    /// Returns the entries of this run that lie within `keys`. `open` returns the entries of one
+    /// file.
     pub(super) fn entries(
         &self,
         keys: (Bound<Slice>, Bound<Slice>),
@@ -64,25 +66,26 @@ impl Run {
     }
 }
 
-/// The tables that will be read again, and the weight of their entries.
+/// The tables that are still in use, and the approximate size of their entries in bytes.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Live {
     pub(super) tables: Vec<TableId>,
     pub(super) weight: u64,
 }
 
-/// See the [module](self). Of two entries with the same key, that in the earlier run counts.
+/// The sorted runs of an LSM tree at one moment, see the [module](self). If two runs have the same
+/// key, the entry in the newer run is valid.
 #[derive(Clone)]
 pub(super) struct Runs {
     directory: Arc<Directory>,
-    /// The newest run comes first.
+    /// The sorted runs, newest first.
     pub(super) runs: Vec<Run>,
-    /// `None` until a commit has stated it.
+    /// The tables that are still in use, and their size. `None` until a commit has listed them.
     pub(super) live: Option<Live>,
     prefetched: Prefetched,
 }
 
-/// The manifest, without the CRC-32 behind it.
+/// The contents of the manifest file, without the CRC-32 that follows them.
 #[derive(Serialize, Deserialize)]
 struct Manifest {
     format: u16,
@@ -123,7 +126,8 @@ impl Runs {
         Self { directory: Arc::clone(directory), runs: Vec::new(), live: None, prefetched: Prefetched::default() }
     }
 
-    /// Returns the contents of the manifest.
+    /// Encodes the manifest, the file that lists the LSM tree's sorted runs and their files,
+    /// followed by a CRC-32.
     pub(super) fn manifest(&self) -> Vec<u8> {
         let run = |run: &Run| (run.moved.clone(), run.files.iter().map(|file| file.info().clone()).collect());
         let manifest = Manifest { format: FORMAT, live: self.live.clone(), runs: self.runs.iter().map(run).collect() };
@@ -136,7 +140,8 @@ impl Runs {
         self.runs.iter().flat_map(|run| &run.files)
     }
 
-    /// Announces that a key will be needed, unless it cannot have a value.
+    /// Registers a lookup of `key` for prefetching, and returns it. `None` if the key is outside
+    /// the range of every file.
     pub(super) fn announce(&self, table: TableId, key: &[u8]) -> Option<Arc<Lookup>> {
         let key = prefixed(table, key);
         self.candidates(&key).next()?;
@@ -144,7 +149,8 @@ impl Runs {
         Some(self.prefetched.insert(key, hash))
     }
 
-    /// Reads an announced key, or waits for the thread that does so.
+    /// Runs a prefetch lookup, or waits for the thread that runs it, and returns the value. The
+    /// outer `None` means that the read has failed, or that the value is too long to keep.
     pub(super) fn look_up(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
         lookup.run(|key, hash| self.timed_find(key, hash))
     }
@@ -153,7 +159,7 @@ impl Runs {
         self.directory.activity().time_read(|| self.find(key, hash))
     }
 
-    /// Iterates over the files whose range has a key, the newest one first.
+    /// Iterates over the files whose range of keys includes `key`, newest first.
     fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &Arc<SortedFile>> {
         self.runs.iter().filter(move |run| key > &run.moved[..]).filter_map(move |run| {
             let at = run.files.partition_point(|file| &file.info().keys.1[..] < key);
@@ -175,7 +181,7 @@ impl Runs {
 /// Length of the id of a table, with which each key in a file begins.
 pub(super) const PREFIX_LEN: usize = size_of::<TableId>();
 
-/// Returns a key of a table as the files have it.
+/// Returns `key` as the files store it: prefixed with the id of its table.
 pub(super) fn prefixed(table: TableId, key: &[u8]) -> Slice {
     joined(&table.to_be_bytes(), key)
 }
@@ -219,15 +225,17 @@ impl Version for Runs {
     }
 }
 
-/// The entries of several runs in one order, with only the newest entry of each key.
+/// Merges the entries of several sorted runs of an LSM tree in key order, with only the newest
+/// entry of each key.
 pub(super) struct Merged {
-    /// The newest run comes first.
+    /// The entries of each run, with the newest run first.
     sources: Vec<Entries>,
     heads: BinaryHeap<Head>,
     is_reversed: bool,
 }
 
-/// The next entry of a source. The greatest head is the next one of the merge.
+/// The next entry of one of the merged runs. Heads are ordered so that the greatest is the next
+/// entry of the merge.
 struct Head {
     entry: Entry,
     source: usize,

@@ -12,17 +12,19 @@ use lsm_tree::checksum::ChecksummedWriter;
 use super::Tree;
 use super::directory::guarded;
 
-/// The progress of a pass, which takes the files in the order of their numbers.
+/// The progress of a pass that verifies the checksums of all files, in the order of their numbers.
 #[derive(Default)]
 pub(super) struct Scrub {
-    /// The lowest and the highest number of a file that is left; `None` between two passes.
+    /// The lowest and the highest file number that this pass has yet to verify. `None` between two
+    /// passes.
     numbers: Option<(u64, u64)>,
     /// The number of the file that is being read, the offset of the next step, and the hash so far.
     begun: Option<(u64, u64, ChecksummedWriter<io::Sink>)>,
 }
 
 impl Scrub {
-    /// Reads the next [`SCRUB_STEP_BYTES`]. Returns whether that has ended a pass.
+    /// Reads the next [`SCRUB_STEP_BYTES`] of the files to verify their checksums. Returns whether
+    /// the pass over all files is complete.
     pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         let runs = tree.newest();
         let highest = || (0, runs.files().map(|file| file.info().number).max().unwrap_or(0));

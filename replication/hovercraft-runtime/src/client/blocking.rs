@@ -24,7 +24,7 @@ impl<S: Interface> Client<S> {
     /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
     ///
     /// # Errors
-    /// Why no socket can send to the group, or which type of `S` the encoding cannot carry.
+    /// If no socket can send to the group, or if the encoding does not support a type of `S`.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
         PipelinedClient::connect(options).map(|pipelined| Self { pipelined })
     }
@@ -91,7 +91,8 @@ impl<S: Interface> Client<S> {
         self.pipelined.counters()
     }
 
-    /// Epoch of the membership that the client uses, or 0 while it uses the initial addresses.
+    /// Epoch (sequence number) of the membership that the client uses, or 0 while it uses the
+    /// initial addresses.
     pub fn epoch(&self) -> u64 {
         self.pipelined.epoch()
     }

@@ -1,4 +1,5 @@
-//! A client endpoint with its socket and its clock. All clients consist of one.
+//! A client endpoint with its socket and its clock. Every kind of client is built on such a
+//! connection.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -22,7 +23,8 @@ use crate::system::entropy;
 /// Maximum number of datagrams read from the socket before they are processed.
 const RECEIVE_BUDGET: usize = 256;
 
-/// Interval at which a closing client looks whether the group has confirmed it.
+/// Interval at which a closing client checks whether the group has confirmed the end of its
+/// session.
 const CLOSE_STEP: Duration = Duration::from_millis(5);
 
 /// The one socket of a client.
@@ -57,8 +59,8 @@ impl Connection {
         Ok(Self { key, ..Self::with_protector(options, protector)? })
     }
 
-    /// Opens a socket that `protector` protects instead of the packet protector of the client's
-    /// key, and sends nothing yet.
+    /// Opens the client's socket, and sends nothing yet. Packets are encrypted and authenticated by
+    /// `protector`, instead of with the client key in `options`.
     pub(super) fn with_protector(
         options: &ClientOptions,
         protector: Option<PacketProtector>,
@@ -93,8 +95,8 @@ impl Connection {
         self.submit_after(Duration::ZERO, kind, body)
     }
 
-    /// Queues an operation whose caller has `waited` for room. That time counts towards its
-    /// timeout, see [`Endpoint::submit_since`].
+    /// Queues an operation whose caller has already `waited` for a free slot. That time counts
+    /// towards the operation's timeout, see [`Endpoint::submit_since`].
     pub fn submit_after(&mut self, waited: Duration, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
         let now = self.clock.now();
         self.follow_key(now);
@@ -169,7 +171,8 @@ impl Connection {
         }
     }
 
-    /// Returns the next message that has arrived. It is acknowledged by the next `flush` or `poll`.
+    /// Returns the next message from the service, if one has arrived. The next `flush` or `poll`
+    /// acknowledges it.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.core.poll_event()
     }
@@ -185,8 +188,8 @@ impl Connection {
         self.core.abandon(self.clock.now());
     }
 
-    /// Begins to keep the session alive, or to open one. Returns the time from which the renewed
-    /// expiry counts.
+    /// Begins to renew the session, or to open one. Returns the current time, from which the
+    /// session's new lifetime is measured.
     pub fn begin_renewal(&mut self) -> Instant {
         let now = self.clock.now();
         self.core.renew(now);
@@ -242,11 +245,11 @@ impl Connection {
         self.datapath.inner().waker()
     }
 
-    /// The descriptor that becomes readable when datagrams arrive, for callers that wait
-    /// themselves.
+    /// Returns the descriptor that becomes readable when datagrams arrive, for callers with their
+    /// own event loop.
     ///
     /// # Errors
-    /// If the datapath has none. The built-in ones always have one.
+    /// If the datapath has no descriptor. The built-in datapaths always have one.
     pub fn socket(&self) -> io::Result<BorrowedFd<'_>> {
         const WHY: &str = "the datapath has no descriptor for an event loop; set datapath = \"auto\" for this client";
         self.datapath.inner().descriptor(SOCKET).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, WHY))
@@ -285,7 +288,8 @@ impl Connection {
         Ok(more)
     }
 
-    /// Follows the expiry of the key, and the replacement of its file.
+    /// Checks whether the client's key has expired or its file was replaced, and switches to a new
+    /// key when that takes effect.
     fn follow_key(&mut self, now: Instant) {
         if let Some(new) = self.key.as_mut().and_then(|key| key.follow(now, &mut self.core))
             && let Some(protector) = self.datapath.protector_mut()

@@ -13,14 +13,15 @@ use crate::keys::{KeyError, KeyWatch, Keys};
 /// Minimum time between two checks of the key file and of the key's expiry.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The key of a running client. It has no thread, and looks at its file only while the client works.
+/// The authentication key of a running client, which can expire or be replaced on disk. No
+/// background thread watches the key file: it is checked only while the client is in use.
 #[derive(Debug)]
 pub(super) struct ClientKey {
     watch: KeyWatch,
     keys: Keys,
-    /// Keys of a replaced file that are not in use yet.
+    /// Keys read from the key file after it was replaced, which the client does not use yet.
     next: Option<Keys>,
-    /// The change to the keys in `next`.
+    /// Progress of the switch from the current keys to those in `next`.
     change: KeyChange,
     has_expired: bool,
     keeps_session: bool,
@@ -29,8 +30,8 @@ pub(super) struct ClientKey {
 }
 
 impl ClientKey {
-    /// Reads the key file, and returns the first packet protector too. `None` if nothing is
-    /// authenticated.
+    /// Reads the key file. Returns the key with a packet protector for it, or `None` if packets are
+    /// not authenticated.
     pub(super) fn load(options: &ClientOptions) -> Result<Option<(Self, PacketProtector)>, KeyError> {
         let Some((watch, keys)) = KeyWatch::load(&options.keys)? else { return Ok(None) };
         let (frontend, keeps_session) = (options.frontend_address(), options.keeps_session);
@@ -47,13 +48,14 @@ impl ClientKey {
         }
     }
 
-    /// Time at which [`follow`](Self::follow) is due although nothing else happens.
+    /// Time at which the client must call [`follow`](Self::follow), even if nothing else happens.
     pub(super) fn due(&self) -> Instant {
         self.change.due()
     }
 
-    /// Tells the core about an expired or replaced key. Returns the packet protector of a key that
-    /// takes effect now.
+    /// Checks whether the client's authentication key has expired or its key file was replaced, and
+    /// tells the endpoint `core`. If a new key takes effect now, returns the protector that
+    /// encrypts and authenticates packets with it.
     pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         if now >= self.next_look {
             self.next_look = now + INTERVAL;

@@ -66,17 +66,17 @@ use crate::network::{Names, host};
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     /// Name of the service for which the requests are meant. A cluster whose service has another
-    /// name refuses them. With `None` it only compares the types of a typed client.
+    /// name refuses them. With `None`, the cluster checks only the message types of a typed client.
     ///
-    /// Behind a router there are no sessions, so nothing is compared.
+    /// Behind a router there are no sessions, so nothing is checked.
     pub service: Option<String>,
-    /// The types that the client exchanges. A client of a [`Service`](hovercraft_core::Service)
-    /// sets them itself. One that encodes such values as bytes uses
-    /// [`with_interface`](Self::with_interface).
+    /// Description of the message types that the client exchanges. A typed client of a
+    /// [`Service`](hovercraft_core::Service) sets it automatically. A client that encodes these
+    /// types as bytes itself calls [`with_interface`](Self::with_interface).
     #[doc(hidden)]
     pub interface: ClientHello,
-    /// Nodes and the addresses at which each receives requests for itself alone. One running node
-    /// is enough: the client learns the other members from it, and later changes too.
+    /// Known nodes, each with its unicast address for requests. One running node is enough: the
+    /// client learns the other members from it, and later changes too.
     pub nodes: Vec<(NodeId, Address)>,
     /// Destination of requests for the whole group. If it is a list of node addresses, it changes
     /// with the members.
@@ -87,25 +87,27 @@ pub struct ClientOptions {
     pub frontend: Frontend,
     /// Number of networks that multicast may cross, including the local one.
     pub ttl: u32,
-    /// Host names behind the addresses. The client looks them up again when requests time out.
+    /// Host names from which the addresses were resolved. The client looks them up again when
+    /// requests time out.
     #[doc(hidden)]
     pub names: Names,
     /// Longest datagram of a request, in bytes of UDP payload; at least 512.
     pub packet_max: usize,
-    /// Mode of the group. It determines the first destination of a request.
+    /// Replication mode of the group. It determines where the client first sends a request.
     pub mode: Mode,
     /// Whether reads go to single nodes while the client or the group is busy. Such a read needs no
     /// entry in the log. It has no effect in the modes `raft` and `unreplicated`.
     pub direct_reads: bool,
-    /// Whether operations that wait together share a request. Set `false` only to measure the
-    /// protocol of the paper.
+    /// Whether operations that are queued at the same time are batched into one request (a bundle).
+    /// Set `false` only to measure the protocol of the HovercRaft paper.
     pub bundles: bool,
-    /// The client traces one in so many operations; with 0, none. Use the value of the nodes.
+    /// The client traces one in every `trace_one_in` operations, or none if this is 0. Use the same
+    /// value as the nodes.
     pub trace_one_in: u64,
     /// Time after which an operation without a reply ends as [`Outcome::Unknown`].
     pub give_up: Duration,
-    /// Maximum number of operations in flight. As many more wait in the client before
-    /// [`SubmitError::Full`].
+    /// Maximum number of operations in flight. The client queues up to the same number again before
+    /// it returns [`SubmitError::Full`].
     pub outstanding_max: usize,
     /// Longest request, in bytes.
     pub request_max: usize,
@@ -116,19 +118,22 @@ pub struct ClientOptions {
     /// [`Event::ContactLost`] if that fails. `None` for the expiry time of the group, without
     /// keep-alives.
     pub session_expiry: Option<Duration>,
-    /// The callers whose operations the client sends. A server whose users share a client needs
-    /// [`ActsFor::Anyone`]. Otherwise the service takes them for one client, with the same locks.
+    /// On whose behalf the client sends operations. A server whose users share one client needs
+    /// [`ActsFor::Anyone`]. Otherwise the service treats all these users as one client, with the
+    /// same locks.
     pub acts_for: ActsFor,
-    /// Name of the client's datapath, as in the configuration.
+    /// Name of the client's datapath (the implementation that sends and receives datagrams), as in
+    /// the configuration.
     pub datapath: String,
     /// Time for which a waiting client polls for replies before it blocks.
     pub spin: Duration,
     /// Where the client finds its key. The client reads the file again when it is replaced.
     #[doc(hidden)]
     pub keys: KeySource,
-    /// Whether the client keeps its old key for as long as that keeps a session with
-    /// [`session_expiry`](Self::session_expiry) alive. A session belongs to the name of a key, so a
-    /// key of another name would end it, together with its locks and watches.
+    /// Whether the client keeps using its old key after the key file is replaced, as long as that
+    /// keeps a session with [`session_expiry`](Self::session_expiry) alive. A session belongs to
+    /// the name of a key. Switching to a key with another name would end the session, together with
+    /// its locks and watches.
     pub keeps_session: bool,
     /// Seed for request ids and the jitter of retransmissions. Clients with the same IP address
     /// need different seeds. `None` draws one.
@@ -138,7 +143,7 @@ pub struct ClientOptions {
 /// The processes that receive requests for the group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Frontend {
-    /// The nodes themselves.
+    /// Clients send their requests directly to the nodes, without a gateway or router.
     #[default]
     Nodes,
     /// The gateway, which answers with DROP when the group is overloaded. A client that receives
@@ -150,16 +155,16 @@ pub enum Frontend {
 }
 
 impl ClientOptions {
-    /// Returns these options for asking nodes for reports, which may be longer than the replies of the
-    /// service.
+    /// Returns a copy of these options for requesting reports from nodes. It raises `reply_max`,
+    /// because a report may be longer than the replies of the service.
     pub(crate) fn for_reports(&self) -> Self {
         Self { reply_max: self.reply_max.max(hovercraft_core::log::settings::SETTINGS_LEN_MAX), ..self.clone() }
     }
 
-    /// Returns these options for a client that exchanges the values of `S`.
+    /// Returns a copy of these options for a client that exchanges the message types of `S`.
     ///
     /// # Errors
-    /// [`ConnectError::Types`] if the encoding cannot carry them.
+    /// [`ConnectError::Types`] if the encoding does not support these types.
     #[doc(hidden)]
     pub fn with_interface<S: Interface>(&self) -> Result<Self, ConnectError> {
         let own = S::client_hello().map_err(ConnectError::Types)?;
@@ -173,11 +178,12 @@ impl ClientOptions {
         Endpoint::new(self.core(), self.contacts(), seed)
     }
 
-    /// Returns a socket that can send to the group and to each node. Unless they are all on
-    /// loopback, it is bound to no single address, so that the client can move.
+    /// Opens a socket that can send to the group and to each node. Unless all these addresses are
+    /// on loopback, the socket is bound to the wildcard address, so that the client's IP address
+    /// can change.
     ///
     /// # Errors
-    /// Why there is none, and what to do about it.
+    /// If no such socket can be opened. The error says what to do about it.
     #[doc(hidden)]
     pub fn socket(&self) -> Result<UdpSocket, SenderError> {
         let all = self.nodes.iter().map(|(_, at)| at).chain(self.group.receivers());
@@ -195,10 +201,11 @@ impl ClientOptions {
         Ok(socket)
     }
 
-    /// Returns the packet protector for the sockets of a thread with client cores.
+    /// Returns the packet protector that encrypts and authenticates the packets of one thread's
+    /// client cores. `None` if packets are not authenticated.
     ///
     /// # Errors
-    /// Why the key file cannot be used.
+    /// If the key file cannot be used.
     #[doc(hidden)]
     pub fn protector(&self) -> Result<Option<PacketProtector>, KeyError> {
         self.keys.load()?.map(|keys| keys.client(self.frontend_address()).map(PacketProtector::new)).transpose()
@@ -212,8 +219,8 @@ impl ClientOptions {
         }
     }
 
-    /// Returns the initial contacts. Their epoch is 0, so any membership that a node reports
-    /// replaces them.
+    /// Returns the addresses that the client uses at first. Their membership epoch is 0, so any
+    /// membership that a node reports replaces them.
     fn contacts(&self) -> Contacts {
         let group_stays = self.frontend != Frontend::Nodes;
         let group = match &self.group {
@@ -275,8 +282,8 @@ fn complete<S: Interface>(completion: Completion) -> Completion<S::Reply> {
     Completion { ticket, outcome: decode_reply::<S>(outcome), entry_index, from, attempts, submitted }
 }
 
-/// Decodes a reply. If that fails, the operation was executed nevertheless, and the outcome says
-/// so.
+/// Decodes the reply in `outcome`. If decoding fails, the result is a `ServiceError` whose message
+/// says that the operation was executed nevertheless.
 pub fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
     outcome.and_then(|reply| match S::decode_reply(reply) {
         Ok(reply) => Outcome::Ok(reply),
@@ -300,7 +307,7 @@ pub fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// The encoding cannot carry a type of the service. Contains which one, and why.
+    /// The encoding does not support a type of the service. The text names the type and the reason.
     #[error("{0}")]
     Types(String),
     /// The key file cannot be used.

@@ -1,4 +1,4 @@
-//! Follows host names and the interface for a client.
+//! Keeps a client's host names and multicast interface up to date when the network changes.
 //!
 //! A client has no thread of its own. So nothing happens here until requests time out or multicast
 //! fails. A name server can take seconds, so each look-up gets a short-lived thread.

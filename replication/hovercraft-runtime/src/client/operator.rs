@@ -42,7 +42,8 @@ impl Operator {
         Ok(Self { core: operator::Operator::new(Connection::open(&options.for_reports())?) })
     }
 
-    /// Begins the cluster of `config`. The nodes `without` may be silent.
+    /// Initializes a new cluster from the waiting nodes of `config`. The nodes in `without` need
+    /// not reply.
     ///
     /// # Errors
     /// See [`operator::Operator::init`].
@@ -85,7 +86,7 @@ impl Operator {
         finish(self.core.members_by_leader(timeout))
     }
 
-    /// Returns the service that the leader has in force.
+    /// Returns the description of the service version that is in force on the leader.
     ///
     /// # Errors
     /// See [`operator::Operator::service`].
@@ -93,9 +94,11 @@ impl Operator {
         finish(self.core.service(timeout))
     }
 
-    /// Returns the newest version of the service that one of these nodes has in force.
+    /// Asks `nodes` which version of the service is active in their cluster, and returns the newest
+    /// one that they report.
     ///
     /// # Errors
+    ///
     /// See [`operator::Operator::service_of`].
     pub(crate) fn service_of(
         &mut self,
@@ -194,7 +197,8 @@ impl Operator {
         finish(self.core.skip(index, timeout))
     }
 
-    /// Keeps the version of the service in force.
+    /// Holds back an upgrade: the current version of the service stays in force, even when all
+    /// members run a newer program.
     ///
     /// # Errors
     /// See [`operator::Operator::hold_upgrade`].
@@ -202,7 +206,8 @@ impl Operator {
         finish(self.core.hold_upgrade(timeout))
     }
 
-    /// Lets the version of the service change, also without the named nodes.
+    /// Ends the hold on an upgrade, so that the version of the service can change. It changes even
+    /// if the nodes in `without` are down.
     ///
     /// # Errors
     /// See [`operator::Operator::release_upgrade`].
@@ -210,7 +215,8 @@ impl Operator {
         finish(self.core.release_upgrade(without, timeout))
     }
 
-    /// See [`operator::Operator::steady_status`].
+    /// Returns the status of the node at `address` once its view of the leader is stable, or `None`
+    /// after `timeout`. See [`operator::Operator::steady_status`].
     ///
     /// # Errors
     /// If the node does not answer.
@@ -222,7 +228,8 @@ impl Operator {
         finish(self.core.steady_status(address, timeout))
     }
 
-    /// See [`operator::Operator::recover`].
+    /// Lets `node` continue alone after the loss of a majority. Returns its report once it leads,
+    /// or `None` after `timeout`. See [`operator::Operator::recover`].
     ///
     /// # Errors
     /// If the node does not answer, or refuses.
@@ -235,7 +242,7 @@ impl Operator {
         finish(self.core.recover(node, address, timeout))
     }
 
-    /// Waits for a moment before a question is repeated.
+    /// Waits for a moment, so that the caller does not retry a request at once.
     ///
     /// # Errors
     /// See [`operator::Operator::pause`].
@@ -294,7 +301,8 @@ impl Operator {
     }
 }
 
-/// Runs a command to its end.
+/// Runs the future of an operator command to completion. One poll is enough, because the connection
+/// blocks instead of returning `Pending`.
 pub(crate) fn finish<R>(command: impl Future<Output = R>) -> R {
     match pin!(command).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,

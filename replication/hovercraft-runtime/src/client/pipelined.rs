@@ -52,7 +52,7 @@ impl<S: Interface> PipelinedClient<S> {
     /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
     ///
     /// # Errors
-    /// Why no socket can send to the group, or which type of `S` the encoding cannot carry.
+    /// If no socket can send to the group, or if the encoding does not support a type of `S`.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
         Ok(Self { connection: Connection::open(&options.with_interface::<S>()?)?, interface: PhantomData })
     }
@@ -72,7 +72,7 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.cancel(ticket)
     }
 
-    /// Gives up an operation although the socket has failed.
+    /// Gives up an operation even if the socket has failed, and returns all complete operations.
     pub(super) fn give_up(&mut self, ticket: Ticket) -> Vec<Completion<S::Reply>> {
         self.connection.give_up([ticket]).into_iter().map(complete::<S>).collect()
     }
@@ -80,8 +80,8 @@ impl<S: Interface> PipelinedClient<S> {
     /// Waits for at most `timeout` until an operation is complete, and returns all complete
     /// operations.
     ///
-    /// The wait also ends, perhaps without any, after a call of [`PipelinedClient::waker`] or after
-    /// a signal handler has run.
+    /// The wait also ends, perhaps with an empty result, when the handle from
+    /// [`PipelinedClient::waker`] is used or a signal handler has run.
     ///
     /// # Errors
     /// If the socket has failed. Operations in flight stay in flight.
@@ -154,7 +154,7 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.socket()
     }
 
-    /// Time after which [`poll`](Self::poll) is due although nothing has arrived.
+    /// Time after which the caller must call [`poll`](Self::poll), even if nothing has arrived.
     pub fn poll_after(&self) -> Duration {
         self.connection.poll_after()
     }
@@ -164,8 +164,9 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.core().outstanding()
     }
 
-    /// Whether operations wait in the client, because the group or the network has no room for
-    /// them. A program that can slow down its own source of requests should do so meanwhile.
+    /// Whether operations are queued in the client, because the group or the network has no
+    /// capacity for them. A program that can slow down its own source of requests should do so
+    /// meanwhile.
     pub fn is_held_back(&self) -> bool {
         self.connection.core().is_held_back()
     }
@@ -175,13 +176,13 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.core().counters()
     }
 
-    /// Epoch of the membership that the client uses, or 0 while it uses the initial addresses.
+    /// Epoch (sequence number) of the membership that the client uses, or 0 while it uses the
+    /// initial addresses.
     pub fn epoch(&self) -> u64 {
         self.connection.core().epoch()
     }
 
-    /// The nodes that the client knows, and the addresses at which each receives requests for
-    /// itself alone.
+    /// The nodes that the client knows, each with its unicast address for requests.
     pub fn nodes(&self) -> &[(NodeId, Address)] {
         self.connection.core().nodes()
     }

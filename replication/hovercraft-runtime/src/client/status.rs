@@ -1,4 +1,4 @@
-//! Status reports of nodes and network roles.
+//! Requests status reports from nodes, gateways, routers and aggregators.
 
 use std::io;
 
@@ -75,8 +75,8 @@ pub enum StatusError {
         /// The nodes in the configuration.
         known: Vec<NodeId>,
     },
-    /// The key of this program is revoked, or lacks the right to operate. The text is that of the
-    /// node.
+    /// The key of this program is revoked, or lacks the rights of an operator. Contains the node's
+    /// explanation.
     #[error("{0}")]
     Forbidden(String),
     /// The node did not answer.
@@ -85,9 +85,9 @@ pub enum StatusError {
          that this program has the key of the cluster"
     )]
     NoReply {
-        /// The node.
+        /// The node that did not reply.
         node: NodeId,
-        /// The address asked.
+        /// The address to which the status request was sent.
         address: Address,
     },
     /// The reply cannot be decoded.
@@ -96,9 +96,9 @@ pub enum StatusError {
          address of node {node}, and that the node runs the same version of this program"
     )]
     Unreadable {
-        /// The node.
+        /// The node whose status was requested.
         node: NodeId,
-        /// The address asked.
+        /// The address to which the status request was sent.
         address: Address,
     },
     /// The gateway, router or aggregator did not answer.
@@ -107,7 +107,7 @@ pub enum StatusError {
          has the key of the cluster"
     )]
     Silent {
-        /// The address asked.
+        /// The address to which the status request was sent.
         address: Address,
     },
     /// The reply cannot be decoded.
@@ -116,7 +116,7 @@ pub enum StatusError {
          there runs the same version of this program"
     )]
     UnreadableRole {
-        /// The address asked.
+        /// The address to which the status request was sent.
         address: Address,
     },
     /// The client cannot open a socket.

@@ -38,11 +38,12 @@ use crate::keys::KeySource;
 use crate::network::{Names, host, resolver};
 use crate::trusted::own_uid;
 
-/// Name of the key file that the first process creates.
+/// Name of the default key file, which the first process of a local cluster creates.
 const KEY_NAME: &str = "key";
 /// Time between two attempts to look up the names of the nodes.
 const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
-/// Time limit for all look-ups of one file, unless the caller has set one.
+/// Time limit for looking up all host names in one configuration file, unless the caller has set
+/// another limit.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(12);
 
 section! {
@@ -105,8 +106,8 @@ section! {
         /// (`SCHED_RR`), if the system permits it. With one thread per node, that includes the
         /// service.
         pub realtime: bool = false, see "operating.md#busy-machines";
-        /// How the leader chooses the node that answers a request: the one with the shortest
-        /// bounded queue, or any eligible one.
+        /// How the leader chooses the node that answers a request: the one with the fewest replies
+        /// still to send, or any eligible one.
         pub replier_choice: ReplierChoice = ReplierChoice::default();
         /// Serves clients that do not name the cluster in their requests, such as those of the
         /// published C implementation. No other cluster may use `request_group` and `peer_group`
@@ -168,7 +169,7 @@ pub enum Durability {
 }
 
 impl Durability {
-    /// Name of the policy in the configuration file.
+    /// Returns the name of this durability policy in the configuration file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -186,15 +187,15 @@ pub enum Threads {
     /// [`Threads::Two`] if this machine has at least four cores, otherwise [`Threads::One`].
     #[default]
     Auto,
-    /// One thread for both, without any hand-off. Suits services whose operations take
-    /// microseconds.
+    /// One thread for both the network and the execution of requests, without any hand-off. Suits
+    /// services whose operations take microseconds.
     One,
     /// One thread for the network and one for executing requests. Operations of any length do not
     /// delay heartbeats.
     Two,
 }
 
-/// Creating, reading and writing.
+/// Creating, reading and writing a configuration.
 impl ClusterConfig {
     /// Default of [`spin_us`](Self::spin_us).
     pub const SPIN_US_DEFAULT: u64 = 20;
@@ -255,7 +256,8 @@ impl ClusterConfig {
         }
     }
 
-    /// Checks that `node` can start with the address that its host name has.
+    /// Checks that the host name of `node` has resolved to an address with which the node can
+    /// start.
     pub(crate) fn check_own_name(&self, node: NodeId) -> Result<(), ConfigError> {
         if self.names.discovery.is_some() && self.names.nodes.is_empty() {
             return Err(ConfigError::NoIds);
@@ -275,7 +277,7 @@ impl ClusterConfig {
         Err(ConfigError::LookUp(format!("`{}` has the address {ip}, {why}", names.peers)))
     }
 
-    /// The names that could not be looked up when the file was read.
+    /// The host names that could not be resolved when the configuration file was read.
     fn unknown_names(&self) -> impl Iterator<Item = &str> {
         let of_nodes = self
             .nodes
@@ -367,7 +369,7 @@ impl ClusterConfig {
         tables.chain(self.nodes.iter().enumerate().map(node)).collect()
     }
 
-    /// Describes each table that a file can have, once.
+    /// Describes every TOML table that a configuration file can have, with `[[nodes]]` only once.
     pub(super) fn schema() -> Vec<Section> {
         let (gateway, router) = (Some(GatewaySection::default()), Some(RouterSection::default()));
         Self { gateway, router, ..Self::local(1, &LocalPorts::default()) }.sections()
@@ -434,8 +436,8 @@ impl ClusterConfig {
         warnings
     }
 
-    /// The warning for a cluster on several machines that keeps its data only in memory, unless its
-    /// file asks for that.
+    /// Returns a warning if the cluster spans several machines and keeps its data only in memory,
+    /// unless the configuration sets `durability` explicitly.
     #[doc(hidden)]
     pub fn memory_warning(&self) -> Option<String> {
         let mut hosts = self.nodes.iter().map(|entry| entry.peers.ip()).filter(|ip| !ip.is_loopback());
@@ -443,7 +445,8 @@ impl ClusterConfig {
         self.memory_advice().filter(|_| is_spread)
     }
 
-    /// The advice for any cluster that keeps its data only in memory, unless its file says so.
+    /// Returns the advice to set `data_dir` if the cluster keeps its data only in memory, unless
+    /// the configuration sets `durability` explicitly.
     #[doc(hidden)]
     pub fn memory_advice(&self) -> Option<String> {
         (self.durability.is_none() && self.data_dir.is_none()).then(|| {
@@ -696,8 +699,8 @@ impl ClusterConfig {
         self.gateway.map(|gateway| gateway.address).or(self.router.as_ref().map(|router| router.address))
     }
 
-    /// Addresses of the gateway and router. Nodes accept the client address that a request from
-    /// there names, and send feedback about answered requests there.
+    /// Addresses of the gateway and the router, if configured. Nodes trust the client address in a
+    /// request that these forward, and send them feedback about answered requests.
     #[doc(hidden)]
     pub fn forwarders(&self) -> Vec<Address> {
         let gateway = self.gateway.map(|gateway| gateway.address);
@@ -744,8 +747,9 @@ impl ClusterConfig {
         peers || group || aggregator
     }
 
-    /// Largest datagram between clients and nodes, in bytes of UDP payload. The first request of a
-    /// client cannot wait for a probe, so between machines it is what every tunnel carries.
+    /// Largest datagram between clients and nodes, in bytes of UDP payload. A client's first
+    /// request cannot wait for a probe of the path MTU. So between machines, the limit is a size
+    /// that fits through every tunnel.
     fn client_packet_max(&self) -> usize {
         let ceiling = if self.leaves_this_machine() { BASE_PACKET_MAX } else { HEADER_LEN + PAYLOAD_MAX };
         let routes = self.remote_nodes().filter_map(|at| Route::to(at).ok());
@@ -772,7 +776,8 @@ impl ClusterConfig {
     }
 }
 
-/// The configurations of nodes, clients and network roles.
+/// Methods that derive the configurations of nodes, clients, gateway, router and aggregator from
+/// the cluster's configuration.
 impl ClusterConfig {
     /// Initial members of the group: all nodes without `join = true`.
     #[doc(hidden)]
@@ -813,7 +818,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Configuration of a node's applier.
+    /// Configuration of a node's applier, which executes committed entries and sends the replies.
     #[doc(hidden)]
     pub fn applier_config(&self, node: NodeId) -> ApplierConfig {
         ApplierConfig {
@@ -824,12 +829,13 @@ impl ClusterConfig {
         }
     }
 
-    /// Bytes that sealing adds to each datagram.
+    /// Bytes that encryption and authentication add to each datagram; 0 with `insecure`.
     pub(crate) fn seal_len(&self) -> usize {
         if self.insecure { 0 } else { r2p2::wire::SEAL_LEN }
     }
 
-    /// Settings with which a new cluster begins.
+    /// Returns the initial replicated settings of a new cluster, such as its session and size
+    /// limits.
     fn settings(&self) -> Settings {
         Settings {
             sessions: SessionLimits {

@@ -13,7 +13,8 @@ use r2p2::Address;
 use super::node_entry::{NODES_MAX, NodeEntry, NodeSection};
 use crate::network::{Names, NodeNames, host, srv};
 
-/// Looks up the nodes behind `name`, the one name that `names` has for all of them.
+/// Looks up the nodes to which `name` resolves. It is the single DNS name for all nodes, as stored
+/// in `names`.
 ///
 /// Also returns the host name of each node, if `name` is that of SRV records and `initial_nodes` is
 /// set. Otherwise the ids are provisional, and only clients can use them.
@@ -43,8 +44,8 @@ pub(super) fn nodes(
     Ok((found.into_iter().map(entry).collect::<Result<_, _>>()?, hosts))
 }
 
-/// Gives each target the id with which its first label ends. Initial nodes without a record get the
-/// name that the others suggest.
+/// Returns the SRV targets by node id. The id is the number at the end of a target's first label,
+/// as in `node-2`. Ids up to `initial` that have no record get a name of the same pattern.
 fn number(targets: &[String], initial: u16) -> Result<BTreeMap<u16, String>, String> {
     let mut named = BTreeMap::new();
     let mut pattern = ("", "");

@@ -33,24 +33,24 @@ pub enum ConfigError {
     InFile {
         /// Path of the file.
         path: PathBuf,
-        /// The error in it.
+        /// The error in the file's contents.
         error: Box<Self>,
     },
     /// The text is not TOML, or a value has the wrong type.
     #[error("the configuration cannot be parsed:\n{0}")]
     #[doc(hidden)]
     Syntax(Box<toml::de::Error>),
-    /// The key does not exist.
+    /// The configuration has an unknown key.
     #[error(
         "unknown key `{key}`{}; valid keys there are: {known}",
         nearest.as_ref().map(|nearest| format!(" (did you mean `{nearest}`?)")).unwrap_or_default()
     )]
     UnknownKey {
-        /// The key with its sections.
+        /// The unknown key, prefixed with the name of its section.
         key: String,
         /// The most similar valid key, if one is similar enough.
         nearest: Option<String>,
-        /// All valid keys of that section.
+        /// All valid keys of the section that has the unknown key.
         known: String,
     },
     /// The file has keys that only earlier versions had.
@@ -105,11 +105,11 @@ pub enum ConfigError {
     /// Two nodes have the same id.
     #[error("node id {id} is used by nodes[{first}] and nodes[{second}]; give each node an id of its own")]
     DuplicateId {
-        /// The id.
+        /// The id that both nodes have.
         id: u16,
-        /// Position of the first node with this id.
+        /// Index in `nodes` of the first node with the duplicate id.
         first: usize,
-        /// Position of the second one.
+        /// Index in `nodes` of the second node with the duplicate id.
         second: usize,
     },
     /// Two sockets have the same address.
@@ -117,61 +117,63 @@ pub enum ConfigError {
         "{address} is used for {first} and for {second}; give each an address of its own, for example another port"
     )]
     DuplicateAddress {
-        /// The address.
+        /// The address that is used twice.
         address: Address,
-        /// Key that uses it first.
+        /// The first configuration key with the duplicate address.
         first: String,
-        /// Key that uses it again.
+        /// The second configuration key with the duplicate address.
         second: String,
     },
     /// The address is not that of a single host and port.
     #[error("{field} is {address}, {why}; write an IPv4 address and a port, such as 127.0.0.1:7400")]
     NotAHost {
-        /// Key of the address.
+        /// Configuration key of the invalid address.
         field: String,
-        /// The address.
+        /// The invalid address.
         address: Address,
-        /// The problem.
+        /// Why the address is invalid, as a part of the message.
         why: &'static str,
     },
     /// The multicast group is invalid.
     #[error("{field}: {error}")]
     #[doc(hidden)]
     Group {
-        /// Key of the group's address.
+        /// Configuration key of the multicast address.
         field: &'static str,
-        /// The problem.
+        /// Why the multicast group is invalid.
         error: GroupError,
     },
-    /// With unicast, every node needs a second address for client requests.
+    /// A node lacks `group_requests`, its second address for client requests. Every node needs it
+    /// with unicast and sessionless clients.
     #[error(
         "fan_out = \"unicast\" with sessionless clients needs nodes[{index}].group_requests, the address at which the node receives requests \
          that clients send to all nodes; add it, with a port that differs from `requests`"
     )]
     NoGroupRequests {
-        /// Position in the list.
+        /// Index in `nodes` of the node that lacks `group_requests`.
         index: usize,
     },
-    /// A name has no usable address at present.
+    /// A host name has no usable address at present.
     #[error("{0}")]
     LookUp(String),
-    /// The one name of all nodes does not tell their ids.
+    /// `nodes` is a single DNS name for all nodes, from which a node cannot derive their ids.
     #[error(
         "`nodes` is a single name, which tells a node neither the ids nor the number of the members; list [[nodes]], or use \
          SRV records and `initial_nodes`"
     )]
     NoIds,
-    /// A node cannot send to addresses of the other family.
+    /// A node would have to use an address of another IP family (IPv4 or IPv6) than its sockets.
     #[error(
         "nodes[{index}] cannot use {address}, which is of another IP family than its sockets; give it listen = \"::\""
     )]
     OtherFamily {
-        /// Position in the list.
+        /// Index in `nodes` of the node that cannot use the address.
         index: usize,
-        /// The address of the other family.
+        /// The address whose IP family differs from that of the node's sockets.
         address: Address,
     },
-    /// The router would have to write IPv6 packets.
+    /// `router.servers` works only with IPv4, but the router or one of these servers has an IPv6
+    /// address.
     #[error("router.servers works only with IPv4, but the router has to use {0}; write IPv4 addresses")]
     RouterServersIpv6(Address),
     /// Traffic leaves this machine, and no key is configured.
@@ -180,19 +182,21 @@ pub enum ConfigError {
          file to all machines, and write key_file = \"FILE\" (insecure = true turns off authentication for measurements)"
     )]
     NoKey {
-        /// The key that exposes them, with its value.
+        /// The setting that makes traffic leave this machine, with its value.
         exposed: String,
     },
     /// Authentication is turned off, and a key is configured.
     #[error("insecure = true turns off authentication, but key_file is set; remove one of the two")]
     InsecureWithKey,
-    /// Servers of other programs understand no sealed requests.
+    /// `router.servers` is set without `insecure = true`, but plain R2P2 servers cannot read
+    /// encrypted requests.
     #[error(
         "router.servers lists servers that understand no sealed requests; write insecure = true, and only use networks \
          that you trust"
     )]
     RouterServersSealed,
-    /// The router has plain servers, and a datapath of the user.
+    /// `router.servers` is set together with a custom datapath. It needs a raw socket, which only
+    /// the built-in datapaths support.
     #[error("router.servers needs a raw socket, which only the built-in datapaths serve; remove `datapath`")]
     RouterServersDatapath,
     /// The program has no datapath of the configured name.
@@ -201,13 +205,13 @@ pub enum ConfigError {
     /// A number is out of range.
     #[error("{field} is {value}, but must be from {range}. {help}")]
     OutOfRange {
-        /// Key of the number.
+        /// Configuration key whose value is out of range.
         field: String,
-        /// The number.
+        /// The value that is out of range.
         value: String,
         /// The permitted range, as "1 to 255".
         range: String,
-        /// The meaning of the number, which names the keys that the range depends on.
+        /// Help text of the key. It names any other keys on which the range depends.
         help: String,
     },
     /// The configuration does not list this node.
@@ -216,7 +220,7 @@ pub enum ConfigError {
         known.iter().map(u16::to_string).collect::<Vec<_>>().join(", ")
     )]
     NoSuchNode {
-        /// The id.
+        /// The node id that the configuration does not list.
         node: u16,
         /// Ids of the nodes in the configuration.
         known: Vec<u16>,

@@ -17,19 +17,20 @@ pub const NODES_MAX: usize = 9;
 pub struct NodeEntry {
     /// Id of the node, from 1 to [`NodeId::MAX`].
     pub id: u16,
-    /// Whether the node is none of the first members. Without data, it asks to be added even if the
-    /// group does not list it at its address.
+    /// Whether the node joins later, instead of being an initial member. If it has no data, it asks
+    /// to be added even if the group does not list it at its address.
     pub join: bool,
     /// Whether a node that joins stays a learner, which receives the whole log and never votes.
     pub learner: bool,
-    /// The index with which the node has stopped because the replay of its log gave other results
-    /// ([`ChangedReplies`](hovercraft_core::node::ChangedReplies)). The node then continues with
-    /// those results. An operator decides this for one difference (`hovercraft node
-    /// --accept-changed-replies`), so the configuration file has no such field.
+    /// Log index at which the node has stopped because replaying its log gave different results
+    /// ([`ChangedReplies`](hovercraft_core::node::ChangedReplies)). If this is set, the node
+    /// continues with the new results. An operator decides this for one difference at a time
+    /// (`hovercraft node --accept-changed-replies`), so the configuration file has no such field.
     pub accept_changed_replies: Option<LogIndex>,
-    /// Address at which the node opens the socket for `requests`, if others reach it at another
-    /// one. The other ports keep their distance to it. With port 0, all ports are those that others
-    /// use. `0.0.0.0` means all IPv4 addresses of the machine, and `::` all of both families.
+    /// Local address to which the node binds its `requests` socket, if that differs from the
+    /// advertised address. The node's other ports are shifted by the same offset. With port 0, the
+    /// node binds the advertised ports. `0.0.0.0` means all IPv4 addresses of the machine, and `::`
+    /// all IPv4 and IPv6 addresses.
     pub listen: Option<Address>,
     /// Address at which the node receives requests for itself alone, and from which it answers
     /// clients.
@@ -44,7 +45,8 @@ pub struct NodeEntry {
 }
 
 section! {
-    /// A table `[[nodes]]` as the file states it, from which a [`NodeEntry`] follows.
+    /// One `[[nodes]]` table as written in the configuration file. A [`NodeEntry`] is derived from
+    /// it.
     pub(super) struct NodeSection as node {
         /// Number of the node.
         pub(super) id: Option<u16> = None, range 1..=NodeId::MAX, common true;
@@ -99,7 +101,8 @@ impl TryFrom<NodeSection> for NodeEntry {
     }
 }
 
-/// For serde: a list of nodes, or one name for all, which is looked up later.
+/// Deserializes `nodes`, which is either a list of nodes or a single DNS name for all nodes. A name
+/// yields an empty list, and is looked up later.
 pub(super) fn list_or_name<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<NodeEntry>, D::Error> {
     struct Nodes;
     impl<'de> de::Visitor<'de> for Nodes {
@@ -132,7 +135,8 @@ impl NodeEntry {
         Addresses { peers: self.peers, requests: self.requests, group_requests: self.group_requests }
     }
 
-    /// Address at which the node opens the socket that others reach at `address`.
+    /// Returns the local address to which the node binds the socket that it advertises as
+    /// `address`.
     #[doc(hidden)]
     pub fn local(&self, address: Address) -> Address {
         let Some(listen) = self.listen else { return address };
@@ -140,7 +144,8 @@ impl NodeEntry {
         Address::new(listen.ip(), address.port().wrapping_add(shift))
     }
 
-    /// Raft identity of the node in a new group: its id and the first incarnation.
+    /// Raft identity of the node in a new group: its id with incarnation 1. The incarnation rises
+    /// when a node loses its storage.
     #[doc(hidden)]
     pub fn member(&self) -> MemberId {
         MemberId::new(self.node(), Incarnation(1))

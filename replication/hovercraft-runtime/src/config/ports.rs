@@ -10,7 +10,7 @@ use r2p2::Address;
 use super::node_entry::{NODES_MAX, NodeEntry};
 use crate::system::entropy;
 
-/// Ports and multicast addresses of a group on one machine.
+/// Ports and multicast addresses for a cluster whose nodes all run on one machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LocalPorts {
     /// Ports of each node for `requests`, `group_requests` and `peers`.
@@ -125,7 +125,8 @@ fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
 /// assigns ports to sockets that do not request one.
 const FIRST: u16 = 12_000;
 const CANDIDATES: u16 = 20_000;
-/// Position in this range at which this process started, and number of ports that it has tried.
+/// Random offset in the range of candidate ports at which this process began its search for free
+/// ports. The next static counts the ports that it has tried.
 static FREE_START: OnceLock<u16> = OnceLock::new();
 static FREE_SEEN: AtomicUsize = AtomicUsize::new(0);
 

@@ -25,7 +25,8 @@ pub(super) const HOUR_MS: u64 = 3_600_000;
 /// Lowest and default value of `limits.memory_bytes`.
 const MEMORY_MIN: usize = 128 << 20;
 const MEMORY_DEFAULT: usize = 512 << 20;
-/// Memory that does not depend on that key: program, threads, sockets, transfers and compaction.
+/// Bytes of a node's memory that do not depend on `limits.memory_bytes`: program, threads, sockets,
+/// transfers and compaction.
 const MEMORY_FIXED: usize = 56 << 20;
 /// Memory of one client session without its replies, roughly.
 const SESSION_BYTES: usize = 256;
@@ -74,7 +75,8 @@ section! {
 }
 
 impl LimitsSection {
-    /// Returns the limits of a node core. Limits without a key keep the defaults of the core.
+    /// Returns the limits of a node core. Limits that have no configuration key keep the defaults
+    /// of the core.
     pub(super) fn limits(&self, packet_max: usize, is_durable: bool) -> Limits {
         let default = Limits::default();
         let limits = Limits {
@@ -101,7 +103,8 @@ impl LimitsSection {
         if is_durable { limits.within_memory(self.memory()) } else { limits }
     }
 
-    /// The memory of a durable node in bytes: the key, or its default on this machine.
+    /// The memory of a durable node in bytes: `memory_bytes` if that is set, or else its default on
+    /// this machine.
     fn memory(&self) -> usize {
         let granted = || machine::memory().map_or(MEMORY_DEFAULT, |bytes| bytes.min(MEMORY_DEFAULT as u64) as usize);
         self.memory_bytes.unwrap_or_else(granted).max(MEMORY_MIN)
@@ -182,8 +185,9 @@ impl TimingSection {
         }
     }
 
-    /// Lengthens a timeout without a key by the factor by which `acknowledged_within_ms` exceeds
-    /// its default. A timeout that judges a node must outlast the silence that the operator allows.
+    /// Scales a `timeout` that has no configuration key by the factor by which
+    /// `acknowledged_within_ms` exceeds its default. A timeout that detects a faulty node must be
+    /// longer than the silence that the operator allows.
     pub(super) fn stretch(&self, timeout: Duration) -> Duration {
         let default_ms = millis(Timing::default().fresh);
         let stretched_ms = millis(timeout).saturating_mul(self.acknowledged_within_ms) / default_ms;

@@ -16,8 +16,8 @@ const REMOVED: &str = "
     gateway.credit_deadline_ms gateway.remember_ms gateway.remembered_max
     router.waiting_max router.waiting_age_max_ms router.credit_deadline_ms router.worker_timeout_ms";
 
-/// Returns an error that lists all removed fields of `file`, or else one for its first field that
-/// `schema` does not have.
+/// Checks that `schema` has every field of `file`. The error lists all fields that only earlier
+/// versions had, or else names the first unknown field.
 pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), ConfigError> {
     let has = |path: &str| match path.split_once('.') {
         None => file.contains_key(path),

@@ -14,7 +14,7 @@ use crate::storage::backups::label_path;
 use crate::storage::snapshot_store::{SNAPSHOT_SUFFIX, file_name};
 use crate::trusted;
 
-/// Ending of the name of a signature, after the name of the signed file.
+/// Suffix that is appended to the name of a signed file to name its signature file.
 const SUFFIX: &str = ".signature";
 
 /// Reason why a backup is not signed or not accepted.
@@ -41,7 +41,7 @@ pub enum BackupSignatureError {
     },
 }
 
-/// Signs a snapshot in the directory of a backup, and its label.
+/// Signs the files of a backup in `directory`: the snapshot, and the label file that describes it.
 pub(super) fn sign(secret: &Secret, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), BackupSignatureError> {
     check_directory(directory)?;
     with_label(directory.join(file_name(snapshot))).try_for_each(|path| sign_file(secret, directory, &path))
@@ -60,8 +60,8 @@ fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), Backu
     write().map_err(|source| BackupSignatureError::Io { path, source })
 }
 
-/// Checks that one of `secrets` has signed each backup in a directory, or the one in a snapshot
-/// file.
+/// Checks that each backup at `path` is signed with one of `secrets`. `path` is a directory of
+/// backups, or a single snapshot file.
 pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignatureError> {
     check_directory(path)?;
     let snapshots = if path.is_file() { vec![path.to_owned()] } else { snapshots(path)? };
@@ -79,7 +79,7 @@ fn check_directory(directory: &Path) -> Result<(), BackupSignatureError> {
     trusted::check_tree(directory).map_err(|source| BackupSignatureError::Io { path: directory.to_owned(), source })
 }
 
-/// A snapshot file, and its label if it has one.
+/// Returns the path of a snapshot file, followed by that of its label file if that exists.
 fn with_label(snapshot: PathBuf) -> impl Iterator<Item = PathBuf> {
     let label = Some(label_path(&snapshot)).filter(|label| label.exists());
     [snapshot].into_iter().chain(label)

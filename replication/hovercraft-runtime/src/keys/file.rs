@@ -70,15 +70,15 @@ pub enum KeyError {
         /// The first problem found in the file.
         why: String,
     },
-    /// The steps of a replacement are out of order.
+    /// A step of a key rotation (`hovercraft key replace`) was requested out of order.
     #[error("this is not the next step for {}; run `hovercraft key replace {next}`", path.display())]
     OutOfOrder {
         /// Path of the file.
         path: PathBuf,
-        /// Name of the next step.
+        /// Name of the rotation step that must come next.
         next: &'static str,
     },
-    /// The file is for another purpose.
+    /// The key file was made for another kind of process.
     #[error("the key file is for {}, but this process is {}; use {remedy}", with_article(has), with_article(is))]
     WrongKind {
         /// The kind of process for which the file was made.
@@ -104,14 +104,14 @@ fn with_article(noun: &str) -> String {
     format!("{} {noun}", if noun.starts_with(['a', 'o']) { "an" } else { "a" })
 }
 
-/// Owner of a key file.
+/// The kind of process for which a key file is made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Owner {
-    /// Nodes and operators. The file has all secrets.
+    /// The key file is for nodes and operators, and contains all secrets of the cluster.
     Cluster,
     Client,
-    /// Gateways and routers.
+    /// The key file is for gateways and routers, the processes that forward clients' requests.
     Gateway,
     Aggregator,
 }
@@ -127,7 +127,8 @@ impl Owner {
     }
 }
 
-/// A secret with its number. If a file has several, the first is in use, and all are accepted.
+/// A secret with its epoch, which numbers the secrets of successive key rotations. If a file has
+/// several, the first is in use, and all are accepted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Numbered {
@@ -166,7 +167,7 @@ pub(super) struct KeyFile {
     pub(super) gates: Vec<NumberedGates>,
 }
 
-/// A secret for gateways, with its number.
+/// A secret for gateways, with its epoch, which numbers the secrets of successive key rotations.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NumberedGates {
@@ -226,7 +227,7 @@ impl KeyFile {
         written.map_err(unwritable)
     }
 
-    /// Replaces the file at `path` in one step.
+    /// Atomically replaces the file at `path` with this key file.
     pub(super) fn replace(&self, path: &Path) -> Result<(), KeyError> {
         let new = path.with_extension("replacement");
         _ = fs::remove_file(&new);

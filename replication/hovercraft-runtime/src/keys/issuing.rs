@@ -1,4 +1,4 @@
-//! Creates key files, and replaces the secrets in that of a cluster.
+//! Creates key files, and rotates the secrets in a cluster's key file.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,10 +18,10 @@ pub fn create_cluster(path: &Path) -> Result<(), KeyError> {
     cluster_file(&ClusterSecrets::generate(new_secret)).write(path)
 }
 
-/// Takes a step of the replacement of keys in the file of a cluster.
+/// Performs one `step` of a key rotation in the cluster's key file at `path`.
 ///
 /// # Errors
-/// If the file cannot be read or written, is not that of a cluster, or needs another step first.
+/// If the file cannot be read or written, is not a cluster's key file, or needs another step first.
 pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
     let (_, mut secrets) = read_cluster(path)?;
     secrets.rotate(step, new_secret).map_err(|due| {
@@ -35,8 +35,8 @@ pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
     cluster_file(&secrets).replace(path)
 }
 
-/// Creates a key file for a client from that of the cluster, and returns its number. `rights` are
-/// those of [`ClientKey`](r2p2::wire::ClientKey).
+/// Creates a client's key file at `path` from the cluster's key file at `cluster`, and returns the
+/// number of the new key. `rights` are those of [`ClientKey`](r2p2::wire::ClientKey).
 ///
 /// # Errors
 /// If one of the files cannot be used.

@@ -200,7 +200,8 @@ impl Keys {
         Ok(self.client.as_ref().ok_or_else(missing)?.protector(new_protector(), frontend))
     }
 
-    /// Number of the key for requests, to which sessions belong. `None` for a network role.
+    /// Number of the client key that protects requests. Sessions belong to this number. `None` for
+    /// the key file of a gateway, router or aggregator.
     pub(crate) fn client_number(&self) -> Option<u32> {
         self.client.as_ref().map(|client| client.request.name.number())
     }
@@ -210,8 +211,8 @@ impl Keys {
         (at != 0).then(|| Expiry { at: at.into(), now: wall_time() / 60_000_000 })
     }
 
-    /// Checks that the key has not expired. Nodes ignore such a key without a reply, so only its
-    /// owner can name the cause.
+    /// Checks that the client key has not expired. Nodes ignore an expired key without a reply, so
+    /// only the client itself can report the cause.
     ///
     /// # Errors
     /// [`KeyError::Expired`].
@@ -234,7 +235,8 @@ impl Keys {
         ))
     }
 
-    /// Returns the [warning](Self::warning), unless this process has already taken it today.
+    /// Returns the [warning](Self::warning) about the key's expiry, at most once a day in each
+    /// process.
     pub fn take_warning(&self) -> Option<String> {
         let number = self.client_number()?;
         self.expiry().filter(|expiry| expiry.is_near() && expiry.take_turn(number))?;
@@ -273,12 +275,14 @@ impl Keys {
         Ok(self.aggregator.as_ref().ok_or_else(missing)?.protector(new_protector(), sockets, AGGREGATED))
     }
 
-    /// The secrets for the status of network roles. `None` for the key file of a client.
+    /// The secrets that protect status requests to gateways, routers and aggregators. `None` for
+    /// the key file of a client.
     fn roles(&self) -> Option<&Epochs> {
         self.gateway.as_ref().map(|keys| &keys.roles).or(self.aggregator.as_ref().map(|keys| &keys.roles))
     }
 
-    /// The secrets `members`. Empty unless this is the key file of the cluster.
+    /// The secrets that protect the traffic between nodes, each with its key epoch. Empty unless
+    /// this is the key file of the cluster.
     fn members(&self) -> &[(u8, Secret)] {
         self.cluster.as_ref().map_or(&[], ClusterSecrets::members)
     }
@@ -289,7 +293,8 @@ impl Keys {
         self.cluster.as_ref().map(ClusterSecrets::digest_key).unwrap_or_default()
     }
 
-    /// Secret of the connections between members, for all accepted epochs. The first is in use.
+    /// Derives the secrets that authenticate the TCP connections between members, one for each
+    /// generation of the cluster's key that is still accepted. The first is the one in use.
     pub(crate) fn connections(&self) -> Vec<Secret> {
         self.members().iter().map(|(_, secret)| secret.derive("connections")).collect()
     }
@@ -299,8 +304,8 @@ impl Keys {
         self.cluster.is_some()
     }
 
-    /// Signs a snapshot that this process has just written into the directory of a backup, and its
-    /// label. Does nothing if this key cannot sign.
+    /// Signs a snapshot that this process has just written into a backup `directory`, and the label
+    /// file that describes it. Does nothing unless this is the key file of the cluster.
     ///
     /// # Errors
     /// If a file cannot be read or written, or if another user could have replaced it.
@@ -308,8 +313,8 @@ impl Keys {
         self.backups().next().map_or(Ok(()), |secret| backup::sign(&secret, directory, snapshot))
     }
 
-    /// Checks the signatures of all backups in a directory, or of the one in a snapshot file,
-    /// before anything in them is interpreted.
+    /// Checks the signatures of the backups at `path`, before anything in them is interpreted.
+    /// `path` is a directory of backups, or a single snapshot file.
     ///
     /// # Errors
     /// If a snapshot is not signed with this key, or if another user could change it after the
@@ -318,13 +323,13 @@ impl Keys {
         backup::verify(&self.backups().collect::<Vec<_>>(), path)
     }
 
-    /// Secret that authenticates backups, for all accepted epochs. The first is in use.
+    /// Secrets that authenticate backups, one for each accepted key epoch. The first is in use.
     fn backups(&self) -> impl Iterator<Item = Secret> {
         self.members().iter().map(|(_, secret)| secret.derive("backups"))
     }
 
-    /// Numbers of the keys of the client `name`, one for each accepted epoch. Empty unless this is
-    /// the key file of the cluster.
+    /// Returns the numeric ids of the keys of the client `name`, one for each accepted generation
+    /// of key rotation. Empty unless `self` was read from the cluster's own key file.
     pub fn numbers_of(&self, name: &str) -> Vec<u32> {
         let number = |(epoch, secret): &(u8, Secret)| {
             let [a, b, c, d, ..] = secret.tag(&[b"number", name.as_bytes()]);
@@ -341,7 +346,7 @@ impl Keys {
     }
 }
 
-/// A packet protector without keys, with a seed of its own.
+/// Returns the configuration of a packet protector that has no keys yet, with a fresh random seed.
 fn new_protector() -> ProtectorConfig {
     ProtectorConfig::new(Secret::new(entropy::secret()), wall_time())
 }

@@ -18,8 +18,8 @@ use crate::keys::{KeyWatch, Keys};
 pub(super) const CONNECTIONS_MAX: usize = 64;
 /// Time after which a connection is closed, whatever its state.
 const LIFETIME: Duration = Duration::from_secs(10);
-/// Pause after the system has refused to accept a connection, for example for want of file
-/// descriptors.
+/// Pause after the system has refused to accept a connection, for example because it has run out of
+/// file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
 const LISTENER: Token = Token(0);
@@ -31,7 +31,7 @@ pub(super) struct Connections {
     listener: TcpListener,
     /// The bearer token that clients have to send for the metrics.
     bearer: Option<String>,
-    /// Notices a replaced key file, from which another token is derived.
+    /// Detects a replaced key file, so that the server derives a new bearer token from it.
     watch: Option<KeyWatch>,
     /// Whether the server listens on loopback, where processes of this user need no token. At other
     /// addresses a local proxy may forward the requests of any user.

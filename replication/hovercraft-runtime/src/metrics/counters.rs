@@ -18,7 +18,8 @@ r2p2::counters! {
     admin_requests_answered,
     /// Admin requests dropped because too many were waiting.
     admin_requests_dropped_full,
-    /// Admin requests answered without a new report of the applier, which took too long.
+    /// Admin requests answered without fresh figures from the applier (the part that executes log
+    /// entries), because it took too long to report them.
     admin_requests_without_report,
 }
 
@@ -49,7 +50,7 @@ r2p2::counters! {
     batches_written,
     /// Batches that the network thread wrote itself, because that could not block.
     batches_written_directly,
-    /// Times that the disk thread made its batches safe.
+    /// Times that the disk thread synced the batches of log entries that it had written.
     syncs,
 }
 
@@ -57,7 +58,7 @@ r2p2::counters! {
     /// Current values of the log on disk.
     pub(crate) struct DiskGauges;
 
-    /// Batches that are not safe on disk yet.
+    /// Batches of log writes that are not durable on disk yet.
     batches_waiting,
 }
 
@@ -148,7 +149,8 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
-    /// Values of a node's report that have a field of their own.
+    /// Gauges that are exported as metrics from individual fields of a node's status report, such
+    /// as its term.
     pub(super) struct NodeGauges;
 
     /// Current term of the node.
@@ -157,7 +159,8 @@ r2p2::counters! {
     is_leader,
     /// 1 if the node knows a leader or is an unreplicated server, otherwise 0.
     has_leader,
-    /// 1 if the node has its vote, a leader and all that was committed a second ago, otherwise 0.
+    /// 1 if the node is a voter, knows a leader, and has executed everything that was committed a
+    /// second ago; otherwise 0.
     is_ready,
     /// 1 if the node has a vote, otherwise 0.
     is_voter,
@@ -176,7 +179,8 @@ r2p2::counters! {
     log_applied_index,
     /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
     diverged,
-    /// Room that the disk lacks, so that the node cannot catch up, take entries, or serve a backup.
+    /// Bytes of disk space that the node lacks to catch up, to accept log entries, or to serve a
+    /// backup.
     missing_room_bytes,
     /// 1 while this node refuses a jump of the time of day.
     clock_refused,
@@ -195,7 +199,8 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
-    /// The verdict of a leader about one resource.
+    /// Gauges that show whether the leader considers one resource, such as the disk, the bottleneck
+    /// of an overloaded cluster.
     pub(super) struct OverloadGauges;
 
     /// 1 on the leader while the cluster is overloaded and this resource limits it: processor,

@@ -16,9 +16,9 @@ pub(super) enum Request {
     Metrics,
     /// `GET /livez`: whether the process responds.
     Live,
-    /// `GET /readyz`: whether the process takes its full part in the group.
+    /// `GET /readyz`: whether the process is ready, that is, participates fully in the group.
     Ready,
-    /// `/metrics` without the token that this address demands.
+    /// `GET /metrics` without the required bearer token.
     Unauthorized,
     OtherPath,
     OtherMethod,

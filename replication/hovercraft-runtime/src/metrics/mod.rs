@@ -50,11 +50,11 @@ pub(crate) use counters::{
 
 /// Time within which the process has to report its status.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which a report is used again. Several clients then wait only once for a process that
-/// does not answer.
+/// Time for which the server reuses the result of a status request. If the process does not answer,
+/// several HTTP clients then share one wait for the timeout.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// Adds the name of a part to the names of its counters or gauges.
+/// Prefixes the name of each counter or gauge in `values` with its component, as `part.name`.
 pub(crate) fn of_part(
     part: &'static str,
     values: impl Iterator<Item = (&'static str, u64)>,
@@ -96,7 +96,7 @@ pub enum MetricsError {
          that no other program uses the port (`ss -tlnp`)"
     )]
     Listen {
-        /// The address.
+        /// The address at which the server should listen.
         address: Address,
         /// Error from the operating system.
         source: io::Error,
@@ -166,7 +166,7 @@ enum Report {
     Role(RoleStatus),
 }
 
-/// Asks the process for its status, and answers requests with it.
+/// Requests the status of the monitored process, and answers HTTP requests from that status.
 struct Reporter {
     subject: Subject,
     options: ClientOptions,

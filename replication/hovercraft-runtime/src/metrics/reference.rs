@@ -51,13 +51,15 @@ impl Kind {
 #[derive(Debug)]
 pub(super) struct Metric {
     pub(super) kind: Kind,
-    /// Label whose value the report appends to the name of the counter.
+    /// Name of the metric's additional Prometheus label, if any. A status report has its value at
+    /// the end of the counter's name: `part.name.value`.
     pub(super) label: Option<&'static str>,
-    /// Documentation by the value of the label `reason`. Without that label, the only value is "".
+    /// Help text for each value of the label `reason`. A metric without that label has only the key
+    /// "".
     reasons: BTreeMap<&'static str, String>,
 }
 
-/// Place of a counter among the metrics.
+/// The Prometheus time series as which a counter of a status report is exported.
 #[derive(Debug)]
 pub(super) struct Series {
     /// Name of the metric.
@@ -204,7 +206,7 @@ fn declared() -> Reference {
     all
 }
 
-/// Part, name, label and help text of each histogram.
+/// Component, name, additional Prometheus label and help text of each histogram.
 const HISTOGRAMS: [(&str, &str, Option<&str>, &str); 3] = [
     ("operation", "duration", None, "Time from the arrival of a request to its reply, on the node that answers."),
     (
@@ -216,7 +218,8 @@ const HISTOGRAMS: [(&str, &str, Option<&str>, &str); 3] = [
     ("disk", "sync_duration", None, "Time that the disk thread takes to write its batches and make them safe."),
 ];
 
-/// End of the names of times in reports, which have only integers. Metrics have seconds instead.
+/// Suffix of the names of times in status reports, whose values are whole microseconds. The
+/// exported metrics have seconds instead.
 pub(super) const MICROSECONDS: &str = "_us";
 
 /// Verbs after which the rest of a counter's name is the value of the label `reason`.

@@ -58,7 +58,8 @@ pub(super) fn of_node(report: &StatusReport) -> String {
     families.render()
 }
 
-/// Returns the metrics of a role's report.
+/// Returns the status of a gateway, router or aggregator as metrics in the text format of
+/// Prometheus.
 pub(super) fn of_role(status: &RoleStatus) -> String {
     let mut families = Families::new([("group", status.group.to_string()), ("role", status.role.clone())]);
     for value in status.counters.iter().chain(&status.gauges) {
@@ -69,7 +70,8 @@ pub(super) fn of_role(status: &RoleStatus) -> String {
 
 /// Samples grouped by metric, because the format requires all samples of a metric to be adjacent.
 struct Families {
-    /// Labels of all samples.
+    /// The Prometheus labels that every sample carries, already formatted as `name="value"` pairs
+    /// with commas.
     common: String,
     /// For each metric, the text of its sample lines after the name.
     samples: BTreeMap<&'static str, Vec<String>>,
@@ -99,7 +101,8 @@ impl Families {
         samples.push(format!("_count{{{labels}}} {}", histogram.count()));
     }
 
-    /// Returns the labels for a name in the report, and the samples of its metric.
+    /// Maps the name of a value in a status report to its Prometheus metric. Returns the labels for
+    /// the value, and the metric's list of sample lines. `None` for an unknown name.
     fn series(&mut self, name: &str) -> Option<(String, &mut Vec<String>)> {
         let label_at = name.match_indices('.').nth(1).map(|(at, _)| at);
         let (name, label) = label_at.map_or((name, ""), |at| (&name[..at], &name[at + 1..]));

@@ -28,7 +28,8 @@ pub enum BindError {
         /// The address whose port is in use.
         address: Address,
     },
-    /// The system rejects the address for another reason.
+    /// The operating system refuses to bind a socket to the address, for a reason that no other
+    /// variant covers.
     #[error(
         "`{field}`: cannot open a UDP socket at {address}: {source}; check that this machine has that address \
          (`ip addr`) and that the port is at least 1024"

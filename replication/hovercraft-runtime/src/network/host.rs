@@ -19,14 +19,14 @@ const DISCARD: u128 = 0x100 << 112;
 /// Returns the preferred address of `text`, a host and a port. This can take seconds.
 ///
 /// # Errors
-/// Why there is none.
+/// If `text` is malformed, or its host has no address.
 pub fn look_up(text: &str) -> Result<Address, String> {
     Ok(look_up_all(text)?[0])
 }
 
-/// Returns all addresses of `text`, a host and a port, and at least one. The order does not depend
-/// on that of the name server: addresses that others can reach come first, then those of IPv4, then
-/// those of this machine.
+/// Resolves `text`, a host and a port, to one or more addresses. Their order does not depend on the
+/// name server. They are sorted by three criteria: non-loopback first, then IPv4 first, then
+/// addresses of this machine first.
 pub(crate) fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
@@ -59,7 +59,8 @@ pub(crate) fn split(text: &str) -> Result<(&str, u16), String> {
     Ok((host, port.parse().map_err(|_| format!("the port of `{text}` is not a number from 1 to 65535"))?))
 }
 
-/// Returns an address that depends only on the name, and that reaches no host.
+/// Returns a placeholder for a host name that does not resolve: an address that depends only on
+/// `text`, and that reaches no host.
 pub(crate) fn placeholder(text: &str) -> Result<Address, String> {
     let (host, port) = split(text)?;
     let hash = r2p2::digest(&DigestKey::default(), None, host.as_bytes()).0;
@@ -70,19 +71,20 @@ pub(crate) fn is_placeholder(address: Address) -> bool {
     address.ipv6().to_bits() >> 64 == DISCARD >> 64
 }
 
-/// Returns the address of `text`, or its placeholder.
+/// Resolves `text`, a host and a port. If the look-up fails, returns a placeholder address that
+/// reaches no host.
 pub(crate) fn present(text: &str) -> Result<Address, String> {
     look_up(text).or_else(|_| placeholder(text))
 }
 
-/// Deserializes an address, or a host name with a port. A name without an address gets its
-/// placeholder.
+/// Deserializes an address, or a host name with a port. A name that does not resolve gets a
+/// placeholder address that reaches no host.
 pub(crate) fn one<'de, D: Deserializer<'de>>(from: D) -> Result<Address, D::Error> {
     present(&String::deserialize(from)?).map_err(de::Error::custom)
 }
 
-/// Deserializes an optional field that has an address, or a host name with a port. A name without
-/// an address gets its placeholder.
+/// Deserializes an optional field that has an address, or a host name with a port. A name that does
+/// not resolve gets a placeholder address that reaches no host.
 pub(crate) fn optional<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
     one(from).map(Some)
 }

@@ -13,7 +13,8 @@ use super::{host, srv};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Names {
     pub(crate) nodes: Vec<NodeNames>,
-    /// The value of `nodes`, if it is one name for all of them.
+    /// The value of `nodes` in the configuration, if it is a single DNS name for all nodes instead
+    /// of a list.
     pub(crate) discovery: Option<String>,
     pub(crate) aggregator: Option<String>,
     pub(crate) gateway: Option<String>,
@@ -68,8 +69,8 @@ impl Names {
         HostName::parse(host::split(name).ok()?.0.as_bytes())
     }
 
-    /// Returns these names, and those that `membership` has for members without a name in the file,
-    /// except for `me`.
+    /// Returns a copy of the configured names, extended by the host names that `membership` records
+    /// for members without a configured name. It adds none for `me`.
     pub(crate) fn with_members(&self, membership: &Membership, me: NodeId) -> Self {
         let missing = membership.names.iter().filter(|(id, _)| id.node() != me && self.of_node(id.node()).is_none());
         let learnt = missing.filter_map(|(id, name)| {
@@ -88,12 +89,13 @@ impl Names {
         names.iter().filter(|name| self.nodes.iter().all(|known| known.requests != **name)).cloned().collect()
     }
 
-    /// Returns the name for which an address is the placeholder.
+    /// Returns the unresolved host name for which the address `placeholder` stands, if any.
     pub(crate) fn behind(&self, placeholder: Address) -> Option<&str> {
         self.all().find(|name| host::placeholder(name) == Ok(placeholder)).map(String::as_str)
     }
 
-    /// The addresses of nodes and roles, as the file states them.
+    /// The addresses of nodes, aggregator, gateway and router as the configuration file spells
+    /// them, before any look-up.
     fn all(&self) -> impl Iterator<Item = &String> {
         let nodes = self.nodes.iter().flat_map(|of| [&of.requests, &of.peers].into_iter().chain(&of.group_requests));
         nodes.chain(&self.aggregator).chain(&self.gateway).chain(&self.router)
@@ -105,7 +107,7 @@ impl Names {
         super::resolver::prepare(self.all());
     }
 
-    /// Looks up the names of nodes and roles. This can take seconds.
+    /// Looks up the host names of nodes, aggregator, gateway and router. This can take seconds.
     pub(crate) fn look_up(&self) -> Found {
         let role = |name: &Option<String>| host::look_up(name.as_ref()?).ok();
         Found {
@@ -116,7 +118,8 @@ impl Names {
         }
     }
 
-    /// Looks up the one name of all nodes, if there is one. Returns their addresses for requests.
+    /// Looks up the single DNS name for all nodes, and returns their addresses for requests. The
+    /// list is empty if no such name is configured.
     pub(crate) fn discover(&self) -> Result<Vec<Address>, String> {
         match &self.discovery {
             None => Ok(Vec::new()),
@@ -129,7 +132,8 @@ impl Names {
 }
 
 impl NodeNames {
-    /// The names of a node with this value of `advertise`.
+    /// Returns the names of a node whose `advertise` setting is `name`: requests use that port, and
+    /// peers the next port.
     pub(crate) fn advertised(node: NodeId, name: &str) -> Option<Self> {
         let (host, port) = host::split(name).ok()?;
         Some(Self {
@@ -150,7 +154,8 @@ impl NodeNames {
         has_name.then_some(Self { node, requests, group_requests, peers })
     }
 
-    /// Returns the addresses of the node for each address of the name in `peers`.
+    /// Resolves the node's host names. Returns one full set of its addresses for each IP address of
+    /// the name in `peers`.
     pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
         let (own_host, _) = host::split(&self.peers)?;
         let complete = |peers: Address| {

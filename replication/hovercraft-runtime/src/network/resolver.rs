@@ -19,13 +19,14 @@ use super::{host, srv};
 type Answer = Result<Vec<String>, String>;
 
 thread_local! {
-    /// The look-ups of the call of [`within`] that this thread is in. The parser of the configuration
-    /// looks names up, and serde passes no arguments to it.
+    /// The name look-ups of the call of [`within`] that is running on this thread. They are
+    /// thread-local because the parser of the configuration looks names up, and serde passes no
+    /// arguments to it.
     static LIMITED: RefCell<Option<LookUps>> = const { RefCell::new(None) };
 }
 
-/// Runs `work`, whose look-ups end after `timeout` in all. Each name is looked up once. Inside
-/// another call, the limit of that call counts.
+/// Runs `work` with a total time limit of `timeout` for its name look-ups. Each name is looked up
+/// once. If calls are nested, the limit of the outer call applies.
 pub fn within<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
     if LIMITED.with_borrow(Option::is_some) {
         return work();
@@ -41,7 +42,8 @@ pub(super) fn addresses(host: &str) -> Result<Vec<IpAddr>, String> {
     Ok(look_up(host)?.iter().filter_map(|ip| ip.parse().ok()).collect())
 }
 
-/// Begins to look up the hosts of several addresses at the same time, if there is a time limit.
+/// Starts concurrent DNS look-ups for the host names in `addresses`. Does nothing unless this
+/// thread's look-ups run under a time limit.
 pub(super) fn prepare<'a>(addresses: impl Iterator<Item = &'a String>) {
     let hosts = addresses.filter(|text| host::is_name(text)).filter_map(|text| Some(host::split(text).ok()?.0));
     LIMITED.with_borrow_mut(|limited| {
@@ -56,7 +58,7 @@ pub(super) fn look_up(name: &str) -> Answer {
     LIMITED.with_borrow_mut(|limited| limited.as_mut().map_or_else(|| ask(name), |look_ups| look_ups.finish(name)))
 }
 
-/// Asks the system, without a time limit.
+/// Resolves a host name or SRV name with the system's resolver, without a time limit.
 fn ask(name: &str) -> Answer {
     if srv::is_service(name) {
         return srv::ask(name);

@@ -14,7 +14,7 @@ use crate::network::bind::{BindError, bind};
 /// Number of periodic checks between two look-ups of the role's host name.
 const LOOK_UP_EVERY: u32 = 4;
 
-/// The configured addresses of a role.
+/// The configured addresses of a gateway, router or aggregator.
 #[derive(Debug)]
 pub(crate) struct RoleAddress {
     pub(crate) advertised: Address,
@@ -29,19 +29,21 @@ impl RoleAddress {
         Address::new(listen.ip(), if listen.port() == 0 { self.advertised.port() } else { listen.port() })
     }
 
-    /// Opens the role's socket. The arguments are the keys of the configuration, for errors.
+    /// Opens the socket of the gateway, router or aggregator. `address` and `listen` are the names
+    /// of its configuration keys, for error messages.
     pub(crate) fn bind(&self, address: &'static str, listen: &'static str) -> Result<UdpSocket, BindError> {
         bind(if self.listen.is_some() { listen } else { address }, self.local())
     }
 
-    /// The address at which the role's own process always reaches it.
+    /// The address at which the gateway, router or aggregator is always reachable from within its
+    /// own process.
     pub(crate) fn internal(&self) -> Address {
         let local = self.local();
         if local.ip().is_unspecified() { Address::v4(Ipv4Addr::LOCALHOST, local.port()) } else { local }
     }
 
-    /// Starts a thread that tells a running role its present addresses, unless the role's socket is
-    /// bound to the advertised address.
+    /// Starts a thread that periodically sends a running gateway, router or aggregator its current
+    /// addresses. Returns `None` if its socket is bound to the advertised address.
     pub(crate) fn follow(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
         if self.listen.is_none() {
             return Ok(None);

@@ -8,7 +8,8 @@ use bytes::Buf as _;
 
 const CLASS_INTERNET: c_int = 1;
 const TYPE_SRV: u16 = 33;
-/// Maximum number of labels and pointers in a name. It ends loops of pointers.
+/// Maximum number of labels and compression pointers in a DNS name. The limit stops loops of
+/// pointers.
 const STEPS_MAX: usize = 128;
 
 #[cfg_attr(target_env = "gnu", link(name = "resolv"))]
@@ -21,7 +22,8 @@ pub(crate) fn is_service(name: &str) -> bool {
     name.starts_with('_')
 }
 
-/// Returns at least one target as `host:port`, in sorted order.
+/// Looks up the SRV records of `name`. Returns their targets as `host:port`, sorted, and at least
+/// one.
 pub(crate) fn look_up(name: &str) -> Result<Vec<String>, String> {
     let failed = |why| format!("cannot look up SRV records of `{name}`: {why}; check the name with `dig SRV {name}`");
     let targets = super::resolver::look_up(name).map_err(failed)?;
@@ -29,7 +31,7 @@ pub(crate) fn look_up(name: &str) -> Result<Vec<String>, String> {
     Ok(targets)
 }
 
-/// Asks the system for the targets, without a time limit.
+/// Asks the system's resolver for the targets of the SRV records of `name`, without a time limit.
 pub(super) fn ask(name: &str) -> Result<Vec<String>, String> {
     let failed = || "the system has found none".to_owned();
     let text = CString::new(name).map_err(|_| failed())?;
@@ -62,8 +64,8 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
     Some(all)
 }
 
-/// Reads a name, whose end may point to another one in the message. Returns it and the bytes after
-/// it.
+/// Parses the DNS name at the start of `at`, following compression pointers into `message`. Returns
+/// the name and the bytes after it.
 fn name<'a>(message: &'a [u8], mut at: &'a [u8]) -> Option<(String, &'a [u8])> {
     let (mut labels, mut after) = (Vec::new(), None);
     for _ in 0..STEPS_MAX {

@@ -14,22 +14,25 @@ use super::running::Stopper;
 /// Longest time that a stopping node waits for a quorum to confirm the hash of its last replies.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Takes turns: reads the sockets of the process, lets the group react, and waits.
+/// The event loop of the network thread. Each iteration reads the sockets, lets this node's replica
+/// handle the input, and waits.
 pub(super) struct Driver {
-    /// Declared first, so that other members learn of a stop before the group frees its memory.
+    /// The sockets and the journal of the node. This field is declared first so that it is dropped
+    /// first: other members then learn of a stop before `group` frees its memory.
     process: Process,
     group: Group,
     stopper: Stopper,
     phase: Phase,
 }
 
-/// How far the node has come in stopping. Each wait ends at the given time at the latest.
+/// Progress of the node's shutdown. The `Instant` in a variant is the deadline of that phase.
 #[derive(Clone, Copy)]
 enum Phase {
     Running,
-    /// The node waits for a quorum to confirm the hash of its last replies.
+    /// Before it stops, the node waits for a quorum to confirm its latest state hash, which covers
+    /// the replies to the writes that it has executed.
     Confirming(Instant),
-    /// A leader waits for a successor.
+    /// The node is transferring leadership, and waits until another node leads.
     Resigning(Instant),
 }
 
@@ -72,8 +75,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether the node was asked to stop, has stored its last hash and has transferred its
-    /// leadership, or has waited long enough for that.
+    /// Advances a requested shutdown, and returns whether the node may stop now. The node first
+    /// stores the hash of its last replies, and then transfers leadership. Each step has a
+    /// deadline.
     fn may_stop(&mut self) -> Result<bool, NodeError> {
         if !self.stopper.is_requested() {
             return Ok(false);

@@ -38,7 +38,7 @@ pub enum StartError {
     #[error("`{field}`: {error}")]
     #[doc(hidden)]
     Join {
-        /// Key of the group in the configuration.
+        /// Configuration key of the multicast address.
         field: &'static str,
         /// Why the node cannot join the multicast group.
         error: JoinError,
@@ -47,7 +47,7 @@ pub enum StartError {
     #[error("`{field}`: {error}")]
     #[doc(hidden)]
     Sender {
-        /// Key of the group in the configuration.
+        /// Configuration key of the multicast address.
         field: &'static str,
         /// Why the node cannot send to the multicast group.
         error: SenderError,
@@ -66,7 +66,7 @@ pub enum StartError {
     #[error(transparent)]
     #[doc(hidden)]
     Data(#[from] DataIncompatibility),
-    /// The program is another one than at the last start, and cannot load the node's snapshot.
+    /// The program has changed since the last start, and cannot load the node's snapshot.
     #[error("cannot restore the service from a snapshot: {0}. No file was changed; start the previous program again")]
     #[doc(hidden)]
     Restore(RestoreError),
@@ -77,21 +77,23 @@ pub enum StartError {
     #[error(transparent)]
     #[doc(hidden)]
     Connect(#[from] ConnectError),
-    /// The node's data is damaged, and there is no node that could add it.
+    /// The node's data is damaged, and the configuration names no other node from which it could
+    /// get a fresh copy.
     #[error(
         "the stored data is damaged: {0}. The configuration names no other node from which this one could get the \
          data. Repair the disk, or restore a backup"
     )]
     #[doc(hidden)]
     DamagedAlone(String),
-    /// The data directory was empty, and has got a store while the node waited. Start the node again.
+    /// The data directory was empty, but data appeared in it while the node was waiting. Start the
+    /// node again.
     #[error("{} has got data while the node waited; start the node again", .0.display())]
     DataAppeared(PathBuf),
     /// The node's stored data cannot be used.
     #[error("cannot use the node's stored data: {0}")]
     #[doc(hidden)]
     Storage(#[from] StorageError),
-    /// The node is durable, and the program has no databases.
+    /// The node is durable, but the program includes no storage engines.
     #[error(transparent)]
     #[doc(hidden)]
     NoEngines(#[from] NoEngines),
@@ -105,7 +107,8 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Whether only another program can start the node, so that a repeated start fails again.
+    /// Whether this program is incompatible with the node's data, its cluster or the encoding.
+    /// Starting the same program again then fails too.
     pub fn is_incompatible(&self) -> bool {
         match self {
             Self::Types(_) | Self::Incompatible(_) | Self::Data(_) => true,
@@ -122,7 +125,7 @@ impl StartError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
-    /// The node has waited for its identity, and could not start then.
+    /// The node had to wait until a cluster made it a member, and then failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
     /// The service panicked while it executed a write. It would do so on every replica.
@@ -145,7 +148,7 @@ pub enum NodeError {
     /// A thread panicked, which is a bug.
     #[error("the {thread} thread of node {node} panicked; please report this bug with the message on standard error")]
     Panicked {
-        /// The node.
+        /// The node whose thread panicked.
         node: NodeId,
         /// Name of the thread.
         thread: &'static str,
@@ -153,7 +156,8 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Whether only another program can continue with the node's data and its cluster.
+    /// Whether this program is incompatible with the node's data or its cluster, so that only
+    /// another program can continue.
     pub fn is_incompatible(&self) -> bool {
         match self {
             Self::Start(error) => error.is_incompatible(),
@@ -163,8 +167,8 @@ impl NodeError {
         }
     }
 
-    /// Whether the node has needed data that its disk has damaged. Start the node again: it then
-    /// gets that data from the other members.
+    /// Whether the node stopped because data that it needed is damaged on its disk. Start the node
+    /// again: it then gets that data from the other members.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Stopped(reason) => reason.is_damage(),

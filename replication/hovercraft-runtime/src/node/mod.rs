@@ -96,7 +96,8 @@ fn service_thread(name: String) -> thread::Builder {
     thread::Builder::new().name(name).stack_size(SERVICE_STACK)
 }
 
-/// Runs code of the service on a stack of its usual size, and waits for the result.
+/// Runs `work` on a new thread with the large stack that code of the service needs, and waits for
+/// the result.
 fn on_service_stack<T: Send>(work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
     thread::scope(|scope| {
         let thread = service_thread("trial".to_owned()).spawn_scoped(scope, work)?;
@@ -170,7 +171,7 @@ fn start_machine(
     Ok(running)
 }
 
-/// All that a node has before it knows its identity.
+/// The parts of a starting node that exist before it knows its identity as a cluster member.
 struct Parts {
     config: ClusterConfig,
     unidentified: Unidentified,
@@ -181,7 +182,8 @@ struct Parts {
 }
 
 impl Parts {
-    /// Waits for the identity of the node. Returns `None` if the node is asked to stop before.
+    /// Waits until the node has an identity as a cluster member, and then builds its event loop.
+    /// Returns `None` if the node is asked to stop first.
     fn wait(mut self) -> Result<Option<Driver>, StartError> {
         let mut keeps_waiting = || {
             // A watchdog must not take the wait for a hang.
@@ -203,11 +205,11 @@ impl Parts {
     }
 }
 
-/// Begins the cluster that `config` describes, as `hovercraft cluster init` does. `hovercraft::init`
-/// explains it.
+/// Initializes the cluster that `config` describes, as `hovercraft cluster init` does. See
+/// `hovercraft::init` for details.
 ///
 /// # Errors
-/// Why no cluster has begun within `timeout`, or why that is unknown.
+/// If the cluster was not initialized within `timeout`, or if the outcome is unknown.
 pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
     let connected = Operator::connect(&config.client_options());
     let mut operator = connected.map_err(|error| OperatorError::Socket(std::io::Error::other(error)))?;

@@ -1,7 +1,7 @@
 //! Tells the process that runs a node which role the node has, and whether it has caught up.
 //!
-//! The network thread publishes it and never waits for a reader. It skips a change that a reader
-//! holds up at this moment, and publishes it in its next turn.
+//! The network thread publishes both, and never waits for a reader. If a reader holds the lock, the
+//! thread publishes a new role in its next loop iteration instead.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -13,12 +13,13 @@ use hovercraft_core::consensus::Role;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-/// State that readers and the network thread share.
+/// The node's Raft role and whether it has caught up. The node's network thread publishes these
+/// values, and other threads of the process read them.
 #[derive(Debug)]
 struct Shared {
     clock: Clock,
     leads: AtomicBool,
-    /// Number of turns of the network thread.
+    /// Number of loop iterations of the network thread so far.
     turns: AtomicU64,
     /// Time until which the node is ready, in nanoseconds; 0 if it is not ready.
     ready_until: AtomicU64,
@@ -32,7 +33,7 @@ struct State {
     /// Serial number of the present role. The first role has 1.
     number: u64,
     has_ended: bool,
-    /// Tasks that wait for a change, by the reader that they poll.
+    /// Wakers of the async tasks that wait for a new role, by the id of their `RoleChanges`.
     wakers: BTreeMap<u64, Waker>,
     /// Number of [`RoleChanges`] created so far, which gives each its id.
     readers: u64,

@@ -61,13 +61,14 @@ impl RunningNode {
         self.role_watch.is_leader()
     }
 
-    /// The roles of this node: the present one, and each later one.
+    /// Returns an iterator over the Raft roles of this node: first the current role, then each
+    /// later one.
     pub fn role_changes(&self) -> RoleChanges {
         self.role_watch.role_changes()
     }
 
-    /// Whether this node is ready: it has its vote, knows a leader, and has executed everything
-    /// that was committed up to a second ago. `hovercraft cluster wait` waits for the same.
+    /// Whether this node is ready: it may vote, knows a leader, and has executed everything that
+    /// was committed up to a second ago. `hovercraft cluster wait` waits for the same condition.
     pub fn caught_up(&self) -> bool {
         self.role_watch.caught_up()
     }
@@ -133,8 +134,8 @@ impl Pulse {
         self.role_watch.caught_up()
     }
 
-    /// Whether the network thread has finished a turn since the last call. Also wakes that thread,
-    /// so that even an idle node finishes a turn before the next call.
+    /// Whether the network thread has finished a loop iteration since the last call. Also wakes
+    /// that thread, so that even an idle node finishes an iteration before the next call.
     pub fn has_beaten(&mut self) -> bool {
         let before = std::mem::replace(&mut self.turns, self.role_watch.turns());
         self.stopper.waker.wake();

@@ -9,7 +9,7 @@ use hovercraft_storage::file_system::Database;
 
 use super::Activity;
 
-/// The engines of this process.
+/// The storage engines of this process, once `install` has set them.
 static INSTALLED: OnceLock<&'static dyn Engines> = OnceLock::new();
 
 /// The databases in which a durable node keeps its manifest and its tables.
@@ -23,7 +23,8 @@ pub trait Engines: Sync {
     /// See [`FileSystem::copy_database`](hovercraft_storage::file_system::FileSystem::copy_database).
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
 
-    /// Opens a file of tables, or creates it. A file that `is_read_only` stays as it is.
+    /// Opens the database of tables at `path`, or creates it. With `is_read_only`, nothing on the
+    /// disk is changed.
     fn open_tables(
         &self,
         path: &Path,
@@ -32,12 +33,13 @@ pub trait Engines: Sync {
     ) -> Result<Arc<dyn Engine>, StorageError>;
 }
 
-/// Makes these the engines of this process, unless it has some already.
+/// Sets the storage engines of this process. Does nothing if engines are already installed.
 pub fn install(engines: &'static dyn Engines) {
     INSTALLED.get_or_init(|| engines);
 }
 
-/// Returns the engines of this process.
+/// Returns the database implementations that this process has installed for durable nodes, or an
+/// error if it has installed none.
 pub(crate) fn installed() -> Result<&'static dyn Engines, NoEngines> {
     INSTALLED.get().copied().ok_or(NoEngines)
 }

@@ -23,7 +23,8 @@ use crate::trusted::{self, Untrusted};
 #[derive(Debug)]
 pub(super) struct OsFileSystem;
 
-/// A locked directory. A child process shares the lock until its `exec`, so closing the file may not end it.
+/// A locked directory, which is unlocked explicitly when dropped. Closing the file may not release
+/// the lock, because a child process shares it until its `exec`.
 #[derive(Debug)]
 struct Locked(fs::File);
 
@@ -69,8 +70,8 @@ impl FileSystem for OsFileSystem {
         trusted::create_directory(path).map_err(path_error)
     }
 
-    /// Some network and user-space file systems cannot sync directories (`EINVAL`). They make such
-    /// changes safe by themselves or not at all.
+    /// Syncs a directory, and ignores `EINVAL`. Some network and user-space file systems cannot
+    /// sync directories. They make changes of names durable by themselves or not at all.
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
         match fs::File::open(path).and_then(|directory| directory.sync_all()) {
             Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(io_error(error)),
@@ -113,7 +114,8 @@ fn path_error(error: io::Error) -> StorageError {
 #[derive(Debug)]
 struct OsFile {
     file: fs::File,
-    /// The speed at which the file is written, once a window has been considered.
+    /// Measures how fast the file grows, to decide whether a memory-mapped window is worthwhile.
+    /// `None` until that is first asked.
     pace: Option<(Clock, Pace)>,
 }
 

@@ -39,12 +39,14 @@ pub(crate) fn check_trusted(path: &Path) -> Result<(), StorageError> {
     files().check_trusted(path)
 }
 
-/// [`directory::create_directory`] on this machine.
+/// Creates a directory and its missing parents on this machine's file system; see
+/// [`directory::create_directory`].
 pub(crate) fn create_directory(path: &Path, safety: Safety) -> Result<(), StorageError> {
     directory::create_directory(&files(), path, safety)
 }
 
-/// [`directory::names_in`] on this machine.
+/// Returns the names of the files in a directory, without those that an empty volume may contain;
+/// see [`directory::names_in`].
 pub(crate) fn data_in(path: &Path) -> Result<Vec<String>, StorageError> {
     directory::names_in(&files(), path)
 }

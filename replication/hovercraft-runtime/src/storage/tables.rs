@@ -13,9 +13,10 @@ use r2p2_udp::Clock;
 use super::{Engines, engines, files};
 use crate::metrics::TableCounters;
 
-/// Duration of a read from which on it has probably waited for the disk.
+/// A read that takes at least this long has probably waited for the disk.
 const SLOW_READ: Duration = Duration::from_micros(40);
-/// Time after a slow read during which reading ahead is worth its cost.
+/// Time after a slow read from a table file during which prefetching keys is worth its cost,
+/// because further reads will probably wait for the disk too.
 const COLD_FOR: Duration = Duration::from_millis(20);
 
 /// The database that holds a node's tables, and the statistics of the reads from its files.
@@ -26,7 +27,8 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Opens the tables in `directory`, for the journal with the boot id `owner`. They may cache so many bytes.
+    /// Opens the tables in `directory`, with a cache of `cache_bytes`. `owner` is the boot id (the
+    /// random id) of the journal to which they belong.
     pub(crate) fn open(directory: &Path, owner: u64, cache_bytes: u64) -> Result<Self, StorageError> {
         Self::with_access(directory, owner, Activity::new(cache_bytes), false)
     }
@@ -71,11 +73,13 @@ impl Tables {
     }
 }
 
-/// The state that all files and threads of one store share.
+/// The statistics of reads and writes, and the cache size, that all files and threads of one node's
+/// tables share.
 #[derive(Debug)]
 pub struct Activity {
     clock: Clock,
-    /// Time in nanoseconds until which the tables count as cold.
+    /// Clock reading in nanoseconds until which the service's on-disk tables count as cold (not
+    /// cached), because a recent read has waited for the disk.
     cold_until: AtomicU64,
     cache_bytes: u64,
     reads: AtomicU64,
@@ -87,7 +91,8 @@ pub struct Activity {
 }
 
 impl Default for Activity {
-    /// The state of a store with a small cache, which suffices for a command.
+    /// Creates empty I/O statistics for a node's on-disk tables, with a small cache size that
+    /// suffices for a command-line tool.
     fn default() -> Self {
         Self::new(8 << 20)
     }
@@ -127,7 +132,8 @@ impl Activity {
         self.was_cold_within(Duration::ZERO)
     }
 
-    /// Whether that was so at any moment of the last `time`.
+    /// Whether the tables were cold (a recent read had waited for the disk) at any moment of the
+    /// last `time`.
     pub fn was_cold_within(&self, time: Duration) -> bool {
         self.clock.now().as_nanos() < self.cold_until.load(Ordering::Relaxed) + time.as_nanos() as u64
     }

@@ -27,7 +27,7 @@ use memmap2::{MmapMut, MmapOptions};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-/// Time for which a window may be written.
+/// Time for which a memory-mapped window may be written after it was opened.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
 /// A mapped part of a file. See the [module](self).
@@ -37,13 +37,15 @@ pub(super) struct MappedWindow {
     map: MmapMut,
     /// Offset of the window in the file.
     from: u64,
-    /// Time at which the window expires.
+    /// Time after which this memory mapping is no longer written to. The system may have flushed
+    /// its pages by then, so a write could block.
     until: Instant,
 }
 
 impl MappedWindow {
-    /// Opens a window at `end`, behind which the file has nothing of value. Extends the file to the
-    /// end of the window.
+    /// Memory-maps a fixed-size part of `file`, starting with the page that contains the offset
+    /// `end`. Any contents of that part after `end` are overwritten with zeros, and the file is
+    /// extended to cover the whole mapping.
     pub(super) fn open(file: &File, end: u64) -> io::Result<Self> {
         check_overwrites_in_place(file)?;
         let from = end - end % PAGE;
@@ -83,8 +85,8 @@ impl Window for MappedWindow {
     }
 }
 
-/// Decides whether a window is worthwhile: whether the last bytes were written fast enough to fill
-/// a window in time.
+/// Decides whether a memory-mapped window is worthwhile: whether the file has lately grown fast
+/// enough to fill a window before it expires.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// Offset at which the file ended at the time `since`.
@@ -94,7 +96,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Returns whether a window is worthwhile now that the file ends at `end`.
+    /// Returns whether the file, which now ends at offset `end`, grows fast enough to justify
+    /// writing it through a memory-mapped window.
     pub(super) fn is_fast(&mut self, now: Instant, end: u64) -> bool {
         if self.since.is_none() {
             self.at = end;

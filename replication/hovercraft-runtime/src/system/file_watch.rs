@@ -13,7 +13,8 @@ pub struct FileWatch {
     version: Version,
 }
 
-/// The state of a path, as far as the watch compares it.
+/// The state of a watched path, which is compared with an earlier one to detect that the file was
+/// replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Version {
     Missing,

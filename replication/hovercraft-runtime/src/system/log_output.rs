@@ -38,7 +38,7 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 enum Item {
     Line(Vec<u8>),
-    /// Request to report that all earlier lines were handled.
+    /// Asks the log thread to signal on this channel when it has handled all earlier lines.
     Flush(Sender<()>),
 }
 

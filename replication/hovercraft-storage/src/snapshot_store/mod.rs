@@ -42,7 +42,8 @@ pub struct FileSnapshotStore {
     safety: Safety,
     /// The complete snapshots, ordered by index.
     kept: Vec<SnapshotInfo>,
-    /// Names of the files whose snapshot cannot be identified, until a new one replaces them.
+    /// Names of snapshot files with a damaged name, header or trailer. They are removed when the
+    /// next snapshot is stored.
     damaged: Vec<String>,
     /// The snapshot that was read last, with its open file.
     reading: Option<(SnapshotInfo, Box<dyn File>)>,
@@ -97,10 +98,10 @@ impl FileSnapshotStore {
         Ok(snapshot_store)
     }
 
-    /// Opens a directory of backups, or creates one. The files in it belong to the operator, so those
-    /// that [`open`](Self::open) leaves out stay.
+    /// Opens a directory of backups, or creates one. The files in it belong to the operator, so
+    /// damaged files are not removed as they are after [`open`](Self::open).
     ///
-    /// If it `resumes`, the snapshot store continues to receive the snapshot of an interrupted
+    /// With `resumes`, the snapshot store continues to receive the snapshot of an interrupted
     /// process.
     ///
     /// # Errors

@@ -76,7 +76,8 @@ use crate::{DiskJournal, Safety, StoreConfig, high_water, room};
 /// Number of a store's first segment.
 const FIRST_SEGMENT: u64 = 1;
 
-/// Distance from a revision to its last summary, in bytes. One bad page cannot reach both.
+/// Distance in bytes between a journal batch that changes more than entries, such as the vote, and
+/// the last summary record that repeats this change. One bad disk page then cannot destroy both.
 const SUMMARY_DISTANCE: u64 = 2 * PAGE;
 
 /// A store in a directory. See the [module](self).
@@ -86,12 +87,15 @@ pub struct DiskStorage {
     config: StoreConfig,
     identity: Identity,
     manifest: Manifest,
-    /// Value of [`ManifestKey::Secret`], once the store is loaded.
+    /// The secret from which the salts of segments are derived: the value of
+    /// [`ManifestKey::Secret`], once the store is loaded.
     secret: u64,
-    /// The revision whose summary the manifest has, and the first batch that it does not call
-    /// safe.
+    /// The journal position that the manifest last recorded. The first value is the revision number
+    /// of the store's state, which rises with changes such as a new vote. The second is the number
+    /// of the first batch that was not persisted then.
     registered: (u32, u64),
-    /// The segment that is being written, once the store has been loaded, and its number.
+    /// The journal segment (file) that is being written; `None` until the store has been loaded.
+    /// The next field is its number.
     current: Option<Segment>,
     number: u64,
     /// Highest log index in the current segment.
@@ -100,25 +104,30 @@ pub struct DiskStorage {
     sealed: VecDeque<SealedSegment>,
     /// Job that prepares the file of the next segment.
     prepared: Option<Task<Box<dyn File>>>,
-    /// Job that removes segments.
+    /// Background task that deletes obsolete segment files of the journal.
     removing: Option<Task<()>>,
-    /// Job that writes the bookmark.
+    /// Background job that writes the bookmark, the file that lets a start skip the older part of
+    /// the journal.
     bookmarking: Option<Task<()>>,
-    /// Offset of the last batch in the current segment, if the next sync must write a bookmark.
+    /// Offset of the last batch in the current segment, if the next sync must write a bookmark. A
+    /// bookmark lets a start skip the journal up to that batch.
     bookmark_due: Option<u64>,
     /// Number of the next batch in the journal. It differs from the numbers of the node core,
     /// because the store writes batches of its own.
     next: u64,
-    /// Number of the first batch that is not known to be safe.
+    /// Number of the first batch that is not known to be persisted.
     safe: u64,
-    /// Number of the first batch that neither the journal nor a register states to be safe. It lags
-    /// behind `safe`.
+    /// Number of the first journal batch for which neither the journal nor the manifest records
+    /// that it is persisted. It lags behind `safe`, the same boundary as known in memory.
     known_safe: u64,
     has_failed: bool,
     contents: Contents,
-    /// Offset in the current segment from which the next summary is due, if a revision needs one.
+    /// Offset in the current log segment at which the store next writes a summary of its whole
+    /// state, as a safeguard against damage. `None` if no recent change, such as a new vote, needs
+    /// to be repeated in a summary.
     summary_due: Option<u64>,
-    /// Offset in the current segment behind the last revision.
+    /// Offset in the current journal segment just after the last batch of writes that did more than
+    /// append log entries of the last term.
     revised_at: u64,
     index: IndexWriter,
     /// Lock on the directory. It is the last field, so it is released after the database has closed its
@@ -136,16 +145,19 @@ struct SealedSegment {
 
 /// The state in which the last process has left the journal.
 struct JournalEnd {
-    /// Salt of the last segment, and the offset after its last complete batch.
+    /// The `salt` with which every record of the last journal segment begins. The next field, `at`,
+    /// is the offset after that segment's last complete batch of writes.
     salt: u64,
     at: u64,
-    /// Whether complete batches follow behind a missing one.
+    /// Whether complete batches follow a missing batch at the end of the journal, as after a torn
+    /// write.
     is_torn: bool,
-    /// Whether the beginning of a record follows, whose rest is missing or damaged.
+    /// Whether the last complete batch is followed by the start of a record whose rest is missing
+    /// or damaged.
     is_cut: bool,
-    /// Number of the first batch that was not safe, according to the manifest.
+    /// Number of the first journal batch that the store's manifest does not record as persisted.
     safe: u64,
-    /// Segments whose files are left over.
+    /// Numbers of leftover segment files that the manifest does not include.
     unregistered: Vec<u64>,
     has_bookmark: bool,
 }
@@ -163,8 +175,9 @@ impl DiskStorage {
         })
     }
 
-    /// Opens and loads the store of `node` in `path`. Returns what a
-    /// [start](hovercraft_core::start) has found, and the store with its contents.
+    /// Opens and loads the store of `node` in `path`. Returns the state of the data as the
+    /// [start](hovercraft_core::start) protocol needs it, and the store with its contents, if there
+    /// is one.
     pub fn find(
         path: &Path,
         group: GroupId,
@@ -262,8 +275,8 @@ impl DiskStorage {
         Self::create_with(path, identity, None, config)
     }
 
-    /// Creates a store that has the contents of `first`, a batch without records, from the moment
-    /// at which it exists.
+    /// Creates a node's store in the empty directory `path`. `first` is an optional initial batch
+    /// of changes without log entries. It is written atomically with the creation of the store.
     pub(crate) fn create_with(
         path: &Path,
         identity: Identity,
@@ -347,7 +360,8 @@ impl DiskStorage {
         Ok(JournalEnd { salt: header.salt, at, is_torn, is_cut, safe, unregistered, has_bookmark })
     }
 
-    /// Takes from the bookmark what it knows of these `segments`. Returns the one in which it lies, up to there.
+    /// Loads the bookmark, a saved result of replaying the older part of the journal, if it matches
+    /// these `segments`. Returns the segment and the offset at which the replay continues.
     fn follow_bookmark(&mut self, segments: RangeInclusive<u64>, replay: &mut Replay) -> Option<Extent> {
         let mut bookmark = Bookmark::read(self.files(), &self.path, self.identity.boot_id)?;
         bookmark.segments.retain(|(extent, _)| extent.header.number >= *segments.start());
@@ -367,8 +381,11 @@ impl DiskStorage {
         Some(marked)
     }
 
-    /// Opens a segment for loading, behind its header or its `marked` part, and adds it to the index.
-    /// Returns `None` if the file is missing.
+    /// Opens the journal segment `number` for loading, and adds it to the journal's index. Returns
+    /// `None` if the file is missing.
+    ///
+    /// The cursor starts after the header, or after the part `marked`. That part need not be read
+    /// again, because the result of replaying it was saved in a bookmark.
     fn open_segment(
         &mut self,
         number: u64,
@@ -396,7 +413,8 @@ impl DiskStorage {
         Ok(Some((header, cursor)))
     }
 
-    /// Reads the header of a segment, or makes up for a damaged one.
+    /// Reads the header of a segment. If it is damaged, reconstructs a header from the store's
+    /// secret and boot id.
     fn read_header(&self, number: u64, cursor: &mut Cursor) -> Result<SegmentHeader, StorageError> {
         let (bytes, boot_id) = (cursor.header()?, self.identity.boot_id);
         if SegmentHeader::is_intact(&bytes) {
@@ -406,8 +424,9 @@ impl DiskStorage {
         }
     }
 
-    /// Replays the records from the cursor on. A missing batch before the number `safe` is lost, and
-    /// is skipped. A later one is the end. Returns the offset at which the next batch belongs.
+    /// Replays the records from the cursor on. A missing batch with a number below `safe` counts as
+    /// damage, and is skipped. Any other missing batch ends the replay. Returns the offset at which
+    /// the next batch belongs.
     fn read_records(
         &mut self,
         header: &SegmentHeader,
@@ -554,7 +573,8 @@ impl DiskStorage {
         }
     }
 
-    /// How safe a synced batch is.
+    /// The sync policy: whether a persisted batch must be on the disk, or only handed to the
+    /// operating system.
     pub fn safety(&self) -> Safety {
         self.config.safety()
     }
@@ -574,7 +594,8 @@ impl DiskStorage {
         DiskJournal::new(Arc::clone(self.files()), self.path.clone(), self.index.index())
     }
 
-    /// Lets readers see all batches. Call it only when they are safe.
+    /// Makes all written batches visible to the readers of the journal. Call it only when they are
+    /// persisted.
     fn publish(&mut self) {
         verify!(self.current_mut().is_safe(), "readers see only safe batches");
         let end = self.current_mut().len();
@@ -585,8 +606,9 @@ impl DiskStorage {
         &self.contents.stored().log
     }
 
-    /// A payload that changes nothing, for the place behind `batch`. It is a summary as long as the
-    /// last revision has none at a distance.
+    /// Returns the payload of a journal record that changes nothing, to be written after `batch`.
+    /// If a recent change, such as a new vote, has no second copy elsewhere in the journal yet, the
+    /// payload summarises the store's whole state.
     fn mark_after(&self, batch: &Persist) -> Payload<'static> {
         if self.summary_due.is_none() && !self.contents.is_revision(batch) {
             return self.contents.mark_after(batch);
@@ -596,7 +618,8 @@ impl DiskStorage {
         contents.summary(false)
     }
 
-    /// Notes the end of the journal and a summary in the manifest. All batches must be safe.
+    /// Records in the manifest where the journal (the write-ahead log) ends, and a summary of its
+    /// contents. All written batches must already be persisted.
     fn register_summary(&mut self) -> Result<(), StorageError> {
         verify!(self.safe == self.next, "the manifest summarises only safe batches");
         self.registered = (self.contents.position().revision, self.safe);
@@ -608,7 +631,8 @@ impl DiskStorage {
         self.summary_due.is_some_and(|due| len >= due)
     }
 
-    /// Adds a batch of the store's own to the buffer; see [`Self::mark_after`].
+    /// Adds a batch that changes nothing to the write buffer of the current journal segment. It
+    /// repeats the store's state in case an earlier batch is damaged; see [`Self::mark_after`].
     fn put_mark(&mut self) -> Result<(), StorageError> {
         let (mark, number, safe) = (self.mark_after(&Persist::default()), self.next, self.safe);
         let (at, enough) = (self.current_mut().len(), self.revised_at + SUMMARY_DISTANCE);
@@ -618,7 +642,8 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Writes a safety marker if all batches are safe, unless the journal already states that.
+    /// Writes a safety marker, a record that states that all batches are persisted. Does nothing if
+    /// some are not, or if the journal already states it.
     fn write_marker(&mut self) -> Result<(), StorageError> {
         if self.safe != self.next || self.known_safe == self.safe {
             return Ok(());
@@ -628,10 +653,12 @@ impl DiskStorage {
         self.current_mut().mark(safe, &marker)
     }
 
-    /// Brings the manifest up to date, because a marker is lost with the last page of the journal.
+    /// Records in the manifest where the journal ends. A marker in the journal itself would be lost
+    /// together with the journal's last page.
     ///
-    /// Without syncs only a revision is worth that. The manifest reaches the disk before the
-    /// journal, so every power failure would otherwise look like damage.
+    /// If the store does not sync, this is done only after a batch that did more than append
+    /// entries. The manifest then reaches the disk before the journal, so every power failure would
+    /// otherwise look like damage.
     fn register_end(&mut self) -> Result<(), StorageError> {
         let (revision, safe) = self.registered;
         let is_behind =
@@ -639,7 +666,8 @@ impl DiskStorage {
         if self.safe == self.next && is_behind { self.register_summary() } else { Ok(()) }
     }
 
-    /// Creates segment `number`, which begins with a summary.
+    /// Creates segment `number`. Its first batch is a summary, which repeats the store's whole
+    /// state without the log entries.
     fn new_segment(&mut self, number: u64) -> Result<(SegmentHeader, Segment), StorageError> {
         let file = match self.prepared.take().map(Task::join) {
             // The disk may have room again. The preparation only makes syncs cheaper.
@@ -665,7 +693,7 @@ impl DiskStorage {
         Ok((header, segment))
     }
 
-    /// Makes the current segment safe and continues with the next one.
+    /// Persists the current segment, and switches to a new one.
     fn begin_next(&mut self) -> Result<(), StorageError> {
         self.current_mut().make_safe()?;
         self.publish();
@@ -684,13 +712,15 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Gives the room that the store has taken in advance to a full disk, and takes it again later.
+    /// Adapts the preallocated files to the free disk space. Removes the spare segment file if
+    /// space is scarce, and restores the ballast file if there is enough.
     fn follow_room(&self) -> Result<(), StorageError> {
         room::replenish(self.files(), &self.path);
         room::release_spare(self.files(), &self.path, self.config.segment_bytes())
     }
 
-    /// Writes a bookmark in the background, if one is due. All batches must be published.
+    /// Writes a bookmark in the background, if one is due, so that a start can skip the journal up
+    /// to here. All batches must be visible to readers.
     fn write_bookmark(&mut self) -> Result<(), StorageError> {
         let Some(last_at) = self.bookmark_due.take() else { return Ok(()) };
         let ((extents, points), summary) = (self.index.to_parts(), self.contents.summary(true));
@@ -707,8 +737,8 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Removes segments whose entries are all compacted. Call it only when everything written is
-    /// safe.
+    /// Removes segments whose entries are all compacted. Call it only when all written batches are
+    /// persisted.
     ///
     /// A background job does this, because it takes a while and no other work depends on it.
     fn remove_compacted(&mut self) -> Result<(), StorageError> {
@@ -773,8 +803,8 @@ impl DiskStorage {
         self.prepare_next()
     }
 
-    /// Updates the state in memory to that of the journal with this batch, which was just written
-    /// at the offset `at`.
+    /// Updates the store's in-memory state to include `batch`, which was just written to the
+    /// journal at the offset `at`.
     fn apply(&mut self, batch: &Persist, at: u64) {
         let (end, revision) = (self.current_mut().len(), self.contents.position().revision);
         self.contents.apply(batch);
@@ -933,7 +963,8 @@ fn is_used(files: &Files, path: &Path, number: u64, boot_id: Option<u64>) -> Res
     Ok(false)
 }
 
-/// Format of a store that was written before version 3. Its files had other names.
+/// Detects a store of format 1 or 2 by the names of its files, which changed in format 3. Returns
+/// that version, or `None` if no such file exists.
 fn old_version(files: &Files, path: &Path) -> Result<Option<u16>, StorageError> {
     let names = names_in(files, path)?;
     let has = |prefix: &str| names.iter().any(|name| name.starts_with(prefix));

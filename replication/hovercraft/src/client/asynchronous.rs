@@ -26,8 +26,9 @@ use tokio::task::AbortHandle;
 
 use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, LastError, decode_event, decode_reply};
 
-/// Size of the events that wait in a subscription, from which it only counts further ones, in bytes.
-/// One repaired message can release the client's whole inbox at once.
+/// Maximum size in bytes of the events that wait in a subscription. Further events are only counted
+/// as missed. The limit is large because one retransmitted message can release the client's whole
+/// inbox at once.
 const FEED_BYTES: usize = 2 * INBOX_BYTES;
 
 /// A client of the service `S` for asynchronous programs.
@@ -184,7 +185,8 @@ impl<S: Interface> AsyncClient<S> {
         self.driver.shared.state().connection.last_error()
     }
 
-    /// The future owns everything that it needs, so that it can run in a task of its own.
+    /// Returns a future that runs one operation. It owns everything that it needs, so that it can
+    /// run in a task of its own.
     fn run(&self, kind: Kind, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
         let (driver, request) = (Arc::clone(&self.driver), S::encode_request(request));
         async move { decode_reply::<S>(driver.run(kind, request).await) }
@@ -232,18 +234,21 @@ impl<S> Drop for Subscription<S> {
 #[derive(Debug, Default)]
 struct Feed {
     events: VecDeque<Event>,
-    /// Cost of `events`.
+    /// Memory that `events` take, in bytes.
     bytes: usize,
-    /// Sum of the later events, for which there was no room.
+    /// Number of service messages that the subscriber has lost after those queued in `events`.
+    /// Either the queue was full, or the session reported them as missed.
     missed: u64,
     has_session_ended: bool,
-    /// The silence of [`Event::ContactLost`], if that is the last event.
+    /// The duration in [`Event::ContactLost`] for which the group was silent, if that is the most
+    /// recent event.
     silence: Option<Duration>,
     waker: Option<Waker>,
 }
 
 impl Feed {
-    /// Returns the room that an event takes, in bytes.
+    /// Returns the bytes that an event counts for in a subscription's buffer: a fixed overhead,
+    /// plus the body if it is a message.
     fn cost(event: &Event) -> usize {
         MESSAGE_COST + if let Event::Message { body, .. } = event { body.len() } else { 0 }
     }
@@ -285,7 +290,8 @@ impl Feed {
     }
 }
 
-/// Handle of the driver task, which ends with the last client and its last operation.
+/// Handle of the background task that sends and receives for an `AsyncClient`. The task ends when
+/// the last clone of the client and its last operation are dropped.
 #[derive(Debug)]
 struct Driver {
     shared: Arc<Shared>,
@@ -298,7 +304,7 @@ struct Shared {
     state: Mutex<State>,
     /// Wakes the driver task when a caller has given it something to do.
     changed: Notify,
-    /// Has a permit for each operation that the client core may have, sent or not.
+    /// Limits the outstanding operations: each needs a permit, whether it was sent or not.
     room: Semaphore,
 }
 
@@ -311,7 +317,8 @@ struct State {
     closing: Vec<oneshot::Sender<()>>,
     /// Callers that wait for a renewal of the session, with the time at which each has asked.
     renewing: Vec<(Instant, oneshot::Sender<()>)>,
-    /// The subscriptions by their numbers.
+    /// The buffer of each subscription to the service's messages, by the subscription's serial
+    /// number.
     feeds: BTreeMap<u64, Feed>,
     /// Number of subscriptions so far.
     subscriptions: u64,
@@ -416,7 +423,8 @@ impl Drop for EndOnDrop {
 }
 
 impl State {
-    /// Does everything that is due, and returns the time until the next turn is due at the latest.
+    /// Sends and receives, and passes completions and events to their callers. Returns the longest
+    /// time that may pass until the next call.
     fn turn(&mut self) -> Duration {
         let completions = self.connection.poll().unwrap_or_else(|error| {
             tracing::warn!(%error, "the client's socket has failed");
@@ -450,7 +458,8 @@ impl State {
         has_any
     }
 
-    /// Removes the caller of an operation. Most operations end in the order of their tickets.
+    /// Removes and returns the channel on which the caller of `ticket` waits. It tries the front of
+    /// the queue first, because most operations end in the order of their tickets.
     fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<Outcome>> {
         let is_first = self.waiting.front()?.0 == ticket;
         let at = if is_first { 0 } else { self.waiting.binary_search_by_key(&ticket, |(of, _)| *of).ok()? };

@@ -9,7 +9,7 @@ use std::fmt;
 /// One increment and its outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Increment {
-    /// Acknowledged, with the value after it.
+    /// The increment was acknowledged, and its reply has the new value of the counter.
     Answered {
         /// Amount added.
         delta: u64,
@@ -37,9 +37,9 @@ pub struct Totals {
     pub unknown: i128,
     /// Difference between the last and the initial value of the counter.
     pub counted: i128,
-    /// Part of the acknowledged sum that is missing from the counter. Either two replies claim the
-    /// same step, or the counter ended below the acknowledged sum, or below a value that a reply
-    /// reported.
+    /// Part of the acknowledged sum that is missing from the counter. Either two replies cover the
+    /// same range of counter values, or the counter ended too low. It must reach the acknowledged
+    /// sum, and every value that a reply reported.
     pub lost_acknowledged: i128,
     /// Amount by which the counter moved beyond all requested increments.
     pub duplicated: i128,
@@ -100,8 +100,8 @@ impl Totals {
         Self { acknowledged, unknown, counted, lost_acknowledged, duplicated }
     }
 
-    /// Checks that acknowledged <= counted <= acknowledged + unknown, and that no two replies claim
-    /// the same step.
+    /// Checks that acknowledged <= counted <= acknowledged + unknown, and that no two replies cover
+    /// the same range of counter values.
     ///
     /// # Errors
     /// The violation found. A loss is reported before a duplicate.

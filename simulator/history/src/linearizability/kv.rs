@@ -363,7 +363,7 @@ fn range<'a, V>(
     map.range::<Bytes, _>((Bound::Included(start), end))
 }
 
-/// Whether some map could give this reply to a scan.
+/// Returns false if `operation` is a scan whose reply is impossible for any contents of the store.
 fn has_possible_page(operation: &Operation<Op, Ret>) -> bool {
     match (&operation.input, &operation.output) {
         (Op::Scan { .. }, Some(Ret::Page(page))) => has_possible_shape(&operation.input, page),
@@ -388,7 +388,8 @@ fn has_possible_shape(scan: &Op, page: &Page) -> bool {
 #[derive(Default)]
 struct Partition {
     operations: Vec<Operation<KeyOp, Ret>>,
-    /// For each operation: the index of the operation in the history that it is, or is a part of.
+    /// For each of `operations`: the index of its source in the whole history. The source is the
+    /// same operation, or the scan from which this read was split off.
     sources: Vec<usize>,
 }
 
@@ -443,8 +444,8 @@ impl Partition {
     }
 }
 
-/// Whether `a` should be reported instead of `b`. Violations come first, and the smallest one of
-/// each kind.
+/// Whether verdict `a` should be reported instead of `b`. A violation beats an undecided verdict,
+/// which beats a pass. Between two of the same kind, the one with fewer operations wins.
 fn is_worse(a: &Verdict, b: &Verdict) -> bool {
     match (a, b) {
         (Verdict::Linearizable, _) => false,

@@ -89,8 +89,9 @@ pub trait Model {
         None
     }
 
-    /// Returns the states to which an operation with this reply can lead from other states. The
-    /// default is always correct; for the benefit of a better reply see [`Model::needs`].
+    /// Returns the states to which `op` with the reply `ret` can change the model. The default is
+    /// always correct. A more precise result, together with [`Model::needs`], lets the search
+    /// backtrack earlier.
     fn leaves(op: &Self::Op, ret: Option<&Self::Ret>) -> Leaves<Self::State> {
         if Self::observes_only(op, ret) { Leaves::Unchanged } else { Leaves::Among(|_| true) }
     }
@@ -99,11 +100,11 @@ pub trait Model {
 /// The states to which an operation can lead from other states.
 #[derive(Clone, Copy, Debug)]
 pub enum Leaves<S> {
-    /// None: the operation changes nothing.
+    /// The operation never changes the state.
     Unchanged,
-    /// Only this state, if the operation changes anything.
+    /// If the operation changes the state, then always to this one.
     Only(S),
-    /// At most those states for which the function returns true.
+    /// The operation can only lead to states for which the function returns true.
     Among(fn(&S) -> bool),
 }
 
@@ -121,7 +122,7 @@ pub struct Report {
     /// Number of operations that touch several keys and are checked against the whole map
     /// ([`kv::check`] only).
     pub scans: usize,
-    /// Number of parts that were checked separately.
+    /// Number of parts of the history, such as single keys, that were checked separately.
     pub partitions: usize,
     /// Number of states that the search explored, over all partitions.
     pub explored: u64,
@@ -165,7 +166,7 @@ impl Verdict {
 pub struct Violation {
     /// Key of the smallest partition that fails. `None` if only the history as a whole fails.
     pub key: Option<Bytes>,
-    /// Number of operations in that partition.
+    /// Number of operations in the failing partition of the history.
     pub operations: usize,
     /// The operations around the one that no order explains, as text.
     pub excerpt: String,
@@ -176,9 +177,9 @@ pub struct Violation {
 pub struct Undecided {
     /// Key of the partition, or `None` for the whole history.
     pub key: Option<Bytes>,
-    /// Number of operations in that partition.
+    /// Number of operations in the undecided partition of the history.
     pub operations: usize,
-    /// Number of states explored in it.
+    /// Number of states that the search explored in the undecided partition.
     pub explored: u64,
     /// The operations around the point where the search was stuck, as text. They are a hint, not a
     /// proof.

@@ -44,7 +44,7 @@ pub(super) const STATES_MAX: usize = 4;
 
 pub(super) struct Found<S> {
     pub(super) outcome: Outcome<S>,
-    /// Number of configurations explored.
+    /// Number of configurations (states of the search) that were explored.
     pub(super) explored: u64,
 }
 
@@ -60,11 +60,12 @@ pub(super) enum Outcome<S> {
 
 /// The point at which no order can continue.
 pub(super) struct Stuck<S> {
-    /// The operation that has no place in any order.
+    /// Index of the operation that no valid order can include.
     pub(super) at: usize,
-    /// Other operations that conflict with it, if they are known.
+    /// Indices of the operations that conflict with operation `at`, if they are known.
     pub(super) because: Vec<usize>,
-    /// Some of the states that are reachable before it, if the state is the cause.
+    /// Some of the model states that are reachable before operation `at`, if the state is the cause
+    /// of the failure.
     pub(super) states: Vec<S>,
 }
 
@@ -80,28 +81,29 @@ pub(super) fn search<M: Model>(operations: &[&Operation<M::Op, M::Ret>], budget:
     Found { outcome, explored: search.explored }
 }
 
-/// A return that the search must pass although the returning operation has no place in the order
-/// yet.
+/// A backtracking point of the search: the `event` at which the operation `awaited` returns,
+/// although it is not yet in the order.
 struct Frame<S> {
     event: u32,
     awaited: u32,
     /// Configurations to try, those with the fewest steps first.
     nodes: VecDeque<Node<S>>,
-    /// The next attempt with the first of them.
+    /// The next attempt to make with the first configuration in `nodes`.
     next: Attempt,
 }
 
 #[derive(Clone, Copy)]
 enum Attempt {
-    /// Place the awaited operation.
+    /// Append the awaited operation, which is returning now, to the order.
     Place,
-    /// Place it in the past, where no operation observed it.
+    /// Insert the awaited operation, a blind write, directly before the last blind write in the
+    /// order. There no operation can observe it.
     Hide,
-    /// Place another operation first.
+    /// Append another operation to the order before the awaited one.
     Expand,
 }
 
-/// One step of an order.
+/// One operation in a candidate order, with a link to the previous step of that order.
 #[derive(Clone, Copy)]
 struct Step {
     previous: u32,
@@ -116,18 +118,20 @@ struct Search<'t, 'a, M: Model> {
     cursor: Cursor,
     /// Configurations already found, by event, state and `placed`. They need not be tried again.
     found: HashMap<(u32, Bits, M::State), Merits>,
-    /// Steps of all orders. Each step names its predecessor.
+    /// Steps of all candidate orders. Each step has the index of its predecessor.
     steps: Vec<Step>,
     explored: u64,
-    /// The latest event that the search has not passed yet, and some states reachable before it.
+    /// The furthest event that the search has reached but not passed. `deepest_states` has some
+    /// states that are reachable before it.
     deepest: u32,
     deepest_states: Vec<M::State>,
-    /// An operation that needs a state which the operation returning at that event would have to
-    /// destroy.
+    /// An operation that needs a state which the operation returning at the event `deepest` would
+    /// have to destroy.
     deepest_starved: Option<u32>,
 }
 
-/// One or more merits, usually one.
+/// The merits found for one configuration of the search, of which none dominates another. Usually
+/// there is only one.
 struct Merits {
     first: Merit,
     more: Vec<Merit>,
@@ -229,7 +233,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         Err(node)
     }
 
-    /// Adds every configuration with one more operation placed before the awaited one.
+    /// Adds to `nodes` every new configuration that results from placing one more operation in the
+    /// order of `node`, before the operation `awaited`.
     fn expand(&mut self, awaited: u32, node: &Node<M::State>, nodes: &mut VecDeque<Node<M::State>>) {
         let sequence = self.sequence;
         let may_follow = |item: &Item<'_, M>| !item.overwrites || node.merit.freedom != Freedom::Unseen;
@@ -310,8 +315,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         Some(child)
     }
 
-    /// Returns the configuration after placing a blind write in the past, directly before a later
-    /// one.
+    /// Returns the configuration after inserting the blind write `index` directly before the last
+    /// blind write in the order, where no operation observes it. `None` if that is impossible.
     fn hide(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
         let is_possible = node.merit.freedom == Freedom::All && item.overwrites && item.call < node.merit.hidden_before;
@@ -330,8 +335,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         Some(child)
     }
 
-    /// Whether an operation still needs a state that is not the current one, and no remaining
-    /// operation can lead to it.
+    /// Whether an operation still needs `state`, which `node` has left and no remaining operation
+    /// can restore. `number` is the index of that state in `Sequence::needs`.
     fn is_starved(&mut self, number: u32, state: &M::State, node: &Node<M::State>) -> bool {
         let starved = self.starved(number, state, node);
         if self.cursor.event == self.deepest && self.deepest_starved.is_none() {
@@ -389,8 +394,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         node.trace = number;
     }
 
-    /// Whether a configuration at the cursor's event offers anything that the configurations found
-    /// before do not.
+    /// Whether no configuration found earlier at the cursor's event equals or dominates `node`. If
+    /// so, records `node` as found.
     fn is_new(&mut self, node: &mut Node<M::State>) -> bool {
         // Only blind writes in flight matter here. Reducing the merit to them makes more
         // configurations equal.

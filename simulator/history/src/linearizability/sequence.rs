@@ -21,11 +21,13 @@ pub(super) struct Sequence<'a, M: Model> {
     /// Maximum number of operations in flight at the same time, not counting those with an unknown
     /// outcome.
     pub(super) slots: usize,
-    /// States that some operation needs, with their numbers.
+    /// Maps each state that some operation needs for its reply to that state's index in `needs`.
     pub(super) needed: HashMap<M::State, u32>,
-    /// For each needed state, by its number: when it is needed and caused.
+    /// For each state in `needed`, by its number: when operations need it, and when they can lead
+    /// to it.
     pub(super) needs: Vec<Need>,
-    /// Operations that can lead to more than one state, in the order of invocation.
+    /// Operations that can lead to more than one state, in the order of invocation. Each pair is
+    /// the operation's index and a test for the states that it can lead to.
     pub(super) wild: Vec<(u32, IsPossible<M>)>,
 }
 
@@ -38,7 +40,8 @@ pub(super) struct Need {
     pub(super) last_needed: u32,
     /// Number of operations that lead to this state and to no other.
     pub(super) left_count: usize,
-    /// Events of the first and the last invocation of these operations.
+    /// Event of the first invocation of an operation that leads only to this state. `last_left` is
+    /// the event of the last such invocation.
     pub(super) first_left: u32,
     pub(super) last_left: u32,
     /// Operations with an unknown outcome that lead to the state.
@@ -53,16 +56,17 @@ pub(super) struct Item<'a, M: Model> {
     pub(super) call: u32,
     /// Event of the return, or `NONE` if the outcome is unknown.
     pub(super) end: u32,
-    /// Bit of the operation. It is a slot among the operations in flight, or for an unknown outcome
-    /// the position in [`Sequence::unknown`].
+    /// Position of the operation in the bit sets of the search. It is a slot among the operations
+    /// in flight, or for an unknown outcome the position in [`Sequence::unknown`].
     pub(super) bit: u32,
     pub(super) unknown: bool,
     pub(super) observes: bool,
     pub(super) overwrites: bool,
-    /// Number of the state that the operation needs, or `NONE`.
+    /// Index in `Sequence::needs` of the only state in which the operation's reply is possible, or
+    /// `NONE`.
     pub(super) needs: u32,
-    /// Number of the only state to which the operation can lead, or `NONE` if no operation needs
-    /// that state.
+    /// Index in `Sequence::needs` of the only state to which the operation can lead. `NONE` if
+    /// there is no single such state, or if no operation needs it.
     pub(super) leaves: u32,
 }
 

@@ -24,14 +24,15 @@ struct Zone {
 /// Operations that no order can contain together.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Contradiction {
-    /// The operation to report.
+    /// Index of the operation to report as unexplained.
     pub(super) at: u32,
-    /// The other operations.
+    /// Indices of the operations that contradict operation `at`.
     pub(super) because: Vec<u32>,
 }
 
 impl Zone {
-    /// Returns the contradiction between this zone and `others`.
+    /// Builds the report that the operations `others` contradict the first and last operation of
+    /// this zone.
     fn contradicts(&self, others: impl IntoIterator<Item = u32>) -> Contradiction {
         let mut because: Vec<_> = others.into_iter().chain([self.first]).collect();
         because.retain(|&index| index != NONE && index != self.last);

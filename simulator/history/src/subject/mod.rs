@@ -16,8 +16,8 @@ pub use self::value::{Difference, Value, shorten};
 
 /// A [`Service`] or a [`StateMachine`] that the simulator and `demo` can test.
 ///
-/// All of them implement this trait. The parameter only tells the two apart, and the compiler finds
-/// it.
+/// Every implementor of either trait implements this one too. The parameter `Kind` only tells the
+/// two cases apart, and the compiler infers it.
 pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     /// A request of a client.
     type Request: 'static;
@@ -28,8 +28,8 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     #[doc(hidden)]
     const IS_TYPED: bool;
 
-    /// Returns the service inside its state machine; `None` while the previous service of its
-    /// migration has the state.
+    /// Returns the service inside its state machine. `None` before a migration, while the previous
+    /// service still holds the state.
     #[doc(hidden)]
     fn of(machine: &Self::Machine) -> Option<&Self>;
 
@@ -45,10 +45,10 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     #[doc(hidden)]
     fn reply(bytes: &Bytes) -> Option<Self::Reply>;
 
-    /// Draws a request for tests that draw none.
+    /// Generates a random request, for tests that have no request generator of their own.
     ///
     /// # Errors
-    /// Why the type of the requests has no random values.
+    /// A message that says why no random value of the request type can be generated.
     #[doc(hidden)]
     fn draw(rng: &mut SmallRng) -> Result<Self::Request, String>;
 
@@ -64,15 +64,17 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     #[doc(hidden)]
     fn event_text(bytes: &[u8]) -> String;
 
-    /// Returns the structure of a reply, if it is known.
+    /// Decodes a reply into a generic value tree. `None` if its type is unknown or decoding fails.
     #[doc(hidden)]
     fn reply_value(bytes: &[u8]) -> Option<Value>;
 
-    /// Returns the structure of a message to a client, if it is known.
+    /// Decodes a message to a client into a generic value tree. `None` if its type is unknown or
+    /// decoding fails.
     #[doc(hidden)]
     fn event_value(bytes: &[u8]) -> Option<Value>;
 
-    /// Returns the structure of the state in a snapshot, if it is known.
+    /// Decodes the state in a snapshot into a generic value tree. `None` if its type is unknown or
+    /// decoding fails.
     #[doc(hidden)]
     fn state_value(bytes: &[u8]) -> Option<Value>;
 }
@@ -128,7 +130,7 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 }
 
-/// Maximum length of a drawn request for a [`StateMachine`].
+/// Maximum length of a random request for a [`StateMachine`], in bytes.
 const DRAWN_MAX: usize = 40;
 
 impl<M: StateMachine> Subject<Bytewise> for M {

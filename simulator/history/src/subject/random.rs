@@ -1,5 +1,5 @@
-//! Random values of any type that serde can deserialize. Services whose tests draw no requests of
-//! their own get these.
+//! Random values of any type that serde can deserialize. They are the requests in tests that have
+//! no request generator of their own.
 //!
 //! Numbers and texts are small and repeat often, so that requests refer to the same things.
 
@@ -17,10 +17,11 @@ const ITEMS_MAX: usize = 3;
 /// Depth from which lists are empty and options are `None`, so that recursive types end.
 const DEPTH_MAX: u32 = 6;
 
-/// Depth at which an attempt is given up.
+/// Nesting depth at which an attempt to generate a value fails, because the type is endlessly
+/// recursive.
 const TOO_DEEP: u32 = 40;
 
-/// Number of attempts, for types that do not accept every value of their parts.
+/// Maximum number of attempts to generate a value. A type may reject some values of its fields.
 const ATTEMPTS: u32 = 100;
 
 /// Draws a value.
@@ -54,7 +55,7 @@ impl Random<'_> {
         Ok(Random { rng: self.rng, depth: self.depth + 1 })
     }
 
-    /// Draws a number that every integer type has.
+    /// Draws a number below 100, which fits into every integer type.
     fn number(&mut self) -> u8 {
         let below = if self.rng.random_bool(0.8) { 5 } else { 100 };
         self.rng.random_range(0..below)

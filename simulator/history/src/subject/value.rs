@@ -5,18 +5,19 @@ use std::fmt;
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, Serializer};
 
-/// A value with its structure.
+/// A value of any serde type, as a tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Value {
     /// A number, a text, or anything else without parts.
     Leaf(String),
-    /// A tuple, a tuple struct or a variant like one. The name of a plain tuple is empty.
+    /// A tuple, tuple struct or tuple variant: its name and its items. The name of a plain tuple is
+    /// empty.
     Tuple(&'static str, Vec<Self>),
     /// A list or a set.
     List(Vec<Self>),
-    /// A map, in its own order.
+    /// The keys and values of a map, in its iteration order.
     Map(Vec<(Self, Self)>),
-    /// A struct or a variant like one.
+    /// A struct or struct variant: its name and its named fields.
     Struct(&'static str, Vec<(&'static str, Self)>),
 }
 
@@ -25,9 +26,9 @@ pub enum Value {
 pub struct Difference {
     /// Path from the root, such as `.orders[3].price`. Empty for the root itself.
     pub path: String,
-    /// The contents of the two values at that place.
+    /// What each of the two values contains at `path`, as text.
     pub found: [String; 2],
-    /// Whether the parts are the same, in another order.
+    /// Whether the two values have the same items at `path`, and only their order differs.
     pub is_order: bool,
 }
 
@@ -118,7 +119,7 @@ pub fn shorten(text: &str) -> String {
     }
 }
 
-/// Returns the first entry whose key the other map does not have.
+/// Returns the first entry of `of` whose key is not in `from`.
 fn missing<'a>(of: &[(String, &'a Value)], from: &[(String, &'a Value)]) -> Option<(String, &'a Value)> {
     of.iter().find(|(key, _)| from.iter().all(|(other, _)| other != key)).cloned()
 }
@@ -268,7 +269,7 @@ impl Serializer for Tree {
         Ok(Fields { name: variant, fields: Vec::new() })
     }
 
-    /// A UUID or an address then appears as its text, and not as its bytes.
+    /// Returns true, so that a UUID or an address appears as text and not as bytes.
     fn is_human_readable(&self) -> bool {
         true
     }

@@ -1,8 +1,10 @@
-//! A node executes a direct read behind a read index that was asked for after the read had arrived
-//! (protocol.md §5.8). The entry there must be the one that the leader has named.
+//! Checks direct reads, which have no log entry of their own (protocol.md §5.8). A node must
+//! execute one only after a read index that it requested after the read arrived. The entry at that
+//! index must be the one that the leader has named.
 //!
-//! The leader must have proposed that entry after the question had arrived. An earlier one gives a
-//! stale reply only if the leader is deposed just then, so the history hardly ever shows it.
+//! The leader must have proposed that entry after the request for the read index arrived. An
+//! earlier entry gives a stale reply only if the leader is deposed just then, so the history hardly
+//! ever shows it.
 
 use std::collections::VecDeque;
 
@@ -17,28 +19,31 @@ use crate::checkers::Result;
 use crate::checkers::recent::Recent;
 use crate::flight::message;
 
-/// Number of questions and of read indexes that are remembered: four windows of entries.
+/// Number of read indexes, and of requests for them, that are remembered: four times the leader's
+/// window of unapplied entries.
 const KEPT_MAX: usize = 1 << 14;
 
-/// The account of one process.
+/// Checks that one process executes each direct read (a read without a log entry) only after a
+/// valid read index.
 #[derive(Debug)]
 pub struct DirectReads {
     /// The node, and the number of this process.
     me: (NodeId, u32),
-    /// When each question was sent.
+    /// When this process first sent each request for a read index, by the number of that request.
     questions: Recent<u64, Instant, KEPT_MAX>,
     last_asked: Option<Instant>,
-    /// The end of the log when each question of a follower first arrived, by term, node, process and
-    /// number.
+    /// The leader's last log index when each follower's request for a read index first arrived.
+    /// Keyed by term, node, process and request number.
     asked_by: Recent<(Term, NodeId, u32, u64), LogIndex, KEPT_MAX>,
-    /// Each read index with its term, and when it was asked for. A leader's own entries count too.
+    /// Known read indexes, as (time at which it was requested, index, term). A leader's own entries
+    /// count too.
     indexes: VecDeque<(Instant, LogIndex, Term)>,
     /// The last entry that the applier was given.
     dispatched: LogIndex,
 }
 
 impl DirectReads {
-    /// Creates the account of a process that has not asked yet.
+    /// Creates the checker for a process that has not yet requested a read index.
     pub fn new(config: &NodeConfig) -> Self {
         let (questions, asked_by, indexes) = Default::default();
         Self { me: (config.me.node(), config.process()), questions, last_asked: None, asked_by, indexes, dispatched: 0 }
@@ -47,7 +52,8 @@ impl DirectReads {
     /// Checks a message that the node sends.
     ///
     /// # Errors
-    /// It answers a question with an entry that is older than that question.
+    /// The leader replies to a request for a read index with an entry that it proposed before that
+    /// request arrived.
     pub fn sends(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         match message {
             Message::AppendAck(ack) if ack.read_question != 0 => {
@@ -67,7 +73,8 @@ impl DirectReads {
         Ok(())
     }
 
-    /// Records a message for the node that is no Append.
+    /// Records a follower's request for a read index, if the received `message` has one. For
+    /// Appends see `receives_append`.
     pub fn received(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
         if let Message::AppendAck(ack) = message
             && ack.read_question != 0
@@ -96,10 +103,11 @@ impl DirectReads {
         self.indexes.push_back((since, index, term));
     }
 
-    /// Checks work for the applier.
+    /// Checks work that the node gives to its applier.
     ///
     /// # Errors
-    /// A direct read has no such index before it, so its reply may be stale.
+    /// A direct read runs without a read index that was requested after the read arrived, so its
+    /// reply may be stale.
     pub fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
         match *work {
             Work::Apply(ref committed) => self.dispatched = committed.index,

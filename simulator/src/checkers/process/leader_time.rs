@@ -12,18 +12,19 @@ use r2p2::Instant;
 use super::require;
 use crate::checkers::Result;
 
-/// The account of one process.
+/// Checks the log time that one process writes into its entries and heartbeats as leader.
 #[derive(Debug)]
 pub struct LeaderTime {
     /// Maximum time without a leader that counts as log time.
     leaderless_max: Duration,
-    /// Log time in the last heartbeat, or when the process has last stepped down.
+    /// The latest known log time: from the last heartbeat received, or from the moment when this
+    /// process stepped down.
     heard: Option<Reading>,
     /// Log time at the election, while the process leads.
     elected: Option<Reading>,
 }
 
-/// Log time in a term, at the moment `at` of the process's clock.
+/// A reading of the log time: in `term`, it was `time` when the process's own clock showed `at`.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     term: Term,
@@ -32,7 +33,7 @@ struct Reading {
 }
 
 impl LeaderTime {
-    /// Creates the account of a process that has heard no leader.
+    /// Creates the checker for a process that has received no heartbeat yet.
     pub fn new(config: &NodeConfig) -> Self {
         Self { leaderless_max: config.timing.leaderless_max, heard: None, elected: None }
     }
@@ -46,7 +47,8 @@ impl LeaderTime {
         }
     }
 
-    /// Records an election. `before` is the last entry of earlier terms.
+    /// Records that the process was elected leader. `before` is the index of its last entry from
+    /// earlier terms.
     pub fn leads(&mut self, now: Instant, node: &Node, before: LogIndex) {
         let log = node.consensus().log();
         let heard = self.heard.filter(|heard| Some(heard.term) >= log.term_at(before));
@@ -55,26 +57,26 @@ impl LeaderTime {
             Some(Reading { term: node.consensus().term(), time: continued.max(log.time_at(before)), at: now });
     }
 
-    /// Records that the process no longer leads the term that it may have led.
+    /// Records that the process is no longer the leader. Does nothing if it was not the leader.
     pub fn steps_down(&mut self, now: Instant) {
         if let Some(Reading { term, time, at }) = self.elected.take() {
             self.heard = Some(Reading { term, time: time + now.since(at), at: now });
         }
     }
 
-    /// Checks a new entry of the leader.
+    /// Checks the log time in a new entry of the leader.
     ///
     /// # Errors
-    /// The entry has another time than the rule gives.
+    /// The time is not the log time at the election plus the time that has passed since.
     pub fn proposes(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
         let has_no_time = entry.kind == EntryKind::TermStart && entry.time == Instant::ZERO;
         if has_no_time { Ok(()) } else { self.states(now, node, entry.time) }
     }
 
-    /// Checks a message that the node sends.
+    /// Checks the log time in a heartbeat that the node sends. Ignores other messages.
     ///
     /// # Errors
-    /// A heartbeat has another time than the rule gives.
+    /// The time is not the log time at the election plus the time that has passed since.
     pub fn sends(&self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         match message {
             Message::Heartbeat(heartbeat) if envelope.term == node.consensus().term() => {

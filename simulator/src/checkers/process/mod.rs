@@ -1,11 +1,11 @@
-//! Checkers that follow one process of a node, with an account of their own.
+//! Checkers that follow one process of a node, and keep their own records of it.
 //!
 //! They see each message that the node has accepted and each of its outputs, at the time of its own
-//! clock. So they find a broken rule in the step that breaks it. The harm would need further faults,
-//! and hardly ever reaches the history of the clients.
+//! clock. So they find a broken rule in the step that breaks it. Visible harm would need further
+//! faults, and hardly ever reaches the history of the clients.
 //!
 //! An output may wait while the node handles further inputs of the same batch. So a check compares
-//! a message only with facts that such an input cannot undo, or only within the present term.
+//! a message only with facts that such an input cannot undo, or only within the current term.
 
 pub mod direct_reads;
 pub mod leader_time;
@@ -59,8 +59,8 @@ impl ProcessCheckers {
         }
     }
 
-    /// Returns whether [`Self::receive`] uses messages of this name, as [`crate::Flight::what`] gives
-    /// it. Other messages need not be parsed.
+    /// Returns whether [`Self::receive`] needs messages of the kind `what`, a name from
+    /// [`crate::Flight::what`]. Other messages need not be parsed.
     pub fn inspects(what: &str) -> bool {
         matches!(
             what,
@@ -76,10 +76,11 @@ impl ProcessCheckers {
         )
     }
 
-    /// Lets `deliver` hand a message to the node, and checks its effect.
+    /// Calls `deliver` to hand a message to the node, and checks its effect.
     ///
     /// # Errors
-    /// The node has accepted a process that it must refuse, or see [`Self::observe`].
+    /// The node has accepted a message from a process that it must refuse, or [`Self::observe`]
+    /// fails.
     pub fn receive(
         &mut self,
         now: Instant,
@@ -115,7 +116,7 @@ impl ProcessCheckers {
         self.reads.receives_append(packet);
     }
 
-    /// Records that the batches up to `number` are safe.
+    /// Records that the node's write batches up to `number` are durable.
     pub fn persisted(&mut self, now: Instant, number: u64) {
         self.statements.persisted(number);
         self.restart.persisted(now);

@@ -12,16 +12,18 @@ use r2p2::Instant;
 use super::require;
 use crate::checkers::Result;
 
-/// The account of one process.
+/// Checks each entry that one process proposes as leader against the acknowledgements that it has
+/// received.
 #[derive(Debug)]
 pub struct Proposals {
     election_timeout: Duration,
-    /// Time within which a replier must have acknowledged.
+    /// Maximum age of a follower's last acknowledgement for the leader to choose it as replier (the
+    /// node that replies to the client).
     replier_timeout: Duration,
     /// Fingerprint of the service in the program of this process.
     fingerprint: u64,
     elected: Instant,
-    /// The latest statements of each follower in the present term.
+    /// What each follower has last reported in the current term.
     followers: BTreeMap<MemberId, Follower>,
     /// Whether the present step carries out a command of an operator.
     is_commanded: bool,
@@ -36,7 +38,7 @@ struct Follower {
 }
 
 impl Proposals {
-    /// Creates the account of a process that has not led yet.
+    /// Creates the checker for a process that has not been leader yet.
     pub fn new(config: &NodeConfig) -> Self {
         Self {
             election_timeout: config.timing.election_min(),
@@ -48,7 +50,7 @@ impl Proposals {
         }
     }
 
-    /// Records an election.
+    /// Records that this process was elected leader, and forgets the followers' earlier reports.
     pub fn leads(&mut self, now: Instant) {
         self.elected = now;
         self.followers.clear();
@@ -74,7 +76,7 @@ impl Proposals {
     /// Checks the new entry of the leader at `index`.
     ///
     /// # Errors
-    /// The leader has not heard from the members what the entry presupposes.
+    /// The leader has not received the acknowledgements that this kind of entry requires.
     pub fn proposes(&self, now: Instant, node: &Node, index: LogIndex, entry: &Entry) -> Result {
         let (me, log) = (node.me(), node.consensus().log());
         let members = log.membership_at(index);
@@ -104,7 +106,8 @@ impl Proposals {
         }
     }
 
-    /// Returns the statements of a follower, if it was heard within an election timeout.
+    /// Returns the last report of follower `id`, if the leader received it within the last election
+    /// timeout.
     fn fresh(&self, now: Instant, id: MemberId) -> Option<&Follower> {
         self.followers.get(&id).filter(|follower| now.since(follower.heard) <= self.election_timeout)
     }

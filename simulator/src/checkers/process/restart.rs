@@ -1,5 +1,6 @@
-//! A new process is careful until the members have checked its data, and until its replay has given
-//! the stored hashes (protocol.md §7.5, §7.13).
+//! Checks the restrictions on a restarted process (protocol.md §7.5, §7.13). It must not vote
+//! before the members have had time to check its data. It must not use its state before the replay
+//! of its log has reproduced the stored hashes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,26 +21,30 @@ const PEER_HELLO_ACK: &str =
 const SILENCE: &str =
     "a node is silent about its state until its replay has given the stored hashes (protocol.md §7.13)";
 
-/// The account of one process.
+/// Checks that one restarted process does not vote, commit or use its state too early.
 #[derive(Debug)]
 pub struct Restart {
     election_timeout: Duration,
     /// The PeerHelloAck that names this process.
     peer_hello_ack: PeerHelloAck,
     accepted_by: BTreeSet<MemberId>,
-    /// When the first batch of the process was safe, so that it could introduce itself.
+    /// When the first write batch of the process became durable. From then on it could introduce
+    /// itself to the other members.
     introduced: Option<Instant>,
     may_vote: bool,
-    /// Number of entries that the follower has committed without a notice.
+    /// Number of entries that the follower has committed on its own, without a commit index from
+    /// the leader.
     committed_early: u64,
-    /// Index and term of the last entry on the disk at the start, until another leader replaces it.
+    /// Index and term of the last entry on the disk when the process started. `None` once a leader
+    /// has replaced that entry.
     loaded: Option<(LogIndex, Term)>,
-    /// Index of the last stored hash, until the applier has reached it.
+    /// Index of the last stored hash, up to which the replay is unverified. `None` once the applier
+    /// has reached it.
     unverified_until: Option<LogIndex>,
 }
 
 impl Restart {
-    /// Creates the account of a process that starts with the data `stored`.
+    /// Creates the checker for a process that starts with the data `stored`.
     pub fn new(config: &NodeConfig, stored: &Stored) -> Self {
         let last = stored.log.last();
         Self {
@@ -54,7 +59,7 @@ impl Restart {
         }
     }
 
-    /// Records that a batch is safe.
+    /// Records that a write batch of the process has become durable.
     pub fn persisted(&mut self, now: Instant) {
         self.introduced.get_or_insert(now);
     }
@@ -82,7 +87,8 @@ impl Restart {
     /// Checks the state of the node after a step.
     ///
     /// # Errors
-    /// A follower has committed early without a PeerHelloAck.
+    /// A follower has committed an entry on its own before its leader has accepted this process
+    /// with a PeerHelloAck.
     pub fn observe(&mut self, node: &Node) -> Result {
         let (log, counters) = (node.consensus().log(), node.counters());
         if node.damaged_at().is_none() {
@@ -96,19 +102,20 @@ impl Restart {
         })
     }
 
-    /// Checks a node that was elected.
+    /// Checks a node that was elected leader.
     ///
     /// # Errors
-    /// It has counted votes too early.
+    /// The node has counted votes too soon after its restart.
     pub fn leads(&self, node: &Node) -> Result {
         let is_alone = node.membership().is_quorum(|id| id == node.me());
         require(self.may_vote || is_alone, node, FIRST_VOTE, || "counts votes".to_owned())
     }
 
-    /// Checks a message that the node sends.
+    /// Checks a message that the restarted node sends.
     ///
     /// # Errors
-    /// The node may not send it yet.
+    /// The node grants a vote, acknowledges to the aggregator, or reports on its state too soon
+    /// after its restart.
     pub fn sends(&self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         let (sends, is_verified) = (|| format!("sends {message:?}"), self.unverified_until.is_none());
         match message {
@@ -147,7 +154,7 @@ impl Restart {
     /// Checks a node that has no more outputs.
     ///
     /// # Errors
-    /// The node is ready too early.
+    /// The node reports that it is ready before its replay has reproduced the stored hashes.
     pub fn settled(&self, node: &Node) -> Result {
         require(self.unverified_until.is_none() || node.ready_until().is_none(), node, SILENCE, || {
             "is ready".to_owned()

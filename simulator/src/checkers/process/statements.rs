@@ -1,5 +1,5 @@
-//! A message states only what its sender has, and only a node that may say so sends it (protocol.md
-//! §4, §5, §7.5). The receiver cannot check either.
+//! Checks that a message states only what its sender really has, and that the sender is entitled to
+//! send it (protocol.md §4, §5, §7.5). The receiver cannot check either.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,29 +19,32 @@ const STORED: &str = "a message names the last batch with a promise that is safe
 /// Number of requests for votes that are remembered. A vote waits for at most 256 others.
 const CANDIDATES_MAX: usize = 4096;
 
-/// The account of one process.
+/// Checks that the messages of one process agree with its state and with its disk.
 #[derive(Debug, Default)]
 pub struct Statements {
     /// The terms that the process has led.
     led: BTreeSet<Term>,
     /// Term and candidate of the requests for votes whose log was at least as new as the node's.
     candidates: Recent<(Term, NodeId), (), CANDIDATES_MAX>,
-    /// Numbers of the batches with a vote or with entries that are not safe yet.
+    /// Numbers of the write batches that contain a vote or entries and are not yet durable.
     promising: VecDeque<u64>,
-    /// Numbers of the last safe batch, and of the last safe one with a vote or with entries.
+    /// Number of the last durable write batch, and of the last durable one that contains a vote or
+    /// entries.
     safe: (u64, u64),
-    /// The latter number when the node last had no output, so before all waiting messages.
+    /// The value of `safe.1` when the node last had no pending output. All messages that now wait
+    /// to be sent are newer.
     promised: u64,
-    /// Whether the node was damaged or had a stale store at that moment.
+    /// Whether the node had damaged data or a stale (rolled-back) store when it last had no pending
+    /// output.
     was_passive: bool,
     /// The last term whose leader the node has known. Its log may have changed in that term.
     has_followed: Term,
-    /// The entries in the journal after all batches so far.
+    /// Terms of the entries that the journal has after all write batches so far.
     journal: Terms,
 }
 
 impl Statements {
-    /// Creates the account of a process that starts with the data `stored`.
+    /// Creates the checker for a process that starts with the data `stored`.
     pub fn new(stored: &Stored) -> Self {
         Self { journal: stored.log.clone(), ..Self::default() }
     }
@@ -61,10 +64,10 @@ impl Statements {
         }
     }
 
-    /// Checks a batch for the disk.
+    /// Checks a write batch that the node gives to its disk.
     ///
     /// # Errors
-    /// The entries of the batch would follow another entry in the journal than they do in the log.
+    /// The entry before those of the batch differs between the journal and the node's log.
     pub fn persists(&mut self, node: &Node, batch: &Persist) -> Result {
         let before = batch.first.saturating_sub(1);
         batch.compacted.into_iter().for_each(|compacted| self.journal.compact(compacted));
@@ -82,7 +85,7 @@ impl Statements {
         Ok(())
     }
 
-    /// Records that the batches up to `number` are safe.
+    /// Records that the node's write batches up to `number` are durable.
     pub fn persisted(&mut self, number: u64) {
         self.safe.0 = number;
         while let Some(promised) = self.promising.front().copied().filter(|promised| *promised <= number) {
@@ -91,7 +94,7 @@ impl Statements {
         }
     }
 
-    /// Returns the number of the last safe batch with a vote or with entries.
+    /// Returns the number of the last durable write batch that contains a vote or entries.
     pub fn promised(&self) -> u64 {
         self.safe.1
     }
@@ -183,11 +186,11 @@ impl Statements {
         require(is_true, node, TRUE, || format!("{}, but has {raft:?}", sends()))
     }
 
-    /// Checks a message against the safe contents of the sender's disk.
+    /// Checks a message against `stored`, the durable contents of the sender's disk.
     ///
     /// # Errors
-    /// A PeerHelloAck names a process that a restart would forget, or the node denies an entry that
-    /// it has.
+    /// A PeerHelloAck accepts a process that a restart would forget, or the node reports an entry
+    /// as absent although it has it.
     pub fn of_disk(&self, node: &Node, stored: &Stored, to: Destination, message: &Message) -> Result {
         match (message, to) {
             (Message::PeerHelloAck(peer_hello_ack), Destination::Peer { node: to, .. }) => {

@@ -1,6 +1,6 @@
-//! A node is a witness of the data of the other members (protocol.md §7.5). It accepts no process
-//! whose data lacks a batch that it has heard of, and stores what it has heard. It also tells the
-//! others what it has stored itself.
+//! Checks that a node acts as a witness: it remembers the last write batch that each other member
+//! has reported (protocol.md §7.5). It must store those reports, and accept no process whose data
+//! lacks a reported batch. It must also report its own last batch to the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,28 +14,35 @@ use r2p2::Instant;
 use super::require;
 use crate::checkers::Result;
 
-/// Number of rounds after which news must be on their way to the disk and to the other members. A
-/// node takes them up in one round, and waits one more for a batch with other contents.
+/// Number of rounds within which a node must write the batch numbers of other members to its disk,
+/// and report its own. It picks them up in one round, and waits one more for a write batch with
+/// other contents.
 const ROUNDS: usize = 2;
 
-/// The account of one process.
+/// Checks that one process remembers how much the other members have stored, and refuses those that
+/// have lost data.
 #[derive(Debug)]
 pub struct Witness {
     boot_ids: BTreeMap<MemberId, u64>,
-    /// The latest batch of each member that an accepted message has named.
+    /// For each member: the latest write batch that it has reported in a message that this node
+    /// accepted.
     heard: Vec<PeerStorage>,
-    /// The same, as far as it is in the batches of this node.
+    /// For each member: the latest of its write batches that this node has recorded in a write to
+    /// its own disk.
     written: Vec<PeerStorage>,
-    /// The latest batch of this node that a message to the group has named.
+    /// Number of this node's latest write batch that it has reported in a message to the whole
+    /// group.
     told: u64,
-    /// Length of a round, in which the node exchanges news at least once, and the end of this one.
+    /// Length of a round, in which the node exchanges batch numbers at least once, and the time at
+    /// which the current round ends.
     round: (Duration, Instant),
-    /// `heard`, and the last batch of this node with a promise, at the beginning of the last rounds.
+    /// For the start of each recent round, oldest first: a copy of `heard`, and this node's last
+    /// write batch with a vote or entries.
     due: [(Vec<PeerStorage>, u64); ROUNDS],
 }
 
 impl Witness {
-    /// Creates the account of a process that starts with the data `stored`.
+    /// Creates the checker for a process that starts with the data `stored`.
     pub fn new(config: &NodeConfig, stored: &Stored) -> Self {
         Self {
             boot_ids: stored.boot_ids.iter().copied().collect(),
@@ -50,7 +57,8 @@ impl Witness {
     /// Checks a message that the node has accepted.
     ///
     /// # Errors
-    /// Its sender has forgotten promises of which the node knows.
+    /// The sender has another boot id than before, or lacks a write batch that it has earlier
+    /// reported to this node.
     pub fn accepted(&mut self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         let Envelope { from: member, boot_id, process, stored, .. } = *envelope;
         let known = self.heard.iter().copied().find(|known| known.member == member && known.stored > 0);
@@ -68,7 +76,7 @@ impl Witness {
         Ok(())
     }
 
-    /// Records a batch for the disk.
+    /// Records the reports about other members in a write batch that the node gives to its disk.
     pub fn persists(&mut self, batch: &Persist) {
         PeerStorage::update(&mut self.written, &batch.peers);
     }
@@ -80,11 +88,12 @@ impl Witness {
         }
     }
 
-    /// Checks a node that has no more outputs and no overdue timer. `promised` is its last safe batch
-    /// with a vote or with entries.
+    /// Checks a node that has no more outputs and no overdue timer. `promised` is the number of its
+    /// last durable batch with a vote or entries.
     ///
     /// # Errors
-    /// Old news have not reached its disk, or the other members.
+    /// After `ROUNDS` rounds, the node has not stored a member's batch number, or has not reported
+    /// its own to the group.
     pub fn settled(&mut self, now: Instant, node: &Node, promised: u64) -> Result {
         if now < self.round.1 {
             return Ok(());
@@ -105,7 +114,8 @@ impl Witness {
     }
 }
 
-/// Returns whether the data with these starts has the batch `known`, from the same writer.
+/// Returns whether a store with the history of process starts `starts` contains the batch `known`,
+/// written by the process that `known` names.
 fn has_batch(starts: &Starts, known: PeerStorage) -> bool {
     let writer = starts.iter().filter(|start| start.loaded < known.stored).last();
     starts.iter().last().is_some_and(|newest| newest.loaded >= known.stored)

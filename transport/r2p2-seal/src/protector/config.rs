@@ -7,20 +7,24 @@ use crate::salt::WallTime;
 use crate::sealer::PACKETS_MAX;
 use crate::windows::NODE_WINDOW;
 
-/// Rule for packets under the keys of a secret, or under one key.
+/// A rule for which received packets a protector accepts: those under the keys derived from a
+/// secret, or under one key.
 #[derive(Clone, Debug)]
 pub enum Accepted {
-    /// Opens packets under the keys of this purpose and epoch.
+    /// Accepts and decrypts packets whose key has this purpose and this epoch (generation of key
+    /// rotation). The `Source` derives those keys.
     Of(Purpose, u8, Source),
-    /// Opens packets under this key.
+    /// Accepts and decrypts the packets that are encrypted with this one key.
     Key(Box<Key>),
-    /// Passes packets on without opening them, if their senders own keys of this purpose and epoch.
-    /// Gateways and routers forward requests that only nodes can read.
+    /// Accepts packets without decrypting them, if their senders hold keys of this `Purpose` and
+    /// epoch (generation in key rotation). Gateways and routers use it to forward requests that
+    /// only nodes can read.
     Unopened(Purpose, u8, Gates),
 }
 
 impl Accepted {
-    /// The gate key for `name`, if this rule is about that key.
+    /// Returns the key that checks a packet's gate tag, a short authentication tag that cheaply
+    /// rejects floods. `None` if this rule does not accept packets under the key `name`.
     pub(super) fn gate(&self, name: KeyName) -> Option<GateKey> {
         let fits = |purpose: &Purpose, epoch: &u8| (*purpose, *epoch) == (name.purpose, name.epoch);
         match self {
@@ -30,7 +34,9 @@ impl Accepted {
         }
     }
 
-    /// The secret from which the keys of salts derive, if this rule opens packets.
+    /// Returns the root secret of the key `name`. One decryption key derives from it for each salt,
+    /// which identifies a sender's sequence of packets. `None` if this rule for accepting packets
+    /// does not decrypt them.
     pub(super) fn root(&self, name: KeyName) -> Option<Secret> {
         match self {
             Self::Of(.., source) => Some(source.key(name).root),
@@ -40,70 +46,82 @@ impl Accepted {
     }
 }
 
-/// The key that nodes share with an aggregator, and the messages for which it counts. Both
-/// functions get a packet without a seal.
+/// The key that nodes share with an aggregator, and predicates that select the messages that it
+/// protects. Both functions get an unencrypted packet.
 #[derive(Clone, Debug)]
 pub struct Aggregation {
     /// The key in use.
     pub key: Key,
-    /// Whether a message is sealed with this key, and not with that of the members.
+    /// Returns whether an outgoing packet is encrypted and authenticated with the aggregator's key,
+    /// instead of the key that only the members have.
     pub seals: fn(&[u8]) -> bool,
-    /// Whether a message under such a key is accepted.
+    /// Whether a received message that was sealed with an aggregator's key is accepted.
     pub opens: fn(&[u8]) -> bool,
 }
 
-/// A socket of the protected thread.
+/// Describes one socket of the thread whose packets are encrypted and authenticated.
 #[derive(Clone, Copy, Debug)]
 pub struct SocketRole {
     /// The address to which peers send if they mean this receiver alone.
     pub address: Address,
-    /// Index of the socket that sends the protector's own messages to the senders.
+    /// Index of the socket from which the protector sends its own messages, such as challenges, in
+    /// response to packets on this socket.
     pub answers: usize,
 }
 
 /// Configuration of a [`PacketProtector`](crate::PacketProtector).
 #[derive(Clone, Debug)]
 pub struct ProtectorConfig {
-    /// 32 new random bytes.
+    /// 32 fresh random bytes, from which the protector (which encrypts and authenticates packets)
+    /// derives its random values. No two protectors may share a seed.
     pub seed: Secret,
-    /// Time at which the thread has started.
+    /// Wall-clock time at which the thread that encrypts and decrypts packets with this
+    /// configuration has started.
     pub started: WallTime,
-    /// The sockets, by index. Only a protector that opens requests or messages of members needs
-    /// them.
+    /// The role of each socket, by socket index. Only a protector that authenticates and decrypts
+    /// client requests or messages between nodes needs them.
     pub sockets: Vec<SocketRole>,
-    /// Rules for received packets. Packets that match none are refused.
+    /// Rules that say which keys a received packet may be encrypted with. Packets that match no
+    /// rule are refused.
     pub accepted: Vec<Accepted>,
     /// Key for messages to members.
     pub messages: Option<Key>,
     /// Key for messages to and from the aggregator.
     pub aggregation: Option<Aggregation>,
-    /// Key for FEEDBACK about finished requests.
+    /// Key that protects the FEEDBACK packets, in which a node tells a gateway or router which
+    /// requests it has finished.
     pub feedback: Option<Key>,
-    /// Key for all other FEEDBACK, and for the challenges to it.
+    /// Key for the FEEDBACK packets in which a node reports the group's members or registers with a
+    /// router. It also protects the challenges with which receivers verify such packets.
     pub announcements: Option<Key>,
-    /// Key for requests.
+    /// Key with which this process encrypts and authenticates the requests that it sends.
     pub requests: Option<Key>,
     /// Key for replies whose requests were not sealed with the key of a client.
     pub answers: Option<Key>,
-    /// Secrets for packets to clients, by epoch, and the purpose of these packets.
+    /// For packets to clients: their purpose (replies or refusals), and the secrets from which
+    /// their encryption keys are derived. Each secret comes with its generation number in key
+    /// rotation.
     pub clients: Option<(Purpose, Vec<(u8, Source)>)>,
-    /// Secret for address tokens. With it, a protector opens only requests from proved addresses.
+    /// Secret for address tokens, with which a client proves that it receives packets at its
+    /// address. If set, the protector accepts requests only from such validated addresses.
     pub addresses: Option<Secret>,
-    /// Gateway or router to which this client sends. It forwards requests, so they are not for it
-    /// alone.
+    /// Address of the gateway or router to which this client sends. It forwards requests to other
+    /// processes, so their authenticated encryption does not bind them to this address as their
+    /// only receiver.
     pub frontend: Option<Address>,
-    /// Whether requests without any extension are accepted, and answered, without a seal.
+    /// Whether requests without any extension are accepted, and answered, without encryption.
     pub permits_plain: bool,
-    /// Limit on the numbers that are remembered for each salt, from 64 on. Older packets count as
-    /// copies. Only simulations lower it.
+    /// Limit on the length of each anti-replay window, in packet numbers (at least 64). Older
+    /// packets count as replays. Only simulations lower it.
     pub window_max: u64,
-    /// Limit on the packets under one salt. A value above the default has no effect. Only
-    /// simulations lower it.
+    /// Limit on the packets that the protector encrypts under one salt, before it derives a new
+    /// key. A value above the default has no effect. Only simulations lower it.
     pub salt_packets_max: u32,
 }
 
 impl ProtectorConfig {
-    /// A protector that neither opens nor seals anything.
+    /// Creates a packet encryption configuration without any keys. With it, no packet is accepted
+    /// or encrypted.
     pub const fn new(seed: Secret, started: WallTime) -> Self {
         Self {
             seed,

@@ -1,39 +1,43 @@
 //! Counters of a protector.
 
 r2p2::counters! {
-    /// Counters of a protector, in packets unless stated otherwise.
+    /// Counters of the layer that encrypts and authenticates packets. They count packets unless
+    /// stated otherwise.
     pub struct ProtectorCounters;
 
-    /// Packets opened.
+    /// Incoming packets that were authenticated and decrypted.
     packets_opened,
     /// Packets sealed.
     packets_sealed,
-    /// Packets without a seal, or with an incomplete one.
+    /// Packets refused because their authentication data (the seal) is missing or incomplete.
     packets_refused_unsealed,
-    /// Packets under a key that this process does not accept.
+    /// Packets refused because they name a cryptographic key that this process does not accept.
     packets_refused_unknown_key,
-    /// Packets whose sender does not own the key that they name.
+    /// Packets refused because their authentication tag is not valid under the key that they name.
     packets_refused_forged,
-    /// Copies of packets that were opened before.
+    /// Packets refused as duplicates or replays of packets that were already authenticated and
+    /// decrypted.
     packets_refused_copies,
     /// Packets that were sent to another address than one of this process.
     packets_refused_other_receiver,
     /// Packets under an expired key.
     packets_refused_expired,
-    /// Packets under a key that is for other packets.
+    /// Packets refused because their key is meant for another kind of packet.
     packets_refused_wrong_purpose,
     /// Packets refused because too many senders were active.
     packets_refused_full,
-    /// Packets whose sender has to prove that it is active, or that it receives packets at its
-    /// address.
+    /// Packets refused because their sender has not answered a challenge correctly yet. The
+    /// challenge proves that the sender is active, or that it receives packets at its address.
     packets_refused_unproved,
     /// Packets not sent, because this process has no key for them.
     packets_unsealable,
-    /// Keys derived for the salts of other senders.
+    /// Decryption keys derived for other senders. A sender's packets carry a salt, and each new
+    /// salt needs a new key.
     keys_derived,
     /// Challenges sent.
     challenges_sent,
-    /// Challenges, proofs and retransmitted requests dropped because too many were waiting.
+    /// Authentication challenges, responses to them, and retransmitted requests that were dropped
+    /// because their send queue was full.
     control_dropped_full,
     /// Challenges answered.
     challenges_answered,

@@ -1,4 +1,5 @@
-//! The protector of one thread.
+//! The packet protector, which encrypts (seals) the outgoing packets of one thread, and
+//! authenticates and decrypts (opens) its incoming packets.
 
 mod config;
 mod counters;
@@ -25,7 +26,8 @@ use crate::windows::Windows;
 pub use config::{Accepted, Aggregation, ProtectorConfig, SocketRole};
 pub use counters::ProtectorCounters;
 
-/// Size of the table of [`Attempts`] in a server, and in a client.
+/// Sizes of the table of [`Attempts`], which limits the work that replayed packets can cause: (in a
+/// server, in a client).
 const ATTEMPTS: (usize, usize) = (1024, 32);
 
 /// Seals and opens the packets of one thread. See the [contract](crate).
@@ -37,8 +39,12 @@ pub struct PacketProtector {
     aggregation: Option<Sealer>,
     feedback: Option<Sealer>,
     announcements: Option<Sealer>,
-    /// The gateway or router of this node, and the last announcement to it. The protector sends
-    /// that announcement again after it has answered a challenge.
+    /// The address of this node's gateway or router, and the last announcement sent to it. An
+    /// announcement is a FEEDBACK packet that lists the cluster's members, or registers this node
+    /// as a router's backend. The address is `None` if the announcement had several receivers.
+    ///
+    /// The announcement is kept so that it can be sent again after this node has answered an
+    /// authentication challenge.
     announced: Option<(Option<Address>, Bytes)>,
     requests: Option<Sealer>,
     answers: Option<Sealer>,
@@ -47,14 +53,18 @@ pub struct PacketProtector {
     windows: Windows,
     attempts: Attempts,
     challenges: Challenges,
-    /// The tokens with which this client proves the addresses of each socket, for IPv4 and for
-    /// IPv6.
+    /// This client's address tokens, by socket: one for IPv4 and one for IPv6, 0 if there is none
+    /// yet. A token proves to servers that the client receives packets at its address.
     tokens: Vec<[u64; 2]>,
-    /// The last requests of this client.
+    /// The last requests of this client, kept for retransmission in case a receiver refuses one
+    /// with a challenge.
     recent: VecDeque<Recent>,
-    /// Time of its first request, or of the last challenge.
+    /// Time of this client's first request, or of the last challenge that it got. Further
+    /// challenges are likely soon after, so the client then keeps more requests for retransmission.
     unsure_since: Option<WallTime>,
-    /// The last address that a seal has named, with its [`receiver`]. A follower names only its leader.
+    /// Cache of the last destination for which a packet was authenticated, and the [`receiver`]
+    /// value that names it in the packet. One entry suffices for a follower, whose packets name
+    /// only its leader as their receiver.
     last_receiver: (Address, u32),
     control: VecDeque<Control>,
     counters: ProtectorCounters,
@@ -68,12 +78,14 @@ struct Arrival {
     from: Address,
 }
 
-/// The addresses of a socket, as seals state them.
+/// The addresses of a socket, in the short form that appears in the seal (authentication data) of a
+/// packet.
 #[derive(Debug)]
 struct Socket {
     source: u64,
     receivers: Vec<u32>,
-    /// Number of processes that a datagram to this socket reaches.
+    /// Number of processes that receive a datagram sent to this socket's address. It exceeds 1 only
+    /// if the address is shared, as with multicast.
     audience: usize,
 }
 
@@ -130,8 +142,9 @@ impl PacketProtector {
         *known = Socket { audience: known.audience, ..new };
     }
 
-    /// Sets the number of processes in the multicast group of a socket. Together they answer
-    /// recorded packets with at most three times their bytes.
+    /// Sets the number of processes in the multicast group of a socket. This limits amplification:
+    /// together, these processes answer replayed packets with at most three times the bytes of
+    /// those packets.
     pub fn set_audience(&mut self, socket: usize, processes: usize) {
         if let Some(socket) = self.sockets.get_mut(socket) {
             socket.audience = processes;
@@ -148,12 +161,14 @@ impl PacketProtector {
         &self.counters
     }
 
-    /// Returns the number of salts that this protector remembers.
+    /// Returns the number of salts that this protector remembers to detect replays. A salt
+    /// identifies one sequence of packets from one sending thread.
     pub fn salts(&self) -> usize {
         self.windows.len()
     }
 
-    /// The sealer of the packets to which a sender under a key of this purpose reacts.
+    /// Returns the sealer for packets to a peer whose own packets use a key of `purpose`. `None` if
+    /// this process has no such sealer.
     const fn sealer_towards(&mut self, purpose: Purpose) -> Option<&mut Sealer> {
         match purpose {
             Purpose::Members => self.messages.as_mut(),
@@ -164,12 +179,14 @@ impl PacketProtector {
         }
     }
 
-    /// The address of the gateway or router in front of this node, unless it has none or both.
+    /// The address of the gateway or router in front of this node. `None` if the node has neither,
+    /// or both.
     fn forwarder(&self) -> Option<Address> {
         self.announced.as_ref()?.0
     }
 
-    /// The token of this client for packets from `socket` to `peer`; 0 without one.
+    /// This client's address token for packets from `socket` to `peer`, or 0 if it has none. The
+    /// token proves that the client receives packets at its address.
     fn token(&mut self, socket: usize, peer: Address) -> &mut u64 {
         if self.tokens.len() <= socket {
             self.tokens.resize(socket + 1, [0; 2]);
@@ -178,18 +195,23 @@ impl PacketProtector {
     }
 }
 
-/// Body of the question with which a client begins.
+/// Body of a client's first request, which asks for the members of the cluster.
 const MEMBERS: &[u8] = b"members";
-/// Number of its last packets that a client can retransmit when a receiver demands a proof.
+/// Number of recent request packets that a client keeps, to retransmit them when a receiver refuses
+/// them with a challenge.
 const RECENT_MAX: usize = 64;
-/// The same after its start and after a challenge, when more challenges are likely. A client
-/// without a session never retransmits, so it would lose most of its first burst.
+/// Number of recent request packets that a client keeps, to send them again if a receiver refuses
+/// them with an authentication challenge. It applies just after the client's start or a challenge,
+/// when more challenges are likely. A client without a session never retransmits by itself, so it
+/// would otherwise lose most of its first burst.
 const RECENT_AT_FIRST_MAX: usize = 4096;
-/// Time after which a request is not retransmitted. A stranger can provoke a challenge with a
-/// recorded one.
+/// Age after which a client no longer retransmits a request when a receiver refuses it and
+/// challenges the client to prove itself. An attacker can provoke such a challenge by replaying an
+/// old request.
 const RETRANSMITTABLE_FOR: WallTime = 3 * SECOND;
 
-/// A request that a receiver may refuse until this client has proved itself.
+/// A recently sent request, kept for retransmission. A receiver may refuse it until this client has
+/// answered a challenge.
 #[derive(Clone, Debug)]
 struct Recent {
     sealed_as: (Salt, u32),
@@ -197,7 +219,8 @@ struct Recent {
     socket: usize,
     to: Address,
     packet: Bytes,
-    /// 0 unless the protector itself has retransmitted the request.
+    /// Number of times that the encryption layer itself has retransmitted the request after a
+    /// receiver's authentication challenge.
     retransmission: u8,
 }
 
@@ -213,11 +236,11 @@ pub trait Outbound {
     fn set_sealed(&mut self, sealed: Bytes);
 }
 
-/// Which key seals which packet.
+/// Sealing of outgoing packets, and the choice of the key for each kind of packet.
 impl PacketProtector {
-    /// Seals all datagrams, and removes those for which this process has no key. Adjacent datagrams
-    /// that share their payload stay equal, so that the kernel can send them together, and the work
-    /// is done once.
+    /// Seals (encrypts and authenticates) all datagrams, and removes those for which this process
+    /// has no key. Adjacent datagrams that share their payload are sealed once and stay equal, so
+    /// that the kernel can send them together.
     pub fn seal_all<D: Outbound>(&mut self, batch: Batch, datagrams: &mut Vec<D>) {
         let mut first = 0;
         while let Some(one) = datagrams.get(first) {
@@ -272,7 +295,8 @@ impl PacketProtector {
         self.announcements.as_mut()?.seal(batch, &self.announced.as_ref()?.1, Options::default())
     }
 
-    /// Seals a packet for the client whose key the extension at `key_at` names.
+    /// Encrypts and authenticates a packet for a client. The header extension at the offset
+    /// `key_at` in `packet` has the number of the client key to use.
     fn seal_answer(&mut self, batch: Batch, to: Address, packet: &[u8], key_at: usize) -> Option<Bytes> {
         let number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
         let token = self.issuer.as_mut().map_or(0, |issuer| issuer.issue(batch.now, number, to));
@@ -309,7 +333,8 @@ impl PacketProtector {
         Some(sealed)
     }
 
-    /// Binds a packet to its receiver, if there is only one.
+    /// Returns the seal options for a packet to `to`. They bind the packet to that receiver, unless
+    /// it has several receivers or goes to a gateway or router.
     fn addressed(&mut self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
             Options { flags: FORWARDABLE, ..Options::default() }
@@ -324,15 +349,15 @@ impl PacketProtector {
     }
 }
 
-/// Whether a FEEDBACK tells more than finished requests. Only the network thread of a node sends
-/// those.
+/// Whether a FEEDBACK packet does more than report finished requests, such as naming the members or
+/// registering a worker. Only the network thread of a node sends such announcements.
 fn is_announcement(packet: &[u8]) -> bool {
     let answered = Packet::new_checked(packet).and_then(|packet| Answered::of(&packet));
     !matches!(answered, Ok(Some(Answered { registers: false, leaves: false, .. })))
 }
 
-/// Bytes that all receivers together may send to an unproved address for each byte, as in RFC 9000
-/// §8.
+/// Limit on amplification, as in RFC 9000 §8: the bytes that all receivers together may send to an
+/// unvalidated address for each byte received from it.
 const AMPLIFICATION_MAX: usize = 3;
 
 /// Counts a refused packet.
@@ -341,9 +366,9 @@ fn refuse<T>(counter: &mut u64) -> Option<T> {
     None
 }
 
-/// Which packets a protector passes on. The cheap checks come first, and a packet uses up its
-/// number only after all of them. So a copy that a stranger delivers first does not displace the
-/// original.
+/// Checks of incoming packets. The cheap checks come first, and a packet's number counts as seen
+/// only after all checks have passed. So an invalid copy that an attacker delivers first does not
+/// displace the original.
 impl PacketProtector {
     /// Opens a packet that `socket` has received, in place. Returns the range that now has the
     /// packet without its seal, or `None` if the packet has to be ignored. Any bytes are safe.
@@ -380,7 +405,8 @@ impl PacketProtector {
         Some(range)
     }
 
-    /// The checks that need no key.
+    /// Makes the checks that need no key: the packet's origin, receiver and type, and the expiry of
+    /// its key. Returns `None` if the packet must be ignored.
     fn screen(&mut self, arrival: Arrival, Sealed { seal, name, kind, .. }: &Sealed) -> Option<()> {
         if matches!(name.purpose, Purpose::Members | Purpose::Aggregation) {
             // Multicast returns to its sender, and brings an aggregator all messages of the nodes.
@@ -404,7 +430,8 @@ impl PacketProtector {
         Some(())
     }
 
-    /// Whether the packet has the token of the address that will get its reply, or needs none.
+    /// Whether the packet needs no address token, or has a valid one for the address that will get
+    /// its reply. The token proves that the client receives packets at that address.
     fn is_at_proved_address(&mut self, Arrival { now, from, .. }: Arrival, sealed: &Sealed) -> bool {
         // A network role answers requests for its status. Those of clients are the business of the
         // nodes.
@@ -415,8 +442,8 @@ impl PacketProtector {
         })
     }
 
-    /// Checks that the owner of a key has sealed the packet and that it is no copy, and decrypts
-    /// it.
+    /// Checks that the owner of a key has sealed the packet and that it is no replay, and decrypts
+    /// it in place. Returns the range of the opened packet, or `None` if it is refused.
     fn authenticate(
         &mut self,
         arrival: Arrival,
@@ -456,7 +483,8 @@ impl PacketProtector {
         Some(range)
     }
 
-    /// Handles a packet with an unknown salt, or from an address that is not proved.
+    /// Authenticates a packet whose salt (the id of its sender's packet sequence) is unknown, or
+    /// whose source address is not validated. May refuse it, and challenge the sender instead.
     #[cold]
     fn authenticate_unproved(
         &mut self,
@@ -516,8 +544,9 @@ impl PacketProtector {
     }
 }
 
-/// Whether a client without a token asks for a session, or asks one node for the members. The
-/// reply is not much longer than such a request.
+/// Whether the packet is from a client without an address token, and asks for a session or asks one
+/// node for the members. The reply is not much longer than such a request, so it may go to an
+/// unvalidated address.
 fn has_short_answer(sealed: &Sealed, packet: &[u8]) -> bool {
     let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else { return false };
     let is_short = match header.extensions.session {
@@ -537,18 +566,21 @@ fn is_plain_request(packet: &[u8]) -> bool {
 
 /// Limit on the messages that wait for [`PacketProtector::poll_control`].
 const CONTROL_MAX: usize = 1024;
-/// Time for which a challenge can be returned. A challenge of the period before is valid too.
+/// Period in which the value of a challenge stays the same. A proof may return the value of the
+/// current period or of the previous one.
 const PERIOD: WallTime = 10 * SECOND;
-/// Number of times that a protector retransmits one request: for a gateway, a node, and a clock
-/// that is ahead.
+/// Maximum number of times that a protector retransmits one request after challenges. One each is
+/// needed for a gateway, for a node, and for a client clock that is ahead.
 const RETRANSMISSIONS_MAX: u8 = 3;
-/// Header of challenges and proofs. Its type is ACK, on which no other process acts.
+/// R2P2 header of the authentication challenges and of their answers (proofs). Its message type is
+/// ACK, on which no other process acts.
 const HEADER: [u8; HEADER_LEN] = [MAGIC, 8, (MessageType::Ack as u8) << 4 | 1, 0xc0, 0, 0, 0, 1];
-/// Length of a challenge in bytes. Its body has salt and number of the refused packet, the value to
-/// return, and the time of the receiver.
+/// Length of a challenge in bytes. Its body has the salt and number of the refused packet, the
+/// value that the proof must return, and the challenger's time.
 const CHALLENGE_LEN: usize = HEADER_LEN + SEAL_LEN + Salt::LEN + 4 + 8 + 8;
 
-/// A message that waits to be sealed and sent.
+/// A packet that the encryption layer sends on its own, such as a challenge or a retransmission. It
+/// waits here to be encrypted and sent.
 #[derive(Debug)]
 struct Control {
     socket: usize,
@@ -558,22 +590,26 @@ struct Control {
 
 #[derive(Debug)]
 enum Message {
-    /// About a packet under this key.
+    /// A challenge that asks the sender of a refused packet to prove itself. It holds that packet's
+    /// key name (the key's public attributes) and seal, its cryptographic header.
     Challenge(KeyName, Seal),
-    /// For the sender of a challenge under a key of this purpose.
+    /// The response to a challenge, which proves that this sender's packets are no replay. Holds
+    /// the `Purpose` of the challenger's key, and the challenge value to echo.
     Proof(Purpose, u64),
-    /// A request, and the number of this retransmission.
+    /// A request packet to encrypt and send again, and the number of this retransmission.
     Request(Bytes, u8),
-    /// The last announcement.
+    /// A retransmission of this node's last announcement to its gateway or router.
     Announcement,
 }
 
-/// The values that this process demands as proofs. It stores none of them.
+/// Computes and checks the values that peers must return in response to this process's challenges.
+/// It stores none of the values.
 #[derive(Debug)]
 struct Challenges {
     key: GateKey,
     latest: WallTime,
-    /// Number of times that the clock was set back. A recorded proof must not become valid again.
+    /// Number of times that the clock was set back. It is part of each challenge value, so that a
+    /// replayed proof does not become valid again.
     setbacks: u64,
 }
 
@@ -603,16 +639,17 @@ impl Challenges {
     }
 }
 
-/// Messages between protectors: a challenge, the proof that returns it, and the retransmission of
-/// the request that it was about.
+/// The handshake against replayed packets: a receiver's challenge, the sender's proof that echoes
+/// the challenge's value, and the retransmission of the request that was refused meanwhile.
 impl PacketProtector {
-    /// Returns whether [`Self::poll_control`] has anything to do.
+    /// Returns whether [`Self::poll_control`] has a packet to send: an authentication challenge,
+    /// the response to one, or a retransmitted request.
     pub fn has_control(&self) -> bool {
         !self.control.is_empty()
     }
 
-    /// Returns the next message of this protector to another: the socket that sends it, its
-    /// receiver, and the packet.
+    /// Returns the next control packet of the encryption layer to send, such as a challenge or the
+    /// answer to one. The tuple is the index of the sending socket, the receiver, and the packet.
     pub fn poll_control(&mut self, batch: Batch) -> Option<(usize, Address, Bytes)> {
         loop {
             let Control { socket, to, message } = self.control.pop_front()?;
@@ -655,7 +692,8 @@ impl PacketProtector {
         sealed
     }
 
-    /// Reacts to the body of a message of another protector. That of a proof is empty.
+    /// Answers a challenge from another protector: queues the proof, and retransmits the refused
+    /// request or announcement. Does nothing for a proof, whose `body` is empty.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
         // The reply is longer than the challenge, so it must not go to a victim.

@@ -15,28 +15,30 @@ pub trait Buffer: Debug + Send {
     /// Returns the UDP payload.
     fn bytes(&self) -> &[u8];
 
-    /// Returns the same bytes for decryption in place.
+    /// Returns the UDP payload mutably, for decryption in place.
     fn bytes_mut(&mut self) -> &mut [u8];
 
-    /// Ends the loan. A datapath that keeps the box for its next datagram never allocates.
+    /// Gives the buffer back to its datapath when the batch no longer needs it. A datapath that
+    /// keeps the box for its next datagram never allocates.
     fn give_back(self: Box<Self>) {}
 }
 
 /// One datagram in a [`ReceiveBatch`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Received<'a> {
-    /// Socket that received it.
+    /// Socket that received the datagram.
     pub socket: SocketId,
     /// Address of the sender.
     pub from: Address,
-    /// Time at which it has arrived in its socket, if the datapath knows that. Clients then slow
-    /// down before a queue in this socket overflows.
+    /// Time at which the datagram arrived in its socket, if the datapath knows it. With this time,
+    /// clients can slow down before the socket's queue overflows.
     pub arrived: Option<Instant>,
     /// The UDP payload.
     pub bytes: &'a [u8],
 }
 
-/// Received datagrams, in lent buffers or in one block of memory that later batches reuse.
+/// Received datagrams, held in buffers borrowed from the datapath or in one block of memory that
+/// later batches reuse.
 ///
 /// The memory grows on demand and never shrinks. Its size is a few times the bytes received between
 /// two calls of `clear`, plus the space for one more system call. Only pages that contained
@@ -47,7 +49,8 @@ pub struct ReceiveBatch {
     used: usize,
     datagrams: Vec<Slot>,
     lent: Vec<Box<dyn Buffer>>,
-    /// The clock and the time of day after the last read, if the datapath has needed them itself.
+    /// Time of the last read from a socket: (monotonic time, µs since the Unix epoch). `None`
+    /// unless the datapath has read the clocks for its own needs.
     read_at: Option<(Instant, u64)>,
 }
 
@@ -56,7 +59,8 @@ struct Slot {
     socket: SocketId,
     from: Address,
     arrived: Option<Instant>,
-    /// Index of the lent buffer that has the bytes, or `None` if the arena has them.
+    /// Index of the buffer, lent by the datapath, that holds this datagram's bytes. `None` if they
+    /// are in the batch's own buffer, `arena`.
     lent: Option<u32>,
     start: usize,
     len: usize,
@@ -68,7 +72,8 @@ impl ReceiveBatch {
         Self::default()
     }
 
-    /// Removes the datagrams, gives the lent buffers back, and keeps the other memory.
+    /// Removes the datagrams, gives borrowed buffers back to the datapath, and keeps the batch's
+    /// own memory.
     #[inline]
     pub fn clear(&mut self) {
         if !self.lent.is_empty() {
@@ -98,7 +103,8 @@ impl ReceiveBatch {
         self.read_at.map(|(now, _)| now)
     }
 
-    /// The same in µs since the Unix epoch.
+    /// Returns the time at which the last datagrams were read, in µs since the Unix epoch, if the
+    /// datapath has noted it.
     pub(crate) fn time_of_day(&self) -> Option<u64> {
         self.read_at.map(|(_, time_of_day)| time_of_day)
     }
@@ -122,7 +128,7 @@ impl ReceiveBatch {
     /// Appends a datagram without copying it. `arrived` is as in [`Received`].
     ///
     /// The buffer is [given back](Buffer::give_back) when the batch is cleared or dropped. Callers
-    /// do that before they wait, and copy what they need for longer.
+    /// clear the batch before they wait, and copy the bytes that they need for longer.
     pub fn lend(&mut self, socket: SocketId, from: Address, arrived: Option<Instant>, buffer: Box<dyn Buffer>) {
         let (lent, len) = (Some(self.lent.len() as u32), buffer.bytes().len());
         self.lent.push(buffer);
@@ -158,7 +164,7 @@ impl ReceiveBatch {
         self.datagrams.truncate(kept);
     }
 
-    /// Returns the offset of the free memory.
+    /// Returns the offset at which the unused part of this batch's receive buffer begins.
     pub(crate) fn used(&self) -> usize {
         self.used
     }
@@ -192,7 +198,7 @@ impl ReceiveBatch {
         at
     }
 
-    /// Adds a datagram that consists of kept bytes.
+    /// Adds a datagram whose bytes are already in the batch's memory, at the offsets `place`.
     pub(crate) fn record(&mut self, socket: SocketId, from: Address, arrived: Option<Instant>, place: Range<usize>) {
         self.datagrams.push(Slot { socket, from, arrived, lent: None, start: place.start, len: place.len() });
     }
@@ -204,8 +210,9 @@ impl Drop for ReceiveBatch {
     }
 }
 
-/// Length limit in bytes for moving. Moving a longer datagram costs more than leaving it, because
-/// it fills its pages anyway.
+/// Maximum length in bytes of a received datagram that `keep` moves next to the previous one in the
+/// receive buffer. Moving a longer datagram costs more than leaving it, because it fills its memory
+/// pages anyway.
 const MOVED_MAX: usize = 4096;
 
 /// One datagram in a [`TransmitBatch`].
@@ -266,8 +273,8 @@ impl TransmitBatch {
         self.datagrams.drain(..)
     }
 
-    /// Completes the responses among the datagrams, which leave a server with this `load` `now`; see
-    /// [`r2p2::wire::stamp`].
+    /// Fills in the header fields of responses that depend on the time of sending, `now`, and on
+    /// the server's `load`; see [`r2p2::wire::stamp`].
     #[doc(hidden)]
     pub fn stamp(&mut self, now: Instant, load: Mark) {
         for Outgoing { packet, .. } in &mut self.datagrams {

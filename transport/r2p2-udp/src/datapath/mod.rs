@@ -92,13 +92,14 @@ pub trait Datapath: Debug + Send {
     }
 
     /// Returns whether the socket may be readable. It is `false` only if the last wait found the
-    /// socket empty. A caller that waits before every turn can skip such sockets.
+    /// socket empty. A caller that waits before every iteration of its loop can skip such sockets.
     fn readable(&self, _socket: SocketId) -> bool {
         true
     }
 
-    /// Sets whether datagrams on this socket may wait until another event ends the wait. A datapath
-    /// that does so saves wake-ups, and must report the socket as [`readable`](Self::readable).
+    /// Sets whether datagrams on this socket may stay unread until another event ends a `wait`. A
+    /// datapath that supports this saves wake-ups, and must report a deferred socket as
+    /// [`readable`](Self::readable).
     fn defer(&mut self, _socket: SocketId, _deferred: bool) {}
 
     /// Returns a file descriptor that becomes readable whenever a datagram arrives at the empty
@@ -132,8 +133,10 @@ pub trait Sender: Debug + Send + Sync {
     /// If a socket is no longer usable.
     fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()>;
 
-    /// Sets the source of all later datagrams of a socket that is bound to all addresses. It is an
-    /// address of this host, and applies to receivers of its family. With `None` the routes choose.
+    /// Sets the source address of all later datagrams of a socket that is bound to all addresses.
+    /// `source` is an address of this host, and applies to receivers of its IP family. With `None`,
+    /// the routing table decides.
+    ///
     /// Nodes, and the firewalls of clients, accept datagrams only from the advertised address.
     fn set_source(&self, socket: SocketId, source: Option<IpAddr>);
 
@@ -170,7 +173,8 @@ r2p2::counters! {
     received_datagrams,
     /// Bytes of UDP payload delivered to the caller.
     received_bytes,
-    /// Buffers received. A run of datagrams arrives in one buffer.
+    /// Buffers received from the kernel. Several datagrams that the kernel has coalesced arrive in
+    /// one buffer.
     received_buffers,
     /// Datagrams not delivered because they were larger than the socket's `datagram_max`.
     datagrams_dropped_too_long,
@@ -183,9 +187,11 @@ r2p2::counters! {
     transmitted_datagrams,
     /// Bytes of UDP payload passed to the kernel.
     transmitted_bytes,
-    /// Buffers passed to the kernel. A run of datagrams is one buffer.
+    /// Buffers passed to the kernel. Several datagrams that the kernel splits itself (segmentation
+    /// offload) count as one buffer.
     transmitted_buffers,
-    /// Runs that the kernel refused. Their datagrams were sent one by one.
+    /// Runs (several datagrams in one buffer, for UDP segmentation offload) that the kernel
+    /// refused. Their datagrams were sent one by one.
     runs_split,
     /// Datagrams not sent because the send buffer stayed full.
     datagrams_dropped_send_buffer_full,

@@ -9,10 +9,11 @@ use crate::{Clock, UnknownDatapath};
 
 /// All that a [`Provider`](crate::Provider) needs to open a datapath for one thread.
 ///
-/// The sockets are those of the kernel, bound and ready. One that is bound to a multicast address
-/// has joined that group. One with port 0 only fills a place, and receives nothing. A datapath that
-/// bypasses the kernel reads their addresses and keeps them open. They then reserve its ports, and
-/// the kernel tells the switches about its groups.
+/// The sockets are kernel sockets, bound and ready. A socket that is bound to a multicast address
+/// has joined that group. A socket with port 0 is only a placeholder, and receives nothing.
+///
+/// A datapath that bypasses the kernel reads the addresses of the sockets and keeps them open. They
+/// then reserve its ports, and the kernel announces its multicast groups to the switches.
 #[derive(Debug)]
 pub struct Setup {
     clock: Clock,
@@ -21,7 +22,8 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Creates a setup without sockets, and with 20 µs of spinning.
+    /// Creates the settings for a packet I/O backend, with no sockets yet. A wait busy-polls for 20
+    /// µs before it blocks.
     pub fn new(clock: Clock) -> Self {
         Self { clock, spin: Duration::from_micros(20), sockets: Vec::new() }
     }
@@ -43,7 +45,8 @@ impl Setup {
     }
 
     /// Returns the longest time for which a wait should poll before it blocks. Polling avoids the
-    /// microseconds that a blocked thread needs to wake up, but occupies a core. It is only a wish.
+    /// microseconds that a blocked thread needs to wake up, but occupies a core. A datapath may
+    /// ignore this hint.
     pub fn spin(&self) -> Duration {
         self.spin
     }
@@ -98,7 +101,7 @@ pub enum SetupError {
     /// The length limit is outside the range of UDP payloads.
     #[error("datagram_max is {0}; it must be from 1 to {DATAGRAM_MAX} bytes")]
     DatagramMax(usize),
-    /// A call of the system or of a driver failed.
+    /// A system call or a call of a driver failed.
     #[error("cannot {what}: {source}")]
     System {
         /// The action that failed, as a verb phrase.

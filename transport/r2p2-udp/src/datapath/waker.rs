@@ -34,8 +34,9 @@ impl Waker {
         self.0.wake();
     }
 
-    /// Returns the only file descriptor that a wake-up uses, or `None` if it may use any. A thread
-    /// must know that before it closes its copies of all other descriptors.
+    /// Returns the only file descriptor that a wake-up uses, or `None` if a wake-up may use any
+    /// descriptor. A thread that closes its copies of all other descriptors must keep this one
+    /// open.
     pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         self.0.descriptor()
     }
@@ -62,8 +63,12 @@ impl<F: Fn() + Send + Sync> Signal for F {
     }
 }
 
-/// State shared by waiter and notifier. `AWAKE`: no wake-up is pending. `ASLEEP`: the next notifier
-/// must write to the event. `NOTIFIED`: the waiter must check its queues.
+/// State shared by a waiting thread and the threads that wake it.
+///
+/// - `AWAKE`: no wake-up is pending.
+/// - `ASLEEP`: the waiter is blocked, so the next notifier must signal its kernel event (an
+///   eventfd, for example).
+/// - `NOTIFIED`: the waiter must check its queues.
 #[derive(Debug)]
 pub(crate) struct WakeState(AtomicU8);
 
@@ -78,7 +83,8 @@ impl WakeState {
         Self(AtomicU8::new(AWAKE))
     }
 
-    /// Records a wake-up. Returns whether the caller must write to the event.
+    /// Records a wake-up. Returns whether the waiter is asleep, in which case the caller must
+    /// signal the kernel event on which it blocks.
     pub(crate) fn notify(&self) -> bool {
         self.0.swap(NOTIFIED, Ordering::AcqRel) == ASLEEP
     }

@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Maximum time from one wait of a busy thread to the next.
+/// Maximum time between the starts of two waits for which the thread still counts as busy.
 const BUSY_GAP: Duration = Duration::from_micros(300);
-/// Number of such waits that make a thread busy. An idle thread would wake for an outdated alarm
-/// after every operation.
+/// Number of consecutive waits, each within `BUSY_GAP` of the previous one, after which a thread
+/// counts as busy and uses the alarm. An idle thread would wake for an outdated alarm after every
+/// operation.
 const BUSY_WAITS: u32 = 8;
 
-/// Decides how each wait ends in time. It does no I/O.
+/// Decides whether a wait ends by a timeout of its own or by the alarm, a kernel timer that many
+/// waits share. It does no I/O.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
     rings_at: Option<Instant>,
@@ -34,7 +36,8 @@ pub(super) enum Limit {
 }
 
 impl Alarm {
-    /// Plans a wait with a deadline after `now`.
+    /// Decides how a wait ends at `deadline`: by its own timeout, or by the alarm, a kernel timer
+    /// that many waits share. `deadline` must be after `now`.
     pub(super) fn plan(&mut self, now: Instant, deadline: Instant) -> Limit {
         let is_soon = now.since(std::mem::replace(&mut self.last_wait, now)) <= BUSY_GAP;
         self.busy_waits = if is_soon { self.busy_waits.saturating_add(1) } else { 0 };

@@ -43,16 +43,17 @@ pub(crate) struct Linux {
     poller: Poller,
     spin: Spin,
     heads: Vec<sys::Head>,
-    /// Number of buffers that the next system call offers, by socket.
+    /// Number of buffers that the next `recvmmsg` call offers to the kernel, by socket.
     places: Vec<usize>,
-    /// A time before which all waiting datagrams were read, by socket.
+    /// For each socket, the last time at which a read left it empty.
     emptied: Vec<Instant>,
     losses: Losses,
 }
 
 impl Linux {
-    /// Opens the datapath. Its time to spin adapts, down to zero, and is zero on a single core.
-    /// Only with [`Duration::MAX`] does it never block, which suits dedicated cores.
+    /// Opens the datapath. The time for which a wait spins before it blocks adapts, down to zero,
+    /// and is zero on a single core. With a spin time of [`Duration::MAX`] a wait never blocks,
+    /// which suits dedicated cores.
     pub(crate) fn open(setup: Setup) -> Result<Self, SetupError> {
         if let Some(call) = forbidden_call() {
             return Err(SetupError::Forbidden(call));
@@ -111,7 +112,8 @@ impl Linux {
         }
     }
 
-    /// Returns the reason for the end of a wait that found an event.
+    /// Returns why a wait that found an event has ended: another thread woke this one, or a socket
+    /// became readable.
     fn awake(&self) -> Wake {
         let event = self.poller.readable(self.sockets.all().len());
         if self.sleeper.awake(event) { Wake::Woken } else { Wake::Readable }
@@ -223,7 +225,8 @@ impl Datapath for Linux {
         self.poller.readable(socket.0)
     }
 
-    /// Has no effect while the thread spins, because it then receives without a wake-up.
+    /// Sets whether datagrams on `socket` may stay unread until another event ends a wait. Has no
+    /// effect while the thread spins, because it then receives without a wake-up.
     fn defer(&mut self, socket: SocketId, deferred: bool) {
         self.poller.ignore(socket.0, self.sockets.all()[socket.0].fd(), deferred && self.spin.is_paused());
     }
@@ -237,18 +240,19 @@ impl Datapath for Linux {
     }
 }
 
-/// Converts the time of day at which a datagram has `arrived` to the monotonic clock, given the
-/// present readings of both clocks.
+/// Converts the wall-clock time at which a datagram has `arrived` (µs since the Unix epoch) to the
+/// monotonic clock, given the present readings of both clocks.
 ///
-/// Returns `None` if the result is long before the socket was `emptied`. The time of day has then
-/// jumped, or the process is shown another one than the kernel has.
+/// Returns `None` if the result is long before the socket was last `emptied`. Then the wall clock
+/// has jumped, or the process sees a different wall clock than the kernel.
 fn monotonic(arrived: u64, (now, time_of_day): (Instant, u64), emptied: Instant) -> Option<Instant> {
     let waited = Duration::from_micros(time_of_day.saturating_sub(arrived));
     (waited <= now.since(emptied) + STAMP_SLACK).then(|| now - waited)
 }
 
-/// Time by which a stamp may precede the last read. The kernel stamps a datagram before it queues it,
-/// and this thread may be preempted between a read and its look at the clock.
+/// Time by which a datagram's arrival timestamp may precede the last read that emptied its socket.
+/// The kernel stamps a datagram before it queues it, and this thread may be preempted before it
+/// reads the clock.
 const STAMP_SLACK: Duration = Duration::from_millis(20);
 
 /// Returns whether this thread has only one core. Then no sender on this machine can run while it

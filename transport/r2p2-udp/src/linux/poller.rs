@@ -28,7 +28,7 @@ pub(super) struct Poller {
     /// Descriptors that are not watched at the moment, so their state is unknown.
     ignored: Vec<bool>,
     alarm: Alarm,
-    /// The timer of the alarm, once it was needed.
+    /// The timerfd with which the alarm ends waits. It is created on first use.
     timer: Option<OwnedFd>,
 }
 
@@ -84,7 +84,8 @@ impl Poller {
         }
     }
 
-    /// Sets the alarm if that pays. Returns whether it rings by `deadline`.
+    /// Sets the alarm timer if that is cheaper than a timeout for this wait. Returns whether the
+    /// timer fires by `deadline`, so that the wait needs no timeout.
     fn rings_in_time(&mut self, clock: Clock, now: Instant, deadline: Instant) -> bool {
         match self.alarm.plan(now, deadline) {
             Limit::Timeout => false,

@@ -9,11 +9,13 @@ use r2p2::Address;
 
 use crate::datapath::{DATAGRAM_MAX, Outgoing};
 
-/// Number of datagrams that are grouped together, which limits the length of a run. Linux accepts
-/// 64 datagrams in one buffer, and newer versions 128.
+/// Number of outgoing datagrams that are examined together for UDP segmentation offload, and so the
+/// most that can share one buffer. Linux accepts 64 datagrams in one buffer, and newer versions
+/// 128.
 pub(super) const WINDOW: usize = u64::BITS as usize;
 
-/// Set of datagrams in a window, with one bit for each.
+/// Bit set of the datagrams in a window, a slice of at most `WINDOW` datagrams to send. Bit i
+/// stands for datagram i.
 pub(super) type Mask = u64;
 
 /// Returns the set of the first `len` datagrams.
@@ -53,7 +55,8 @@ impl<'a> Run<'a> {
         &self.window[self.mask.trailing_zeros() as usize]
     }
 
-    /// Returns whether `next` may be appended to this run.
+    /// Returns whether `next` may be appended to this run: datagrams for one receiver that the
+    /// kernel takes as one buffer and splits itself.
     fn may_go_on(self, next: &Outgoing) -> bool {
         let (first, len) = (self.first(), next.packet.len());
         let segment = first.packet.len();
@@ -65,8 +68,9 @@ impl<'a> Run<'a> {
     }
 }
 
-/// The datagrams of a window, grouped into runs and ordered by the first datagram of each run.
-/// Datagrams to one receiver keep their order.
+/// The datagrams of a window (a slice of a batch), grouped into runs, each of which the kernel
+/// takes as one buffer. The runs are ordered by their first datagrams. Datagrams to one receiver
+/// keep their order.
 pub(super) struct Runs<'a> {
     window: &'a [Outgoing],
     runs: [Mask; WINDOW],
@@ -74,11 +78,12 @@ pub(super) struct Runs<'a> {
 }
 
 impl<'a> Runs<'a> {
-    /// Groups the datagrams in `mask`. Datagrams in `alone`, and those longer than `segment_max`,
-    /// get a run of their own.
+    /// Groups the datagrams of `window` that `mask` selects into runs: datagrams to one receiver
+    /// that the kernel takes as one buffer. Datagrams in `alone`, and those longer than
+    /// `segment_max`, get a run of their own.
     ///
     /// # Panics
-    /// If the window has more than [`WINDOW`] datagrams.
+    /// If `window` has more than [`WINDOW`] datagrams.
     #[inline]
     pub(super) fn new(window: &'a [Outgoing], mask: Mask, alone: Mask, segment_max: usize) -> Self {
         let mut runs = Self { window, runs: [0; WINDOW], len: 0 };

@@ -47,10 +47,12 @@ impl Sender for Sockets {
 
 /// System interface for transmission. Tests replace it to simulate full buffers and errors.
 trait Backend {
-    /// Returns the length limit for datagrams in a run on `socket`.
+    /// Returns the length limit in bytes for datagrams that `socket` sends as part of a run
+    /// (several datagrams in one GSO buffer).
     fn segment_max(&self, socket: SocketId) -> usize;
 
-    /// Sends runs on `socket` and returns how many were sent. An error concerns the first run.
+    /// Sends runs (groups of datagrams to one receiver) on `socket`, and returns how many runs were
+    /// sent. An error concerns the first run.
     fn send(&mut self, socket: SocketId, runs: &Runs<'_>) -> io::Result<usize>;
 
     /// Waits until `socket` may have room. Returns `false` if the time limit has passed.
@@ -75,9 +77,10 @@ enum Sent {
         datagrams: usize,
     },
     Error,
-    /// The kernel refused a run but accepted its datagrams one by one.
+    /// The kernel refused a run (several datagrams in one GSO buffer), but accepted its datagrams
+    /// one by one.
     RunRefused {
-        /// New length limit for datagrams in runs.
+        /// New length limit in bytes for datagrams that are sent together in one GSO buffer.
         segment_max: usize,
     },
 }
@@ -148,8 +151,8 @@ fn transmit_window(socket: SocketId, window: &[Outgoing], backend: &mut impl Bac
     Ok(())
 }
 
-/// Returns the new length limit for datagrams in runs, if the error may concern the run and not its
-/// destination.
+/// Returns a new length limit for datagrams in runs (GSO buffers) after the kernel has refused
+/// `run`; 0 disables runs. `None` if the error cannot be due to sending the datagrams together.
 fn segment_max_after(error: &io::Error, run: Run<'_>) -> Option<usize> {
     match error.raw_os_error() {
         // The datagrams are longer than the packets of the interface.
@@ -191,7 +194,8 @@ impl Refusal {
 /// The system calls, used for one batch.
 struct Kernel<'a> {
     sockets: &'a Sockets,
-    /// End of the waiting time for this batch, set by its first wait.
+    /// Time after which this batch no longer waits for room in a send buffer. The batch's first
+    /// wait sets it.
     give_up: Option<Instant>,
 }
 

@@ -59,8 +59,8 @@ impl Sleeper {
         self.shared.state.fall_asleep()
     }
 
-    /// Ends the sleep and returns whether a wake-up occurred. `readable` tells whether the event
-    /// was readable.
+    /// Ends the sleep and returns whether a wake-up occurred. `readable` is whether the wait found
+    /// the eventfd readable.
     pub(super) fn awake(&self, readable: bool) -> bool {
         let notified = self.shared.state.take();
         if readable {

@@ -8,12 +8,13 @@ use super::sys;
 use crate::datapath::{DATAGRAM_MAX, SetupError, SocketCounters, SocketOptions};
 use crate::socket::Socket;
 
-/// A socket that sends and receives runs (`UDP_SEGMENT` of Linux 4.18, `UDP_GRO` of Linux 5.0) if
-/// the kernel can, and states times of arrival.
+/// A socket that sends and receives several datagrams in one buffer if the kernel can
+/// (`UDP_SEGMENT` of Linux 4.18, `UDP_GRO` of Linux 5.0). It also reports arrival timestamps.
 #[derive(Debug)]
 pub(super) struct LinuxSocket {
     plain: Socket,
-    /// Length limit for datagrams that are sent as part of a run. 0 disables runs.
+    /// Length limit in bytes for datagrams that are sent as part of a run (several datagrams in one
+    /// GSO buffer). 0 disables runs.
     segment_max: AtomicUsize,
 }
 
@@ -57,7 +58,8 @@ impl LinuxSocket {
         self.segment_max.fetch_min(to, Ordering::Relaxed);
     }
 
-    /// Returns the counters, with the present number of the kernel's drops.
+    /// Returns the socket's counters, after updating the number of datagrams that the kernel has
+    /// dropped.
     pub(super) fn counters(&self) -> SocketCounters {
         if let Ok(drops) = sys::kernel_drops(self.fd()) {
             self.plain.counters().kernel_drops_are(drops);

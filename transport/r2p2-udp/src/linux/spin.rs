@@ -43,7 +43,8 @@ impl Spin {
         self.max == Duration::ZERO || self.max < Duration::MAX && self.contention.paused
     }
 
-    /// Adapts to the duration of a wait, which ended with an event or at its deadline.
+    /// Adapts the spin time after a wait that lasted `waited`. `event` is whether an event ended
+    /// the wait, and not its deadline.
     pub(super) fn learn(&mut self, waited: Duration, event: bool) {
         if event && waited <= self.max {
             self.now = self.max;
@@ -53,35 +54,39 @@ impl Spin {
     }
 }
 
-/// Time for which spinning is enabled before the run queue is checked again.
+/// Length of a trial period in which the thread busy-waits before it blocks. After it, the thread's
+/// time in the kernel's run queue decides whether busy-waiting continues.
 const TRIAL: Duration = Duration::from_millis(10);
-/// Spinning pauses if the thread spent more than this fraction (1/5) of that time in the run queue.
+/// Spinning pauses if the thread spent more than 1/`CONTENDED` (a fifth) of a trial period in the
+/// scheduler's run queue.
 const CONTENDED: u32 = 5;
 /// Upper bound on the time without spinning.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Whether more threads want to run than there are cores, judged by the waiting time of this
-/// thread.
+/// Detects whether more threads want to run than there are cores, from this thread's time in the
+/// run queue. If so, spinning pauses.
 #[derive(Debug)]
 struct Contention {
     paused: bool,
     check_at: Instant,
-    /// Length of the next pause.
+    /// Length of the next pause in spinning. It doubles while the contention lasts.
     pause: Duration,
-    /// Start of the current trial, and the thread's total time in the run queue at that moment.
+    /// Start of the current trial period with spinning, and the thread's total time in the run
+    /// queue at that moment.
     begun: (Instant, Duration),
 }
 
 impl Default for Contention {
-    /// Initially paused until the first check, which is due immediately.
+    /// Creates the state in which busy-polling is paused until the first check for contention among
+    /// threads. That check is due immediately.
     fn default() -> Self {
         Self { paused: true, check_at: Instant::ZERO, pause: TRIAL, begun: (Instant::ZERO, Duration::ZERO) }
     }
 }
 
 impl Contention {
-    /// Starts or ends a pause. `waited` is the total time that the thread has spent in the run
-    /// queue.
+    /// Pauses or resumes spinning, depending on how long the thread has lately waited for a core.
+    /// `waited` is the total time that the thread has spent in the run queue.
     fn check(&mut self, now: Instant, waited: Duration) {
         let (begun, before) = self.begun;
         if !self.paused && waited.saturating_sub(before) > now.since(begun) / CONTENDED {
@@ -116,8 +121,8 @@ impl SchedStat {
     }
 }
 
-/// Parses a `schedstat` file. It has the nanoseconds on a processor, the nanoseconds in the run
-/// queue, and the number of time slices.
+/// Returns the second number of a `schedstat` file: the nanoseconds in the run queue. The first is
+/// the nanoseconds on a processor, and the third the number of time slices.
 fn second_number(schedstat: &[u8]) -> Option<u64> {
     std::str::from_utf8(schedstat).ok()?.split_ascii_whitespace().nth(1)?.parse().ok()
 }

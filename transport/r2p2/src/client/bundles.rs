@@ -1,7 +1,7 @@
-//! Decides which operations share a request (protocol.md §3.8).
+//! Decides which operations share a request, which is then called a bundle (protocol.md §3.8).
 //!
-//! The client appends each short operation to the *open* request of its kind. That request takes
-//! operations until it is full, or until the caller asks for packets.
+//! The client appends each short operation to the *open* request of its kind (read or write). That
+//! request takes operations until it is full, or until the caller asks for packets to send.
 
 use std::collections::VecDeque;
 
@@ -14,52 +14,68 @@ use crate::Instant;
 use crate::congestion::TARGET_DELAY;
 use crate::wire::ITEM_LEN;
 
-/// Number of operations that a bundle may have at first, and at least.
+/// Initial and minimum value of the adaptive limit on the operations in a bundle (a request with
+/// several operations).
 const LIMIT_MIN: usize = 2;
 
-/// Number of operations that go alone after even the smallest bundle was answered in parts.
+/// Number of operations that the client sends unbundled after the nodes have answered even the
+/// smallest bundle with separate replies.
 const ALONE_FOR: u8 = 32;
 
-/// Number of single replies within [`TARGET_DELAY`] from which they count as one shared reply.
+/// Minimum number of separate replies to writes that must arrive within [`TARGET_DELAY`] to count
+/// as one reply to a bundle (a request with several operations).
 const BURST_MIN: usize = 4;
 
-/// Number of requests for which bundles stay smaller than one that got no reply, at first and at
-/// most. An overload leaves bundles unanswered too, and that is when the nodes need them most.
+/// Minimum and maximum number of requests for which the client keeps its bundles smaller than a
+/// bundle that got no reply. The cap is brief at first, because overload also leaves bundles
+/// unanswered, and the nodes then need bundles most.
 const CAPPED_MIN: u16 = 16;
 const CAPPED_MAX: u16 = 1024;
 
-/// Number of timeouts after which a bundle is still retransmitted as a whole, if the nodes have
-/// answered one of its length. They may have lowered their limit since.
+/// Number of timeouts after which the client splits a bundle into single requests, if the nodes
+/// have answered a bundle at least as long before. They may have lowered their limit since.
 const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 
-/// The requests that wait for the end of the caller's turn, and the size of bundles.
+/// The client's state for packing several operations into one request, called a bundle. It has the
+/// requests that still collect operations until the caller takes packets to send, and the adaptive
+/// limits on the size of bundles.
 ///
-/// A bundle pays only if its replies can share a packet too. Slow operations, long replies and
-/// requests on workers are answered one by one. Most of those go alone, and so spread over the
-/// nodes. Every node executes writes anyway, so bundles of short ones always pay.
+/// A bundle helps only if its replies can share a packet too. Slow operations, long replies and
+/// requests that run on a node's worker threads are answered one by one. Most of those operations
+/// are sent unbundled, and so spread over the nodes. Every node executes writes anyway, so bundles
+/// of short writes always help.
 #[derive(Debug)]
 pub(super) struct Bundles {
-    /// By [`Kind`], and oldest first. The last one is the open request.
+    /// Requests that have not been sent yet, oldest first, in one queue for each [`Kind`] (read or
+    /// write). New operations are batched into the last request of their queue.
     unsent: [VecDeque<RequestId>; 2],
-    /// Number of operations and bytes for which the open request has room, by [`Kind`].
+    /// How many more operations and bytes fit into the unsent request in which the client is
+    /// currently batching operations. There is one such request for reads and one for writes,
+    /// indexed by [`Kind`].
     room: [(usize, usize); 2],
     /// Number of operations in all unsent requests, by [`Kind`].
     gathered: [usize; 2],
-    /// Bytes of the items for all those operations.
+    /// Bytes that the operations in all unsent requests take as bundle items, with their item
+    /// headers.
     len: usize,
     /// Number of operations that the next bundle may have, by [`Kind`].
     limits: [usize; 2],
-    /// Number of operations that go alone before the next bundle, by [`Kind`].
+    /// Number of operations to send in separate requests before the client again combines several
+    /// into one request (a bundle). Indexed by [`Kind`]: read or write.
     alone: [u8; 2],
-    /// Arrival of the first of the latest single replies to writes, and their number.
+    /// The current burst of unbundled replies to writes: the arrival time of the first reply, and
+    /// the number of replies.
     burst: (Instant, usize),
-    /// A further limit on the operations of a bundle, and the number of requests for which it holds.
+    /// Temporary limit after a bundle got no reply: (operations per bundle, number of further
+    /// requests to which the limit applies).
     cap: (usize, u16),
-    /// Number of requests for which the latest cap was set, or 0 if a larger bundle was answered since.
+    /// Number of requests for which the latest `cap` on the bundle size was set. 0 if a larger
+    /// bundle has been answered since.
     capped_for: u16,
-    /// Rid of the bundle that has caused the cap.
+    /// Request id of the unanswered bundle that caused the current `cap` on the bundle size.
     capped_by: u16,
-    /// Bytes of the longest bundle that the nodes have answered since the latest one that they have not.
+    /// Bytes of the longest bundle that the nodes have answered since a bundle last went
+    /// unanswered.
     taken_len: usize,
 }
 
@@ -80,14 +96,15 @@ impl Bundles {
         }
     }
 
-    /// Returns the open request, if it has room for an operation of `len` bytes.
+    /// Returns the unsent request that collects operations of `kind`, if it has room for an
+    /// operation of `len` bytes.
     #[inline]
     pub(super) fn open_request(&self, kind: Kind, len: usize) -> Option<RequestId> {
         let (operations, bytes) = self.room[kind as usize];
         self.unsent[kind as usize].back().copied().filter(|_| operations > 0 && ITEM_LEN + len <= bytes)
     }
 
-    /// Makes a new request the open one.
+    /// Makes the new request `id` the one that collects further operations of `kind`.
     pub(super) fn open(&mut self, id: RequestId, kind: Kind, config: &ClientConfig) {
         let kind = kind as usize;
         self.cap.1 = self.cap.1.saturating_sub(1);
@@ -96,7 +113,8 @@ impl Bundles {
         self.unsent[kind].push_back(id);
     }
 
-    /// Records that the open request has taken an operation of `len` bytes.
+    /// Records that an operation of `len` bytes was appended to the unsent request that collects
+    /// operations of `kind`.
     #[inline]
     pub(super) const fn appended(&mut self, kind: Kind, len: usize) {
         let (operations, bytes) = self.room[kind as usize];
@@ -105,11 +123,13 @@ impl Bundles {
         self.len += ITEM_LEN + len;
     }
 
-    /// Returns whether an operation of `len` bytes may leave with those that the windows have just
-    /// admitted. Together they then exceed the windows by at most one packet.
+    /// Returns whether an operation of `len` bytes may share a request with the unsent operations
+    /// that the congestion windows have just admitted. It may do so even if the windows are full,
+    /// which are then exceeded by at most one packet.
     ///
-    /// Otherwise each reply would make room for just as many operations as it has ended. Bundles
-    /// would shrink under overload, when the nodes need them most.
+    /// Otherwise each reply would make room for only as many operations as it has completed.
+    /// Requests would carry ever fewer operations under overload, when the nodes need batching
+    /// most.
     #[inline]
     pub(super) fn has_seat(&self, kind: Kind, len: usize, config: &ClientConfig) -> bool {
         let kind = kind as usize;
@@ -119,18 +139,19 @@ impl Bundles {
             && self.len + ITEM_LEN + len <= bytes_max(config)
     }
 
-    /// Returns whether any request waits for its first copy.
+    /// Returns whether any request waits for its first transmission.
     #[inline]
     pub(super) fn has_unsent(&self) -> bool {
         self.unsent.iter().any(|unsent| !unsent.is_empty())
     }
 
-    /// Returns whether this request waits for its first copy.
+    /// Returns whether the request `id` waits for its first transmission.
     pub(super) fn is_unsent(&self, id: RequestId) -> bool {
         self.unsent.iter().any(|unsent| unsent.contains(&id))
     }
 
-    /// Takes the next request that waits for its first copy. The caller takes all of them.
+    /// Removes and returns the next request that waits for its first transmission. The caller must
+    /// go on until this returns `None`.
     #[inline]
     pub(super) fn take(&mut self) -> Option<RequestId> {
         (self.gathered, self.len) = ([0; 2], 0);
@@ -141,10 +162,12 @@ impl Bundles {
         self.limits[kind].min(config.bundle_max).min(if self.cap.1 > 0 { self.cap.0 } else { usize::MAX })
     }
 
-    /// Returns whether a request whose timer fires is a bundle that must dissolve. The nodes may be
-    /// unable to take it, for example because it exceeds their limit.
+    /// Returns whether a request whose retransmission timer fires is a bundle that must be split
+    /// into single requests. The nodes may be unable to accept it, for example because it exceeds
+    /// their limit.
     ///
-    /// A known length more likely means a stall, which must not cause a copy for each operation.
+    /// If the nodes have answered a bundle of this length before, it is split later. A stall is
+    /// then more likely, and must not cause a retransmission for each operation.
     pub(super) fn dissolves(&self, request: &Request) -> bool {
         let timeouts = || if len_of(request) <= self.taken_len { KNOWN_LENGTH_TIMEOUTS } else { 1 };
         request.operations().len() > 1 && request.attempts() > 1 && request.timeouts() >= timeouts()
@@ -158,9 +181,11 @@ impl Bundles {
         }
     }
 
-    /// Records that no copy of a bundle of `sent` operations was answered. If its length is the cause,
-    /// each further one of that length would wait for two timeouts too. The cap lasts longer each time
-    /// that its end has led to another such bundle.
+    /// Records that no transmission of the bundle (a request with several operations) `rid` was
+    /// answered. Temporarily caps bundles at half of its `sent` operations.
+    ///
+    /// If the length is the cause, each further bundle of that length would wait for two timeouts
+    /// too. The cap lasts longer each time that its expiry has led to another unanswered bundle.
     pub(super) fn unanswered(&mut self, rid: u16, sent: usize) {
         if self.cap.1 == 0 {
             self.capped_for = (8 * self.capped_for).clamp(CAPPED_MIN, CAPPED_MAX);
@@ -168,17 +193,21 @@ impl Bundles {
         (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), self.capped_for), rid, 0);
     }
 
-    /// Records a shared reply with `rid`. If its bundle has caused the cap, the nodes were only
-    /// late. [After a few stalls a client with a small window sends its operations one by one for
-    /// minutes.]
+    /// Records a reply to the bundle (request with several operations) with the id `rid`. If the
+    /// client has capped its bundle size because this bundle seemed lost, the nodes were only late,
+    /// and the cap ends.
+    ///
+    /// Otherwise, after a few stalls, a client with a small congestion window would send its
+    /// operations one by one for minutes.
     pub(super) const fn shared(&mut self, rid: u16) {
         if rid == self.capped_by {
             (self.cap.1, self.capped_for) = (0, 0);
         }
     }
 
-    /// Records that a reply of `len` bytes to a write has `arrived` alone, while other operations wait.
-    /// Workers answer one by one, but writes that end in quick succession are short enough for a bundle.
+    /// Records that an unbundled reply of `len` bytes to a write has `arrived`, while other
+    /// operations wait. A burst of such replies raises the bundle limit for writes. Workers answer
+    /// one by one, but writes that end in quick succession are short enough for a bundle.
     pub(super) fn answered_alone(&mut self, arrived: Instant, len: usize, config: &ClientConfig) {
         if BURST_MIN * (ITEM_LEN + len) > bytes_max(config) {
             return;
@@ -191,8 +220,8 @@ impl Bundles {
         }
     }
 
-    /// Records that the first reply to a bundle of `sent` operations has covered `answered` of
-    /// them.
+    /// Adapts the limit on the size of bundles, given that the first reply to a bundle of `sent`
+    /// operations has covered `answered` of them.
     pub(super) fn answered(&mut self, kind: Kind, sent: usize, answered: usize) {
         let limit = &mut self.limits[kind as usize];
         // A node also parts replies by chance, when it looks at its network. So one of them takes
@@ -205,12 +234,13 @@ impl Bundles {
     }
 }
 
-/// Returns the bytes of the items of a bundle.
+/// Returns the bytes that the operations of a bundle take, with their item headers.
 fn len_of(bundle: &Request) -> usize {
     bundle.operations().iter().map(|operation| ITEM_LEN + operation.body.len()).sum()
 }
 
-/// Returns the bytes that the items of a bundle may have.
+/// Returns the limit on the bytes that the operations of a bundle may take, with their item
+/// headers.
 fn bytes_max(config: &ClientConfig) -> usize {
     Length::short_max(config).min(config.request_max)
 }

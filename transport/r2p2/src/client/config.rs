@@ -10,16 +10,17 @@ use crate::Address;
 use crate::reassembly::ReassemblyLimits;
 use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
 
-/// Destination of the first copy of a request.
+/// Destination of the first transmission of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Route {
-    /// Always [`Target::Group`](super::Target::Group), so the client does not need to know the
-    /// leader. For mode `hovercraft`, and for clients without sessions whose caller sends the
-    /// group's packets to a single server or router.
+    /// Always send to [`Target::Group`](super::Target::Group), so the client does not need to know
+    /// the leader. Use this in mode `hovercraft`. It also suits a client without sessions whose
+    /// caller sends the group's packets to a single server or router.
     #[default]
     Group,
-    /// The node that sent the latest reply. The group if there is none yet, and for
-    /// retransmissions after a timeout or a NOT LEADER reply. For modes `raft` and `unreplicated`.
+    /// Send to the node that sent the latest reply. Send to the group if there is none yet, and for
+    /// retransmissions after a timeout or a NOT LEADER reply. Use this in modes `raft` and
+    /// `unreplicated`.
     Sticky,
 }
 
@@ -28,21 +29,24 @@ pub enum Route {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum ActsFor {
-    /// The client's own program. When a session has ended, the next operation opens another one.
+    /// The client acts only for the program in which it runs. When its session has ended, the next
+    /// operation opens another one.
     #[default]
     Itself,
-    /// Many unrelated callers, as in a web server. Each write is executed once, but the service
-    /// sees no client in it, and never learns of the session.
+    /// The client acts for many unrelated callers, as in a web server. Each write is still executed
+    /// once, but the service sees no client id with it, and never learns of the session.
     Anyone,
-    /// One caller in another program, which would not notice a change of the session. The client
-    /// opens only one session, and sends no operation after its end.
+    /// The client acts for one caller in another program, which would not notice if a new session
+    /// replaced the old one. So the client opens only one session, and sends no operation after its
+    /// end.
     OneCaller,
 }
 
 /// How a client probes the network.
 #[derive(Clone, Debug)]
 pub struct Probing {
-    /// Body of an admin request that every node answers.
+    /// Body of the admin request that the client sends to probe its network paths to the nodes.
+    /// Every node must answer it.
     pub request: Bytes,
     /// The way in which [`Target::Group`](super::Target::Group) reaches the nodes.
     pub delivery: Delivery,
@@ -51,11 +55,13 @@ pub struct Probing {
 /// The way in which a packet for the group reaches all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Delivery {
-    /// The network makes the copies. Probes show which nodes they reach.
+    /// The network copies the packet to all nodes by IP multicast. The client sends probes to learn
+    /// which nodes the copies reach.
     Multicast,
-    /// The driver sends a copy to each node, so further copies would take the same paths.
+    /// The code that does the client's I/O sends a unicast copy to each node in a list. Additional
+    /// copies to single nodes would only take the same paths.
     List,
-    /// A gateway or router passes the packet on.
+    /// A gateway or router forwards the packet to the nodes.
     Forwarder,
 }
 
@@ -67,9 +73,9 @@ pub struct ClientConfig {
     /// requires servers with the R2P2 extensions. With `false` the client sends no extensions and
     /// works with any R2P2 server, but does not retransmit.
     pub sessions: bool,
-    /// Only with sessions: hold operations until the caller has named the cluster
-    /// ([`Client::set_cluster`]), and name it in all requests. Servers of other clusters then
-    /// ignore them.
+    /// Only with sessions: hold operations until the caller has set the cluster id
+    /// ([`Client::set_cluster`]), and put that id in all requests. Servers of other clusters then
+    /// ignore the requests.
     ///
     /// [`Client::set_cluster`]: super::Client::set_cluster
     pub needs_cluster: bool,
@@ -78,22 +84,25 @@ pub struct ClientConfig {
     ///
     /// [`Client::set_nodes`]: super::Client::set_nodes
     pub nodes: Vec<Address>,
-    /// Destination of first copies.
+    /// Destination of the first transmission of each request.
     pub fan_out: Route,
-    /// Only with sessions: send the first copy of a read to a single node, which answers it without
-    /// a log entry (protocol.md §5.8). Nodes that answer sooner get more reads. After a timeout the
-    /// read goes to the group, and a node that does not answer at all gets no direct reads for 1 s.
+    /// Only with sessions: send a read first to a single node, which answers it without a log entry
+    /// (protocol.md §5.8). Nodes that answer sooner get more reads. After a timeout the read goes
+    /// to the group, and a node that does not answer at all gets no direct reads for 1 s.
     pub direct_reads: bool,
-    /// With `direct_reads`: send a read to the group nevertheless if it is the only operation in
-    /// flight, and the servers have shown no queue for 1 s. That way has fewer steps.
+    /// With `direct_reads`: still send a read to the group, to be ordered in the log, if it is the
+    /// only operation in flight. The servers must also have shown no queue for 1 s. An ordered read
+    /// then takes fewer steps.
     pub orders_lone_reads: bool,
-    /// Only with sessions: limit on the operations that share a request (1 to
-    /// [`BUNDLE_MAX`]). More than 1 requires servers that know bundles (protocol.md §3.8).
+    /// Only with sessions: limit on the operations that share one request, a bundle (1 to
+    /// [`BUNDLE_MAX`]). More than 1 requires servers that support bundles (protocol.md §3.8).
     pub bundle_max: usize,
-    /// Policy in the headers of requests. With `None` it follows from the operation's
+    /// R2P2 routing policy in the headers of requests. With `None` it follows from the operation's
     /// [`Kind`](super::Kind): `Replicated` or `ReplicatedNoSideEffects`. For a load-balancing
-    /// router set `Some(Policy::LoadBalanced)`. With `Fixed`, a group takes each copy of a read for
-    /// a direct one, and so never answers a read that its service refuses.
+    /// router set `Some(Policy::LoadBalanced)`.
+    ///
+    /// With `Fixed`, the nodes treat every read as a direct read (one without a log entry), and so
+    /// never answer a read that their service refuses.
     pub policy: Option<Policy>,
     /// Retransmission timeout before the first measured round trip.
     pub retransmit_initial: Duration,
@@ -105,13 +114,13 @@ pub struct ClientConfig {
     /// Time after the submission at which an operation is given up, whether it was sent or not.
     pub give_up: Duration,
     /// Only with sessions: hold operations while the servers or the network have a queue
-    /// (protocol.md §9). Set `false` only to test how servers bear a flood.
+    /// (protocol.md §9). Set `false` only to test how servers cope with a flood.
     pub congestion_control: bool,
-    /// Number of rids that the client uses in turn (a power of two, 16 to 65 536). Simulations
-    /// lower it, so that late replies meet a rid that is used again.
+    /// Number of request ids (rids) through which the client cycles (a power of two, 16 to 65 536).
+    /// Simulations lower it, so that late replies arrive for a rid that has been reused.
     pub rid_count: usize,
-    /// Number after which the session updates and SACKs are numbered. Simulations begin just
-    /// before these numbers wrap.
+    /// The numbering of session updates and of SACKs (selective acknowledgements) starts after this
+    /// value. Simulations start just before these numbers wrap.
     pub updates_after: u32,
     /// Limit on the operations in flight (1 to half of `rid_count`).
     pub outstanding_max: usize,
@@ -122,11 +131,12 @@ pub struct ClientConfig {
     /// Limit on the admin requests in flight (1 to 1024, and at most a quarter of `rid_count`).
     /// They do not count as operations.
     pub admin_max: usize,
-    /// Number of packets waiting for the caller from which the client skips retransmissions and
-    /// holds operations (at least 1). The packets of one message may exceed it.
+    /// Length of the queue of outgoing packets at which the client skips retransmissions and holds
+    /// operations, until the caller takes packets (at least 1). The packets of one message may
+    /// exceed it.
     pub transmits_max: usize,
-    /// Size of the sequence window (at least 1): seqs are below first-unacknowledged +
-    /// `seq_window`. It must not exceed the window of the servers.
+    /// Size of the sequence window (at least 1): each operation's sequence number is below the
+    /// first unacknowledged one plus `seq_window`. It must not exceed the window of the servers.
     pub seq_window: u64,
     /// Length limit of a request body in bytes. It is reduced to what 65 534 packets of
     /// `packet_max` can carry.
@@ -141,9 +151,10 @@ pub struct ClientConfig {
     /// the time after which the servers expire a session. A client with a
     /// [`session_expiry`](Self::session_expiry) asks the servers about its session instead.
     pub session_idle: Duration,
-    /// Time without any request after which the servers end the session, if it is to be shorter
-    /// than their own (100 ms to 120 s). The client then keeps its session alive while the caller
-    /// lets it run, and [`Client::session_until`] says how long the session certainly exists.
+    /// Time without any request after which the servers end the session (100 ms to 120 s). Set it
+    /// to get a shorter expiry than the servers' own. The client then keeps its session alive as
+    /// long as the caller drives it, and [`Client::session_until`] says how long the session
+    /// certainly exists.
     ///
     /// [`Client::session_until`]: super::Client::session_until
     pub session_expiry: Option<Duration>,
@@ -152,18 +163,19 @@ pub struct ClientConfig {
     /// Body of each request for a session: what the client tells the servers about itself. The
     /// servers define its meaning and its length limit; `request_max` does not apply.
     pub client_hello: Bytes,
-    /// Number of timeouts after which retransmissions of an operation also go to single nodes,
-    /// which take turns.
+    /// Number of timeouts after which retransmissions of an operation also go to single nodes by
+    /// unicast, round-robin.
     pub unicast_after: u32,
     /// Probes that show which nodes multicast reaches. `None` for servers without admin requests.
     pub probing: Option<Probing>,
-    /// Whether the nodes are on other machines. The client then probes from the start and while all
-    /// is well, and not only after timeouts, because switches and NATs may be in the way.
+    /// Whether the nodes are on other machines. The client then probes which nodes its multicast
+    /// reaches from the start and while all is well, not only after timeouts. Switches and NATs may
+    /// be in the way.
     pub remote: bool,
-    /// For a client whose packets are sealed: a number that no earlier client with its key has used,
-    /// so draw it at random. All nonces of the client derive from it. Requests without a session
-    /// then have a nonce too, and the client ignores every packet that does not name its request
-    /// (protocol.md §3.5). This requires servers with the R2P2 extensions.
+    /// For a client whose packets are encrypted: a number that no earlier client with its key has
+    /// used, so draw it at random. All nonces of the client derive from it. Requests without a
+    /// session then have a nonce too, and the client ignores every packet that does not name its
+    /// request (protocol.md §3.5). This requires servers with the R2P2 extensions.
     pub nonce_seed: Option<u64>,
     /// Limits for multi-packet replies.
     pub reassembly: ReassemblyLimits,
@@ -218,7 +230,8 @@ impl ClientConfig {
         self.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::Multicast)
     }
 
-    /// Returns whether the group may be a forwarder, whose failure only late replies show.
+    /// Returns whether packets for the group may pass through a gateway or router, whose failure
+    /// shows only in late replies.
     pub(super) fn may_have_forwarder(&self) -> bool {
         self.probing.as_ref().is_none_or(|probing| probing.delivery == Delivery::Forwarder)
     }

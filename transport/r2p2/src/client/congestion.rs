@@ -20,33 +20,41 @@ use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, TARGET_DELAY, Window, Wi
 use crate::wire::{Pressure, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
-/// The cost of an operation in the window for the nodes, which can fall to 1/1024 of it.
+/// The cost of one operation in the congestion window for the nodes. The window can thus shrink to
+/// 1/1024 of an operation.
 const OPERATION: usize = 1024;
-/// Number of operations or packets with which the windows begin.
+/// Initial size of the congestion windows: in operations for the nodes, and in packets for the
+/// network.
 const INITIAL: usize = 32;
 /// Bytes of a full packet on the wire.
 const PACKET: usize = 1500;
-/// Bytes that headers and the seal add to a request.
+/// Bytes that headers and encryption add to a request.
 const OVERHEAD: usize = 150;
-/// Longest time over which the packets of a request are spread. The signals about its first packet
-/// grow old meanwhile, and the servers hold the incomplete request.
+/// Longest time over which the packets of one request are paced. Meanwhile the congestion signals
+/// about its first packet become stale, and the servers hold the incomplete request.
 const PACING_MAX: Duration = Duration::from_millis(20);
-/// Wait of an inquiry that shows an overload at once. A request of 64 kB alone causes less on 20 Mbit/s.
+/// Queueing delay above which a single inquiry (a query for the missing packets of a request)
+/// counts as a sign of overload. A request of 64 kB alone causes less delay on 20 Mbit/s.
 const LONG_QUEUE: Duration = Duration::from_millis(50);
-/// Least number of missing packets of a flight that shows a full queue.
+/// Minimum number of lost packets, among those sent or requested together, that indicates a full
+/// queue and not random loss.
 const OVERFLOW_PACKETS: usize = 4;
-/// Time after a signal for which its queue is taken to exist.
+/// Time after a congestion signal for which the client assumes that the queue still exists.
 const MEMORY: Duration = Duration::from_secs(1);
-/// Wait of an operation in its client from which the client reports that it holds work back.
+/// If an operation waits at least this long in the client before it is sent, the client reports to
+/// the servers that it holds work back.
 const HELD_LONG: Duration = Duration::from_millis(100);
-/// Time for which a queue on a measured path makes the delay on a new one count as a queue too.
+/// Time for which the client remembers that it saw queueing on a network path whose base (minimum)
+/// delay is confirmed. During this time, extra delay on a new path counts as queueing too.
 const CONFIRMED_FOR: Duration = Duration::from_millis(250);
-/// Excess that a client with a small window takes for jitter.
+/// Delay above a path's base round-trip time that a client with a small congestion window treats as
+/// jitter, and not as queueing.
 const JITTER: Duration = Duration::from_millis(8);
-/// Time after a request within which further ones belong to its burst. They may wait behind it on
-/// the client's own link, although that link is idle between the bursts.
+/// Time after a request within which further requests count as the same burst. They may queue
+/// behind the first one on the client's own link, although that link is idle between bursts.
 const BURST: Duration = TARGET_DELAY;
-/// Time of one byte on 20 Mbit/s. A slower link needs most of the target delay for one packet.
+/// Time to transmit one byte at 20 Mbit/s. A slower link needs most of the target delay for one
+/// packet.
 const BYTE_TIME: Duration = Duration::from_nanos(400);
 /// Limit on the nodes whose paths are known. Beyond it, the node that answered first is forgotten.
 const PATHS_MAX: usize = 16;
@@ -74,14 +82,16 @@ impl Length {
     }
 }
 
-/// The room that an operation in flight has in the windows, or all operations of a request.
+/// The share of the congestion windows that an operation in flight occupies, or that all operations
+/// of one request occupy.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     length: Length,
     bytes: usize,
-    /// Time between the first and the last packet of its first copy.
+    /// Time over which the packets of the request's first transmission were paced, from the first
+    /// packet to the last.
     paced: Duration,
-    /// Whether an earlier request has begun its [`BURST`].
+    /// Whether the request was sent within [`BURST`] of an earlier request that began a burst.
     follows: bool,
 }
 
@@ -90,12 +100,13 @@ impl Claim {
         self.length
     }
 
-    /// Adds the room of another operation of the same request.
+    /// Adds the window bytes that `other`, another operation of the same request, occupies.
     pub(super) const fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
     }
 
-    /// Takes the mean room of so many `operations` out of that for `all`.
+    /// Splits off and returns the proportional share of `operations` operations from this claim on
+    /// the congestion windows, which covers `all` operations.
     pub(super) const fn take_share(&mut self, operations: usize, all: usize) -> Self {
         let bytes = self.bytes * operations / all;
         self.bytes -= bytes;
@@ -107,31 +118,36 @@ impl Claim {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) from: Address,
-    /// Time at which the first packet of the request's first copy has left.
+    /// Time at which the first packet of the request's first transmission was sent.
     pub(super) sent: Instant,
     /// Time at which the first packet of the reply has arrived.
     pub(super) arrived: Instant,
     pub(super) timing: Option<Timing>,
-    /// Number of operations that the response ends, and the mean length of their replies in bytes.
+    /// Number of operations that the response completes. `len` is the mean length of their replies
+    /// in bytes.
     pub(super) operations: usize,
     pub(super) len: usize,
-    /// Whether the request was sent more than once. If its first copy was lost, the round trip is
-    /// too long, which is a reason to slow down but does not explain a missing reply.
+    /// Whether the request was sent more than once. If its first transmission was lost, the
+    /// measured round trip is too long. That is a reason to slow down, but no evidence of an
+    /// overload that would explain a missing reply.
     pub(super) was_retransmitted: bool,
     /// Number of further copies of each packet, for nodes that multicast does not reach.
     pub(super) copies: usize,
 }
 
-/// The packets of a client behind which its own request may have waited.
+/// The client's own earlier packets behind which a request may have queued.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ahead {
-    /// Whether there were other requests of the same [`BURST`].
+    /// Whether the client sent other requests just before this one, within the same [`BURST`]. This
+    /// request may have queued behind them on the client's own link.
     has_requests: bool,
-    /// Longest time for the copies of the request's first packet.
+    /// Upper estimate of the time to transmit the unicast copies of the request's first packet,
+    /// which go to the nodes that multicast does not reach.
     copies: Duration,
 }
 
-/// The path to one node. Each has its own base, because repliers may be at several sites.
+/// The network path to one node. Each path has its own base delay (the delay without a queue),
+/// because the nodes that reply may be at several sites.
 #[derive(Debug)]
 struct Path {
     node: Address,
@@ -141,40 +157,51 @@ struct Path {
     is_measured: bool,
 }
 
-/// The windows of a client, and the signals that it has received.
+/// A client's two congestion windows, for the nodes and for the network, and the congestion signals
+/// that it has received.
 #[derive(Debug)]
 pub(super) struct Congestion {
-    /// Without congestion control every request is admitted, and none gets a claim.
+    /// Whether congestion control is on. Without it every request is admitted, and none counts
+    /// against the windows.
     is_enabled: bool,
     nodes: Window,
     network: Window,
     paths: Vec<Path>,
-    /// Difference between the longest and the shortest base of the paths.
+    /// Difference between the longest and the shortest base delay of the paths to the nodes.
     spread: Duration,
-    /// Time of the latest round trip on a measured path, if it has met a queue. A request that
-    /// follows others of its burst only shows that there is none.
+    /// Time of the latest round trip that was measured on a path whose minimum delay is confirmed.
+    /// `None` if that round trip showed no queueing. A request that follows others in a burst can
+    /// only clear this field, and not set it.
     waited: Option<Instant>,
-    /// End of the latest [`BURST`].
+    /// Time until which further requests count as part of the latest burst of requests; see
+    /// [`BURST`].
     burst_ends: Instant,
     operations: usize,
-    /// Bytes in flight, by [`Length`].
+    /// Bytes in flight, counted separately for single-packet and multi-packet requests, and indexed
+    /// by [`Length`].
     bytes: [usize; 2],
-    /// End of the pause, by [`Length`].
+    /// Time until which the client pauses sending because its requests have exceeded a congestion
+    /// window. There is one time for single-packet requests and one for longer ones, indexed by
+    /// [`Length`].
     resume: [Instant; 2],
-    /// Smoothed length of the replies in bytes, as far as they are sent unasked.
+    /// Smoothed length of replies in bytes. Of a long reply it counts only the first packets, which
+    /// the server sends without being asked for them.
     reply_len: usize,
-    /// Latest round trip of a request that was sent once, from its last packet on.
+    /// Latest round-trip time of a request that was not retransmitted, measured from its last
+    /// packet.
     measured: Duration,
-    /// The round trip for pauses: `measured`, or the time of an operation that was given up since
-    /// the last reply.
+    /// The round-trip time from which pauses in sending are computed. It is `measured`, or the time
+    /// in flight of an operation that was given up since the last reply.
     round_trip: Duration,
-    /// Time of the latest timeout.
+    /// Time of the latest retransmission timeout or detected packet loss.
     lost: Option<Instant>,
     /// Latest time at which a queue in the network was seen.
     link_queue: Option<Instant>,
-    /// Whether the latest operation that was sent had waited long in this client.
+    /// Whether the most recently sent operation had been queued in this client for a long time
+    /// before it was sent.
     has_held_long: bool,
-    /// Latest time of a mark, a DROP, or a queue in the network that a single copy has met.
+    /// Time of the latest sign of overload: a reply with a congestion mark, a DROP, or a network
+    /// queue that a request met without being retransmitted.
     overloaded: Option<Instant>,
     /// Latest time at which an operation in flight was given up.
     gave_up: Option<Instant>,
@@ -210,13 +237,15 @@ impl Congestion {
         self.is_enabled
     }
 
-    /// Returns the window for the nodes, in operations.
+    /// Returns the size, in operations, of the congestion window that protects the server nodes
+    /// from overload. A separate window protects the network.
     pub(super) fn window(&self) -> f64 {
         self.nodes.size() as f64 / OPERATION as f64
     }
 
-    /// Returns how much longer the path to the most distant replier is than that to the nearest. The
-    /// estimate of the round trip forgets a distant replier while near ones answer.
+    /// Returns the difference in base delay (delay without queueing) between the most distant and
+    /// the nearest node that has replied. The smoothed round-trip time does not show it, because it
+    /// forgets a distant node while near ones reply.
     pub(super) const fn spread(&self) -> Duration {
         self.spread
     }
@@ -230,17 +259,20 @@ impl Congestion {
                 && self.network.admits(now, self.bytes[length as usize], self.cost(len))
     }
 
-    /// Returns whether more is in flight than the windows now permit for a request like this.
+    /// Returns whether more is in flight than the congestion windows now permit, for requests of
+    /// the same length class as `claim`.
     pub(super) const fn is_overfull(&self, claim: Claim) -> bool {
         self.operations * OPERATION > self.nodes.size() || self.bytes[claim.length as usize] > self.network.size()
     }
 
-    /// Returns the end of the pause for requests of this length.
+    /// Returns the time until which congestion control pauses the sending of requests of this
+    /// `length`.
     pub(super) const fn resume(&self, length: Length) -> Instant {
         self.resume[length as usize]
     }
 
-    /// Gives room to a request that is sent now, and whose client waits until `deadline`.
+    /// Reserves room in the congestion windows for a request of `len` bytes that is sent now, and
+    /// will be given up at `deadline`. `None` if congestion control is off.
     #[inline]
     pub(super) fn claim(&mut self, now: Instant, length: Length, len: usize, deadline: Instant) -> Option<Claim> {
         if !self.is_enabled {
@@ -259,8 +291,9 @@ impl Congestion {
         Some(claim)
     }
 
-    /// Returns the time over which to spread the packets of a copy. It is a part of the pause that
-    /// the request would cause anyway.
+    /// Returns the time over which to pace the packets of one transmission of a request. It is a
+    /// part of the pause that the request would cause anyway. `left` is the time until the
+    /// request's deadline.
     #[inline]
     pub(super) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
         match claim.length {
@@ -269,7 +302,8 @@ impl Congestion {
         }
     }
 
-    /// Takes the signals in a reply. A request for a session has no claim.
+    /// Updates the congestion windows from the signals in a reply. `claim` is the request's share
+    /// of the windows; a request that opens a session has none.
     #[inline]
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
         let Sample { from, sent, arrived, timing, operations, len, was_retransmitted, copies } = sample;
@@ -301,15 +335,17 @@ impl Congestion {
         self.pause(now, claim, operations, rng);
     }
 
-    /// Returns how many packets the client may pull beside the `pulled` ones that are under way. It
-    /// waits until a quarter of the window is free, so that it needs few pulls.
+    /// Returns how many more packets of long replies the client may request, while `pulled` packets
+    /// are in flight. Returns 0 until a quarter of the window is free, so that the client needs few
+    /// pulls.
     pub(super) fn room_to_pull(&mut self, now: Instant, pulled: usize) -> usize {
         let window = (self.network.size() / PACKET).max(1);
         let least = window.div_ceil(4).min(Pull::PACKETS_MAX);
         if self.network.admits(now, pulled * PACKET, least * PACKET) { least } else { 0 }
     }
 
-    /// Takes the round trip of a pull or an inquiry to `from`. `pulled` further packets are under way.
+    /// Updates the network window from the round trip of a pull (for packets of a reply) or an
+    /// inquiry (about packets of a request) to `from`. `pulled` further packets are in flight.
     /// `arrived` is `None` if the round trip says nothing about the network.
     pub(super) fn flight_ended(
         &mut self,
@@ -327,8 +363,8 @@ impl Congestion {
         self.network.acknowledged(now, message, queue);
     }
 
-    /// Records that `lost` packets of a flight are missing. They are of the request or the reply
-    /// that has `claim`.
+    /// Records that `lost` of the packets in `flight` are missing. They belong to the request that
+    /// holds `claim`, or to its reply.
     ///
     /// Random loss takes a few packets, and must cause no pause. A full queue takes many, and may
     /// let so few messages through that no round trip shows it.
@@ -342,21 +378,24 @@ impl Congestion {
         }
     }
 
-    /// Returns how many lost packets of a request the client may repeat at once.
+    /// Returns how many lost packets of a request the client may retransmit at once.
     pub(super) fn room_for_round(&mut self, now: Instant) -> usize {
         let size = self.network.size();
         self.network.admits(now, size, PACKET);
         (size / PACKET).max(1)
     }
 
-    /// Returns the time between an ACK and the next round, if the window is smaller than a packet.
+    /// Returns the time to wait between an ACK and the next round of retransmitted packets, if the
+    /// network window is smaller than a packet.
     pub(super) fn pause_between_rounds(&self, round_trip: Duration) -> Duration {
         self.network.pause(PACKET, round_trip)
     }
 
-    /// Records that an inquiry from `sent` has found no part of its request at `node`. Returns the time
-    /// that the reply may still take: the entry, its acknowledgements and the reply each meet the
-    /// queue of the inquiry, and a full one drops them again and again.
+    /// Records that `node` has no part of a request, according to an inquiry (a query for missing
+    /// packets) sent at `sent`. Returns how long the reply may still take.
+    ///
+    /// The log entry, its acknowledgements and the reply each meet the same queue as the inquiry,
+    /// and a full queue drops them again and again.
     pub(super) fn await_reply(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
         let (path, round_trip) = (self.paths.iter().find(|path| path.node == node), now.since(sent));
         let queue = round_trip.saturating_sub(path.and_then(|path| path.delay.base()).unwrap_or(round_trip));
@@ -367,14 +406,14 @@ impl Congestion {
         (round_trip * 2 + queue * 16).min(PAUSE_MAX)
     }
 
-    /// Records a DROP of an operation from `sent`.
+    /// Records that a server has refused, with a DROP, an operation that was sent at `sent`.
     pub(super) fn dropped(&mut self, now: Instant, sent: Instant) {
         self.overloaded = Some(now);
         self.nodes.refused(now, self.in_nodes(sent));
     }
 
-    /// Records that an operation from `sent` has reached its deadline. Servers that are far behind
-    /// give no other signal.
+    /// Records that an operation that was sent at `sent` has reached its deadline. Servers that are
+    /// far behind give no other congestion signal.
     pub(super) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
         // The pause is a multiple of the round trip. [No reply arrives any more, and the pause
         // stays as short as the round trip before the overload.]
@@ -385,8 +424,9 @@ impl Congestion {
         self.pause(now, claim, 1, rng);
     }
 
-    /// Records the first timeout of an operation. `is_silent`: no operation was answered since
-    /// `sent`, so more than one datagram may be missing.
+    /// Records the first retransmission timeout of an operation that was sent at `sent`.
+    /// `is_silent` means that no operation was answered since then, so more than one datagram may
+    /// be missing.
     pub(super) fn timed_out(&mut self, now: Instant, claim: Claim, sent: Instant, is_silent: bool) {
         self.lost = Some(now);
         self.network.lost(now, self.in_network(claim, sent));
@@ -395,14 +435,17 @@ impl Congestion {
         }
     }
 
-    /// Takes back the room of so many `operations` that have ended.
+    /// Frees the room that `claim` occupies in the congestion windows. `operations` is the number
+    /// of ended operations that it covers.
     #[inline]
     pub(super) const fn release(&mut self, claim: Claim, operations: usize) {
         self.operations -= operations;
         self.bytes[claim.length as usize] -= claim.bytes;
     }
 
-    /// Begins the pause after so many `operations` like that of `claim`, if they exceeded a window.
+    /// Pauses sending if the operations of a request were larger than a whole congestion window.
+    /// `operations` is their number, and `claim` has the room that each of them takes in the
+    /// windows.
     #[inline]
     fn pause(&mut self, now: Instant, claim: Claim, operations: usize, rng: &mut impl Rng) {
         let for_nodes = self.nodes.pause(operations * OPERATION, self.round_trip);
@@ -419,14 +462,16 @@ impl Congestion {
         }
     }
 
-    /// Notes that an operation is sent which was `submitted` with this `timeout`.
+    /// Records whether an operation that is sent now has waited long in this client. `submitted` is
+    /// the time of its submission, and `timeout` its time limit.
     #[inline]
     pub(super) fn note_wait(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
         self.has_held_long = submitted < now && now.since(submitted) >= HELD_LONG.min(timeout / 4);
     }
 
-    /// Returns the signs of an overload that this client reports to the servers. Windows that work
-    /// well leave no queue anywhere else, so only the wait in the client shows the overload then.
+    /// Returns the signs of overload that this client reports to the servers: a queue in the
+    /// network, and a long wait before sending. If congestion control works well, no queue forms
+    /// outside the client, so only that wait reveals the overload.
     #[inline]
     pub(super) fn pressure(&self, now: Instant) -> Pressure {
         Pressure { in_network: self.link_queue.is_some_and(|at| now.since(at) < MEMORY), in_client: self.has_held_long }
@@ -438,7 +483,8 @@ impl Congestion {
         self.saw_overload(now - MEMORY)
     }
 
-    /// Returns whether the servers or the network have shown a queue since `since`.
+    /// Returns whether the client has seen a sign of overload in the servers or the network at or
+    /// after the time `since`.
     pub(super) fn saw_overload(&self, since: Instant) -> bool {
         self.overloaded >= Some(since)
     }
@@ -448,7 +494,8 @@ impl Congestion {
         self.gave_up >= Some(since)
     }
 
-    /// Checks that the windows count exactly these claims, each for so many operations.
+    /// Checks the invariant that the congestion windows count exactly these `claims`, the shares
+    /// that the requests in flight occupy. Each comes with the number of operations that it covers.
     pub(super) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
         let (mut operations, mut bytes) = (0, [0; 2]);
         for (claim, count) in claims {
@@ -477,8 +524,8 @@ impl Congestion {
         InFlight { sent, cost, total: cost + pulled * PACKET + self.bytes[0] + self.bytes[1] }
     }
 
-    /// Records the network's share of a round trip to `node`, and returns the excess of a queue that
-    /// should slow a request of this size down.
+    /// Records `delay`, the network's share of a round trip to `node`. Returns the excess queueing
+    /// delay if it should slow down a request of `bytes` bytes.
     fn observe(
         &mut self,
         now: Instant,
@@ -513,7 +560,7 @@ impl Congestion {
         excess.checked_sub(base / 2 + if is_slow { JITTER } else { Duration::ZERO })
     }
 
-    /// Adds the path to a node, and returns its position.
+    /// Adds the path to a node, and returns its index in `paths`.
     #[cold]
     fn add_path(&mut self, node: Address) -> usize {
         if self.paths.len() == PATHS_MAX {

@@ -1,7 +1,7 @@
-//! Notices that the servers no longer confirm a session (protocol.md §5).
+//! Detects that the servers no longer confirm a session (protocol.md §5).
 //!
-//! A client that only waits for messages cannot tell a quiet service from a lost one. The servers
-//! cannot tell it either, because their notice would be lost too.
+//! A client that only waits for messages cannot distinguish a quiet service from an unreachable
+//! one. The servers cannot inform it, because their notification would be lost too.
 
 use std::time::Duration;
 
@@ -10,35 +10,41 @@ use crate::Instant;
 /// Decides when the application learns that the servers do not confirm its session.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// Time of the first update that was sent after the last confirmation.
+    /// Time of the first session update (such as a keep-alive) that was sent after the servers last
+    /// confirmed the session.
     asked: Option<Instant>,
-    /// Time of the last report.
+    /// Time at which the client last told the application that the servers no longer confirm its
+    /// session.
     reported: Option<Instant>,
-    /// The silence in a report that the application has not taken.
+    /// A report of lost contact that the application has not taken yet: the time for which the
+    /// servers had not confirmed the session.
     report: Option<Duration>,
 }
 
 impl Contact {
-    /// Notes that an update of the session is sent.
+    /// Notes that the client is sending a session update, such as a keep-alive, and now waits for
+    /// the servers to confirm it.
     pub(super) fn ask(&mut self, now: Instant) {
         self.asked.get_or_insert(now);
     }
 
-    /// Notes that the servers have answered an operation. That withdraws a waiting report.
+    /// Notes that the servers have answered an operation. That withdraws a report of lost contact
+    /// that the application has not taken yet.
     pub(super) fn hear(&mut self) {
         self.report = None;
     }
 
-    /// Time of the next report about a session that was last confirmed at `used`. `None` while the
-    /// servers owe no reply.
+    /// Time at which to report lost contact next, for a session that the servers last confirmed at
+    /// `used`. `None` while no session update awaits confirmation.
     pub(super) fn report_at(&self, used: Instant, expiry: Duration) -> Option<Instant> {
         // A client that was paused has sent its keep-alive late. The servers get the usual time.
         let overdue = self.asked? + (expiry - expiry / 4);
         Some(overdue.max(self.reported.map_or(used, |at| at.max(used)) + expiry))
     }
 
-    /// Makes a report if one is due, and returns whether it was. The report replaces an earlier one
-    /// that the application has not taken.
+    /// Creates a report of lost contact if one is due, and returns whether it did. `used` is the
+    /// time of the session's last confirmation. The report replaces an earlier one that the
+    /// application has not taken.
     pub(super) fn report(&mut self, now: Instant, used: Instant, expiry: Duration) -> bool {
         let is_due = self.report_at(used, expiry).is_some_and(|at| at <= now);
         if is_due {
@@ -51,7 +57,8 @@ impl Contact {
         self.report.is_some()
     }
 
-    /// Takes the waiting report, which is the time since the last confirmation.
+    /// Takes the pending report of lost contact: the time for which the servers had not confirmed
+    /// the session.
     pub(super) const fn take_report(&mut self) -> Option<Duration> {
         self.report.take()
     }

@@ -11,8 +11,8 @@ crate::counters! {
 
     /// Operations and admin requests accepted.
     submitted,
-    /// Submissions refused because of `held_max`, `admin_max` or too many completions that wait for
-    /// the caller.
+    /// Submissions refused because the client had too many unsent operations (`held_max`), admin
+    /// requests in flight (`admin_max`), or results that the caller has not taken.
     refused_full,
     /// Submissions refused because of `request_max`.
     refused_too_large,
@@ -35,17 +35,20 @@ crate::counters! {
     /// Operations that were not sent, because a congestion window had held them for half of their
     /// timeout. They also count as not executed.
     shed,
-    /// Replies that have met a standing queue in the servers.
+    /// Replies with a congestion mark, which says that the request has met a persistent queue in
+    /// the servers.
     replies_marked,
-    /// Copies of requests whose packets were spread over time, because the network had a queue.
+    /// Transmissions of requests whose packets were spread over time, because the network had a
+    /// queue.
     copies_paced,
     /// Requests that have carried the first copies of several operations.
     bundles_sent,
-    /// Operations whose first copy was in a bundle.
+    /// Operations that were first transmitted in a bundle, a request that carries several
+    /// operations.
     bundled,
     /// Pulls sent, each for some packets of a long reply.
     pulls_sent,
-    /// Times that packets of a reply were lost, and were pulled again.
+    /// Times that the client has requested packets of a long reply again, because they were lost.
     pulls_retransmitted,
     /// Sessions opened.
     sessions_opened,
@@ -53,17 +56,21 @@ crate::counters! {
     sessions_idle,
     /// Sessions that had expired on the servers.
     sessions_expired,
-    /// Reports that the servers have not confirmed the session for its expiry time.
+    /// Times that the client has told the application that contact is lost, because the servers had
+    /// not confirmed the session for its whole expiry time.
     contacts_lost,
-    /// Updates of the session sent: keep-alives, acknowledgements of messages, and the end.
+    /// Session updates sent: keep-alives, acknowledgements of the service's messages, and requests
+    /// to end the session.
     session_updates,
     /// Messages of the service received.
     messages_received,
-    /// Messages received again, or without room for them.
+    /// Messages from the service that were dropped, because they were duplicates or the client had
+    /// no room for them.
     messages_duplicated,
     /// SACKs sent, which name the messages that are missing.
     sacks_sent,
-    /// Packets with messages for another session.
+    /// Packets with messages pushed by the service that were ignored, because they belong to
+    /// another session.
     messages_ignored,
     /// Retransmission timeouts.
     timeouts,
@@ -73,36 +80,42 @@ crate::counters! {
     nodes_changed,
     /// Copies sent because the node addresses changed. They also count as retransmissions.
     redirected,
-    /// Copies not sent because `transmits_max` packets were waiting for the caller.
+    /// Retransmissions not sent because the client's queue of outgoing packets already held
+    /// `transmits_max` packets.
     retransmissions_skipped,
-    /// Copies not sent, because the request probably still waited in a queue or for a stalled process.
+    /// Retransmissions put off because the request probably still waited in a queue or for a
+    /// stalled process.
     retransmissions_deferred,
     /// Packets sent.
     packets_sent,
     /// Packets received, valid or not.
     packets_received,
-    /// DROPs that delayed or ended an operation.
+    /// DROP packets (explicit refusals of a request, as under overload) that delayed or ended an
+    /// operation.
     drops,
-    /// DROPs without an operation in flight, or for one that is already delayed.
+    /// Ignored DROP packets (refusals of a request): the operation was not in flight, or an earlier
+    /// DROP had already delayed it.
     drops_ignored,
-    /// NOT LEADER replies that sent an operation back to the group.
+    /// NOT LEADER replies from a single node that made the client resend the operation to the whole
+    /// group.
     not_leader,
     /// Ignored NOT LEADER replies. The operation had already gone to the group, so the leader has
     /// it too.
     not_leader_ignored,
-    /// ACKs that released the remaining packets of a request.
+    /// ACKs with which a server told the client to send the remaining packets of a multi-packet
+    /// request.
     acks,
     /// ACKs for requests that do not wait for one.
     acks_ignored,
     /// Packets of replies to operations that have ended: late replies, or replies of another
     /// replica or to another copy.
     responses_late,
-    /// Packets of replies to a rid that was never used.
+    /// Reply packets with a request id that this client has never used.
     responses_unknown,
-    /// Probes of the paths to the nodes.
+    /// Probes sent to find out which nodes multicast reaches, or to keep NATs and firewalls open.
     probes_sent,
-    /// Packets of replies that do not match the operation in flight under their rid, or that have
-    /// an invalid status.
+    /// Reply packets that carry the request id of an operation in flight but do not otherwise match
+    /// that operation, or that have an invalid status.
     responses_mismatched,
     /// Packets of a type that clients do not receive.
     packets_refused_unexpected_type,

@@ -1,10 +1,11 @@
-//! Incomplete responses, and the pulls for their packets (protocol.md §3.2).
+//! Incomplete responses, and the pulls with which the client requests their packets (protocol.md
+//! §3.2).
 //!
-//! A *download* follows one response to an operation. It asks for the missing packets in *passes*
-//! from the first to the last. So all missing packets before its cursor are under way or lost, and
+//! A *download* tracks one response to an operation. It asks for the missing packets in *passes*
+//! from the first to the last. So all missing packets before its cursor are in flight or lost, and
 //! it needs no state for each packet. When no packet arrives for a timeout, the next pass begins.
 //!
-//! The reassembler knows which packets are missing, and `Congestion` how many may be under way.
+//! The reassembler knows which packets are missing, and `Congestion` how many may be in flight.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,14 +15,15 @@ use crate::reassembly::Reassembler;
 use crate::wire::{Header, Mark, Pull, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
-/// Number of successive passes without a packet after which the server counts as gone.
+/// Number of successive passes (rounds of requests for a response's missing packets) that bring no
+/// packet, after which the client gives the download up.
 const FRUITLESS_PASSES_MAX: u32 = 2;
 
-/// The downloads of a client. Older operations get their packets first.
+/// The multi-packet responses that a client is receiving. Older operations get their packets first.
 #[derive(Debug, Default)]
 pub(super) struct Downloads {
     by_request: BTreeMap<RequestId, Download>,
-    /// Sum of [`Download::pulled`].
+    /// Number of requested packets in flight for all responses: the sum of [`Download::pulled`].
     pulled: usize,
 }
 
@@ -30,28 +32,36 @@ struct Download {
     from: Address,
     /// Header of any packet of the response.
     header: Header,
-    /// Time of the first packet.
+    /// Arrival time of the first packet of the response.
     began: Instant,
-    /// Time of the latest new packet or pull.
+    /// Last time at which a new packet of the response arrived, or the client requested packets of
+    /// it.
     active: Instant,
-    /// Whether the request has met a standing queue in the server.
+    /// Whether a packet of this response had a congestion mark, which says that the request met a
+    /// standing queue in the server.
     is_marked: bool,
     cursor: u16,
-    /// The packets before this one were sent unasked. It is 0 after the first pass.
+    /// Number of leading packets that the server sends without being asked. It is 0 after the first
+    /// pass over the missing packets.
     unasked: u16,
-    /// Number of packets that were pulled in this pass, or have arrived unasked.
+    /// Number of packets that the client has requested in the current pass over the missing
+    /// packets, or that have arrived unrequested.
     asked: usize,
-    /// Number of packets that were pulled in this pass, and have not arrived.
+    /// Number of packets that the client has requested in the current pass over the missing
+    /// packets, and that have not arrived.
     pulled: usize,
-    /// Number of pulled packets that have arrived since the last [`Flight`].
+    /// Number of requested packets that have arrived since the last [`Flight`] was reported to
+    /// congestion control.
     arrived: usize,
-    /// The first packet of the pull whose round trip is being measured, and the time of that pull.
+    /// The pull (request for packets) whose round trip is being measured: the number of its first
+    /// packet, and the time at which it was sent.
     timed: Option<(u16, Instant)>,
-    /// Number of passes that have begun since the latest new packet.
+    /// Number of passes over the missing packets that have begun since a new packet last arrived.
     fruitless: u32,
 }
 
-/// Packets that a server was asked for, and that have arrived or are lost.
+/// A group of packets whose round trip has ended by their arrival or loss, as a sample for
+/// congestion control.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Flight {
     pub(super) sent: Instant,
@@ -61,17 +71,21 @@ pub(super) struct Flight {
 /// The state of a download when the timer of its operation fires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Progress {
-    /// Packets arrive, or the download waits for its turn. The timer is due after this time.
+    /// Packets of the multi-packet reply are arriving, or the client waits for room in the
+    /// congestion window to request more. The operation's timer is due again after this time.
     Moving(Duration),
-    /// Of the packets of a pass, `lost` are missing. A new pass has begun, and the timer is due after
-    /// `wait`.
+    /// No packet of the response has arrived for one timeout. `pass` is the current round of
+    /// requested packets, of which `lost` are missing. The client begins to request those again,
+    /// and the timer is due after `wait`.
     Stalled { pass: Flight, lost: usize, wait: Duration },
-    /// There is no download any more. Only a copy of the request can bring a reply.
+    /// The client is no longer fetching the packets of a long reply to this request. Only a
+    /// retransmission of the request can bring a reply.
     Ended,
 }
 
 impl Downloads {
-    /// Returns the number of pulled packets that are under way.
+    /// Returns the number of packets that the client has requested from servers and that are still
+    /// in flight.
     pub(super) const fn pulled(&self) -> usize {
         self.pulled
     }
@@ -82,20 +96,22 @@ impl Downloads {
         self.by_request.is_empty()
     }
 
-    /// Returns when the response to an operation has begun, if it has several packets.
+    /// Returns when the first packet of the response to request `id` arrived, if that response has
+    /// several packets.
     #[inline]
     pub(super) fn began(&self, id: RequestId) -> Option<Instant> {
         self.by_request.get(&id).map(|download| download.began)
     }
 
-    /// Returns whether the server of a download has a standing queue. Pulls wait in it too, and
-    /// smaller pulls would not shorten it.
+    /// Returns whether the response to request `id` reports a standing queue in its server. Pulls
+    /// (requests for more packets) wait in that queue too, and smaller pulls would not shorten it.
     pub(super) fn is_marked(&self, id: RequestId) -> bool {
         self.by_request.get(&id).is_some_and(|download| download.is_marked)
     }
 
-    /// Records a new packet of an incomplete response with a session. Returns the flight that it
-    /// ends, about once in a round trip.
+    /// Records a new packet of an incomplete response to an operation with a session. About once
+    /// per round trip, returns the packets that have arrived meanwhile as a sample for congestion
+    /// control.
     pub(super) fn receive(&mut self, now: Instant, id: RequestId, from: Address, header: &Header) -> Option<Flight> {
         let is_same = |download: &Download| {
             (download.from, download.header.extensions.entry_index) == (from, header.extensions.entry_index)
@@ -122,8 +138,8 @@ impl Downloads {
         Some(Flight { sent, packets: std::mem::take(&mut download.arrived) })
     }
 
-    /// Returns the next pull for at most `room` packets, with its server and the header of a packet
-    /// of its response.
+    /// Returns the next pull (a request for at most `room` missing packets of a response), with the
+    /// server's address and the header of a packet of that response.
     pub(super) fn next_pull(
         &mut self,
         now: Instant,
@@ -143,7 +159,8 @@ impl Downloads {
         })
     }
 
-    /// Judges the download of an operation whose timer has fired. `wait` is the retransmission timeout.
+    /// Checks the progress of the response to an operation whose timer has fired, and restarts or
+    /// ends a stalled download. `wait` is the retransmission timeout.
     pub(super) fn judge(
         &mut self,
         now: Instant,
@@ -210,8 +227,8 @@ impl Download {
         }
     }
 
-    /// Returns the packets that this pass has yet to ask for. `None` if the reassembler has dropped
-    /// the response.
+    /// Returns the numbers of the missing packets that the current pass over the response has not
+    /// requested yet. `None` if the reassembler has dropped the response.
     fn missing<'a>(&self, reassembler: &'a Reassembler) -> Option<impl Iterator<Item = u16> + use<'a>> {
         Some(reassembler.arrived(self.from, &self.header)?.missing(self.cursor))
     }

@@ -1,20 +1,24 @@
-//! Notices that packets for the group do not arrive, and replaces them for a while.
+//! Detects that packets to the group's address do not arrive, and adds unicast copies for a while.
 //!
 //! This is for a gateway or router, which cannot be probed. If it is down, an operation ends only
 //! after its retransmissions have gone to a single node. So the next operations go to each node at
-//! once, beside the group. Then one operation tries the group alone again.
+//! once, as well as to the group. Then one operation tries the group alone again.
 
-/// Number of operations that go to each node after the first loss.
+/// Number of operations that are also sent to each node by unicast after the first loss of a
+/// request to the group's address.
 const COPIES_MIN: u32 = 64;
-/// Maximum number of operations that go to each node before the group is tried again.
+/// Maximum number of operations that are also sent to each node by unicast, before the client tries
+/// the group's address alone again.
 const COPIES_MAX: u32 = 1 << 14;
 
-/// Decides which operations go to each node too.
+/// Decides which operations are also sent to each node by unicast, because requests to the group's
+/// address were lost.
 #[derive(Debug)]
 pub(super) struct GroupLoss {
-    /// Number of further operations that go to each node.
+    /// Number of further operations that are also sent to each node by unicast.
     left: u32,
-    /// Number of operations that go to each node after the next loss.
+    /// Number of operations to also send to each node by unicast after the next loss of a request
+    /// to the group's address.
     next: u32,
 }
 
@@ -23,15 +27,16 @@ impl GroupLoss {
         Self { left: 0, next: COPIES_MIN }
     }
 
-    /// Whether the next operation goes to each node at once.
+    /// Returns whether the next operation is also sent to each node by unicast from the start, and
+    /// counts that operation.
     pub(super) const fn takes_copy(&mut self) -> bool {
         let takes = self.left > 0;
         self.left = self.left.saturating_sub(1);
         takes
     }
 
-    /// Records the reply to an operation whose first copy went to the group alone. `after_unicast`:
-    /// the reply came only after retransmissions to single nodes.
+    /// Records the reply to an operation that was first sent only to the group's address.
+    /// `after_unicast` is whether the reply came only after retransmissions to single nodes.
     pub(super) fn answered(&mut self, after_unicast: bool) {
         if !after_unicast {
             self.next = COPIES_MIN;

@@ -7,15 +7,19 @@ use super::outcome::{Kind, Ticket};
 use super::request::Operation;
 use crate::Instant;
 
-/// The held operations. They have neither seq nor rid.
+/// The operations that the client has accepted and not sent yet. They have neither a sequence
+/// number nor a request id.
 ///
 /// Operations nearly always arrive and leave in the order of their timers, so sorted queues serve
 /// in place of trees.
 #[derive(Debug, Default)]
 pub(super) struct Held {
-    /// By [`Length`], and sorted by ticket. Each operation has its kind and the time of its timer.
+    /// Two queues of unsent operations, for single-packet and multi-packet requests ([`Length`]),
+    /// each in the order of submission. Each operation has its kind and the time at which its timer
+    /// fires.
     queues: [VecDeque<(Kind, Operation, Instant)>; 2],
-    /// The sorted timers of all operations.
+    /// For each operation that the client has not sent yet, the time at which its timer fires, and
+    /// its ticket. The earliest is first.
     timers: VecDeque<(Instant, Ticket)>,
 }
 
@@ -24,30 +28,33 @@ impl Held {
         self.timers.len()
     }
 
-    /// Queues the newest operation. Its timer fires at its half time.
+    /// Queues the newest operation. Its timer fires halfway between its submission and its
+    /// deadline.
     pub(super) fn push(&mut self, length: Length, kind: Kind, operation: Operation) {
         let wake = operation.half_time();
         self.arm((wake, operation.ticket));
         self.queues[length as usize].push_back((kind, operation, wake));
     }
 
-    /// Returns the operation that was submitted first.
+    /// Returns the ticket of the unsent operation that was submitted first.
     pub(super) fn oldest(&self) -> Option<Ticket> {
         self.queues.iter().filter_map(|queue| Some(queue.front()?.1.ticket)).min()
     }
 
-    /// Returns the operation of this length that was submitted first.
+    /// Returns the oldest unsent operation of this length class: single-packet or multi-packet.
     pub(super) fn oldest_of(&self, length: Length) -> Option<(Kind, &Operation)> {
         self.queues[length as usize].front().map(|(kind, operation, _)| (*kind, operation))
     }
 
-    /// Returns the earliest timer, and its operation.
+    /// Returns the earliest timer among the operations that the client has not sent yet, with its
+    /// operation.
     pub(super) fn next_timer(&self) -> Option<(Instant, &Operation)> {
         let &(wake, ticket) = self.timers.front()?;
         self.locate(ticket).map(|(length, at)| (wake, &self.queues[length][at].1))
     }
 
-    /// Moves the earliest timer to the deadline of its operation.
+    /// Postpones the earliest timer of an unsent operation until that operation's deadline, so that
+    /// the operation keeps waiting.
     pub(super) fn postpone_next(&mut self) {
         let Some((length, at)) = self.timers.pop_front().and_then(|(_, ticket)| self.locate(ticket)) else { return };
         let (_, Operation { ticket, deadline, .. }, ref mut wake) = self.queues[length][at];
@@ -55,7 +62,7 @@ impl Held {
         self.arm((deadline, ticket));
     }
 
-    /// Removes an operation with its timer.
+    /// Removes and returns the unsent operation with this ticket, and cancels its timer.
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<(Kind, Operation)> {
         let (length, at) = self.locate(ticket)?;
         let (kind, operation, wake) = self.queues[length].remove(at)?;
@@ -63,7 +70,8 @@ impl Held {
         Some((kind, operation))
     }
 
-    /// Checks that the timers are sorted, and are those of the operations.
+    /// Checks the invariant that the list of timers is sorted, and matches the timers of the unsent
+    /// operations.
     pub(super) fn check(&self) -> Result<(), String> {
         let all = || self.queues.iter().flatten();
         let mut timers: Vec<_> = all().map(|(_, operation, wake)| (*wake, operation.ticket)).collect();
@@ -80,7 +88,8 @@ impl Held {
         }
     }
 
-    /// Returns the queue of an operation, and its position there.
+    /// Returns the index of the queue that holds the operation `ticket`, and the operation's
+    /// position in it.
     fn locate(&self, ticket: Ticket) -> Option<(usize, usize)> {
         (0..2).find_map(|length| Some((length, search(&self.queues[length], |held| held.1.ticket, ticket)?)))
     }

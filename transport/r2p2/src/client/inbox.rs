@@ -7,13 +7,15 @@ use bytes::Bytes;
 
 use crate::wire::{INBOX_BYTES, MESSAGE_COST, Sack};
 
-/// A message that the service has sent unasked, or a notice about such messages or the session.
+/// A message that the service has pushed to the client, or a notification about these messages or
+/// the session.
 ///
 /// `M` is the type of the message. This client returns bytes, and layers above it may decode them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Event<M = Bytes> {
-    /// A message.
+    /// A message that the service has pushed to this client, and that is not the reply to a
+    /// request.
     Message {
         /// Number of the message in its session, counted from 1.
         number: u64,
@@ -45,7 +47,7 @@ pub enum Event<M = Bytes> {
     /// reaches the servers again, either the messages continue without a gap, or another event says
     /// what is lost. Only a client that has chosen an expiry time gets this event.
     ContactLost {
-        /// Time since the last confirmation of the session.
+        /// Time since the servers last confirmed that the session is alive.
         silence: Duration,
     },
 }
@@ -67,31 +69,35 @@ impl<M> Event<M> {
     }
 }
 
-/// Orders the messages of a session, and keeps them until the application takes them.
+/// Orders the messages that the service pushes to a session, and keeps them until the application
+/// takes them.
 ///
-/// It holds [`INBOX_BYTES`], and beyond that the first message of each session that the
-/// application has not taken.
+/// It holds at most [`INBOX_BYTES`]. Beyond that limit, it still accepts the first message of each
+/// session that the application has not taken.
 #[derive(Debug)]
 pub(super) struct Inbox {
-    /// Number of the next message in order.
+    /// Sequence number of the next message that the client expects among those that the service
+    /// pushes to it.
     next: u64,
-    /// Messages that have overtaken an earlier one. `None` is a message that the servers did not
-    /// keep.
+    /// Messages from the service that have arrived out of order, by message number. `None` stands
+    /// for a message that the servers have discarded.
     early: BTreeMap<u64, Option<Bytes>>,
     /// Number of the newest message that is known to exist.
     newest: u64,
     /// The missing messages up to `newest`: the first number of each gap, and the number after it.
     gaps: BTreeMap<u64, u64>,
-    /// Events in order, each with the number of the last message that it covers. That is 0 for
-    /// events of earlier sessions.
+    /// Events for the application, in order, each with the number of the last message that it
+    /// covers. That number is 0 for events of earlier sessions.
     ready: VecDeque<(u64, Event)>,
     /// Number of the last message that the application has taken or missed.
     taken: u64,
-    /// Cost of the early and the ready messages.
+    /// Bytes that the messages in `early` and `ready` count against the limit of the inbox, with a
+    /// fixed overhead for each.
     bytes: usize,
 }
 
-/// Returns the room that a message takes, in bytes.
+/// Returns the bytes that a message from the service counts against the client's inbox limit: its
+/// body plus a fixed overhead.
 fn cost(body: Option<&Bytes>) -> usize {
     body.map_or(0, Bytes::len) + MESSAGE_COST
 }
@@ -109,8 +115,9 @@ impl Inbox {
         }
     }
 
-    /// Adds a message. The servers no longer have the messages before `first`. Returns whether the
-    /// message was new and had room.
+    /// Adds the message `number`; `body` is `None` if the servers did not keep it. The servers no
+    /// longer have the messages before `first`. Returns whether the message was new and there was
+    /// room for it.
     pub(super) fn accept(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
         self.expect(number, first);
         let cost = cost(body.as_ref());
@@ -150,7 +157,8 @@ impl Inbox {
         first <= last && self.gaps.range(..=last).next_back().is_some_and(|(_, end)| *end > first)
     }
 
-    /// Returns a SACK without a label for the messages up to `newest`.
+    /// Returns a SACK (selective acknowledgement) that lists the gaps in the messages up to
+    /// `newest`. Its `label` is 0, which means none.
     pub(super) fn sack(&self, newest: u64) -> Sack {
         let gaps = self.gaps.range(..=newest).take(Sack::GAPS_MAX).map(|(start, end)| *start..(newest + 1).min(*end));
         let room = INBOX_BYTES.saturating_sub(self.bytes) as u64;
@@ -181,7 +189,8 @@ impl Inbox {
         self.next > 1
     }
 
-    /// Begins another session. With `tells`, the application learns that the last one has ended.
+    /// Resets the inbox for a new session. If `tells` is true, the application gets an event that
+    /// says that the last session has ended.
     pub(super) fn begin(&mut self, tells: bool) {
         for (_, body) in std::mem::take(&mut self.early) {
             self.bytes -= cost(body.as_ref());
@@ -194,8 +203,8 @@ impl Inbox {
         (self.next, self.newest, self.taken) = (1, 0, 0);
     }
 
-    /// Checks that no message waits although it is next, and that the gaps and the size of the
-    /// messages are known.
+    /// Checks that no message is held back although it is next in order, and that the recorded gaps
+    /// and byte count match the stored messages.
     pub(super) fn check(&self) -> Result<(), String> {
         invariant!(self.taken < self.next, "message {} was taken before it arrived", self.taken);
         let is_own = |(last, _): &(u64, Event)| *last < self.next;
@@ -214,7 +223,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Moves the early messages that no longer follow a gap to the ready ones.
+    /// Moves the messages that arrived out of order, and no longer follow a gap, to the events that
+    /// are ready for the application.
     fn sort(&mut self) {
         while let Some(body) = self.early.remove(&self.next) {
             match body {

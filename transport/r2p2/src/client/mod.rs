@@ -77,13 +77,16 @@ use session::{Current, Sessions};
 use session_updates::{COLLECTED_FOR, Fate, SessionUpdates};
 use upload::{Next, Part, Report};
 
-/// Time for which a client that pauses assumes an overload after its last sign.
+/// Minimum time after the last sign of an overload for which the client attributes waiting
+/// operations to it. It is twice the longest pause of congestion control.
 const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 
-/// Longest pause between two rounds of a long request. The servers forget its packets after 1 s.
+/// Longest pause between two rounds in which the client retransmits missing packets of a
+/// multi-packet request. The servers forget an incomplete request after 1 s.
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// A response that ends so many `operations`, with replies of about `len` bytes.
+/// Summary of a response for congestion control. It completes `operations` operations, with replies
+/// of about `len` bytes each.
 #[derive(Clone, Copy)]
 struct Response<'a> {
     extensions: &'a Extensions,
@@ -160,7 +163,8 @@ struct Response<'a> {
 #[derive(Debug)]
 pub struct Client {
     config: ClientConfig,
-    /// Number of tickets so far. Requests about the session take one too.
+    /// Number of tickets (ids of operations) issued so far. The client's own requests to open or
+    /// update a session take one too.
     tickets: u64,
     held: Held,
     requests: Requests,
@@ -168,16 +172,19 @@ pub struct Client {
     updates: SessionUpdates,
     congestion: Congestion,
     bundles: Bundles,
-    /// Memory for the body of the bundle that is being sent.
+    /// Reusable buffer for the body of the bundle (a request with several operations) that is being
+    /// sent.
     items: BundleWriter,
     downloads: Downloads,
-    /// The turns of short and long held operations.
+    /// Decides whether a single-packet or a multi-packet operation is sent next, when both kinds
+    /// wait.
     turns: Turns,
-    /// Whether congestion control has ended the last attempt to send the held operations.
+    /// Whether congestion control stopped the last attempt to send the waiting operations.
     is_held_back: bool,
-    /// The answered request that was sent last: the time of the answered copy, and its id.
+    /// Send time and id of the most recently sent request that has been answered. Unanswered
+    /// requests that were sent before it may be lost.
     newest_answered: Option<(Instant, RequestId)>,
-    /// Requests whose first packets the caller has not asked for yet.
+    /// New requests whose first packets the caller has not fetched with `poll_output` yet.
     fresh: Vec<RequestId>,
     routing: Routing,
     paths: Paths,
@@ -193,8 +200,8 @@ pub struct Client {
     newest: Option<NewestEpoch>,
     /// Why the servers refuse the client's key, until they answer an operation again.
     refusal: Option<KeyRefusal>,
-    /// Body of the reply that has opened the last session: why the servers will refuse its
-    /// operations, in detail. Usually it is empty.
+    /// Body of the reply that opened the last session. It is usually empty; otherwise it says in
+    /// detail why the servers will refuse the session's operations.
     rejection: Bytes,
     /// Whether new operations are held, because the key is about to be replaced.
     is_changing_key: bool,
@@ -209,18 +216,19 @@ pub struct Client {
 /// The highest membership epoch that any reply has named.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewestEpoch {
-    /// The epoch.
+    /// The highest membership epoch seen in a reply. The epoch rises with each change of the
+    /// cluster's membership.
     pub epoch: u64,
-    /// The node that has named the epoch last.
+    /// The node whose reply most recently stated this membership epoch.
     pub node: Address,
-    /// Time of the latest reply that named the epoch.
+    /// Time of the latest reply that stated this membership epoch.
     pub at: Instant,
 }
 
 impl Client {
-    /// Creates a client without operations. `seed` determines its first rid, the session nonces and
-    /// the jitter. Two clients that use the same address one after the other should have different
-    /// seeds.
+    /// Creates a client without operations. `seed` determines its first request id, the session
+    /// nonces and the jitter. Two clients that use the same address one after the other should have
+    /// different seeds.
     pub fn new(config: ClientConfig, seed: u64) -> Self {
         let config = config.sanitized();
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -272,9 +280,9 @@ impl Client {
         self.submit_since(now, now, kind, body)
     }
 
-    /// Like [`submit`](Self::submit), for an operation whose caller has waited for room `since` an
-    /// earlier time. Its timeout counts from then. If half of that has passed, the operation ends as
-    /// not executed, because it would be sent just before its deadline.
+    /// Like [`submit`](Self::submit), for an operation whose caller has already been waiting for
+    /// room. Its timeout counts from `since`. If half of the timeout has passed, the operation ends
+    /// as not executed, because it would be sent just before its deadline.
     ///
     /// # Errors
     ///
@@ -409,8 +417,9 @@ impl Client {
         self.requests.in_flight() == 0
     }
 
-    /// Continues under another key. Unless that key owns the same session, the session ends, and
-    /// operations that are still in flight end as [`Outcome::Unknown`].
+    /// Resumes sending after the client's key has been replaced. `owns_session` is whether the new
+    /// key owns the current session. If not, the session ends, and operations that are still in
+    /// flight end as [`Outcome::Unknown`].
     pub fn end_key_change(&mut self, owns_session: bool) {
         (self.is_changing_key, self.refusal) = (false, None);
         if !owns_session && !mutated!(SessionOutlivesKey) {
@@ -419,8 +428,8 @@ impl Client {
     }
 
     /// Takes the next event of the service. A message counts as acknowledged when it is taken, and
-    /// the servers keep a bounded number of others. So take events only when the application wants
-    /// them, and then call [`poll_output`](Self::poll_output).
+    /// the servers keep only a bounded number of unacknowledged messages. So take events only when
+    /// the application wants them, and then call [`poll_output`](Self::poll_output).
     pub fn poll_event(&mut self) -> Option<Event> {
         self.updates.take_event()
     }
@@ -453,8 +462,9 @@ impl Client {
         self.handle_waiting_datagram(now, now, from, packet);
     }
 
-    /// Like [`handle_datagram`](Self::handle_datagram), for a datagram that has waited in its socket
-    /// since it `arrived`. The client would otherwise take that wait for a queue in the network.
+    /// Like [`handle_datagram`](Self::handle_datagram), for a datagram that has waited in its
+    /// socket since it `arrived`. The client would otherwise mistake that wait for a queue in the
+    /// network.
     pub fn handle_waiting_datagram(&mut self, now: Instant, arrived: Instant, from: Address, packet: &[u8]) {
         self.counters.packets_received += 1;
         let packet = match Packet::new_checked(packet) {
@@ -529,7 +539,8 @@ impl Client {
 
     // Queries.
 
-    /// Returns the operation in flight that a packet names by its rid and, in a session, its seq.
+    /// Returns the ticket of the operation in flight that `packet` refers to by its request id and,
+    /// in a session, its sequence number.
     pub fn ticket_of(&self, packet: &Header) -> Option<Ticket> {
         let (id, at) = self.requests.find_rid(packet.rid, |request| match request.role() {
             Role::Session { .. } => request.position_named(&packet.extensions),
@@ -554,8 +565,8 @@ impl Client {
         self.is_held_back && self.held.len() > 0
     }
 
-    /// Returns the number of operations that the servers' queues permit in flight. Below 1 the
-    /// client pauses between operations.
+    /// Returns the congestion window: the number of operations that may be in flight, given the
+    /// queues in the servers. Below 1 the client pauses between operations.
     pub fn window(&self) -> f64 {
         self.congestion.window()
     }
@@ -608,7 +619,8 @@ impl Client {
         self.cluster
     }
 
-    /// Returns whether operations are held because the cluster is not known.
+    /// Returns whether the client holds operations back because it has not learnt the cluster's id
+    /// yet.
     pub fn waits_for_cluster(&self) -> bool {
         let is_waiting = self.held.len() > 0 || self.is_renewing();
         self.config.sessions && self.config.needs_cluster && self.cluster == 0 && is_waiting
@@ -626,7 +638,8 @@ impl Client {
         self.awaits_answers().then_some(self.heard)
     }
 
-    /// Returns the nodes that get a copy of each request, because they have answered no multicast.
+    /// Returns the nodes that get a unicast copy of each request, because they have not answered a
+    /// multicast probe.
     pub fn unreached(&self) -> &[Address] {
         self.paths.unreached()
     }
@@ -634,7 +647,7 @@ impl Client {
     /// Sets the minimum time before later admin requests are retransmitted, up to `retransmit_max`.
     ///
     /// The client does not measure their round trips, because they go to different nodes. A caller
-    /// that sends many of them to one node can.
+    /// that sends many of them to one node can measure the round trip itself.
     pub fn set_admin_wait(&mut self, wait: Duration) {
         self.admin_wait = wait.min(self.config.retransmit_max);
     }
@@ -693,7 +706,8 @@ impl Client {
         Ok(())
     }
 
-    /// Creates an operation with the next ticket.
+    /// Creates an operation, and gives it the next ticket: the serial number by which the caller
+    /// recognises its completion.
     const fn new_operation(&mut self, body: Bytes, submitted: Instant, deadline: Instant) -> Operation {
         self.tickets += 1;
         Operation::new(Ticket(self.tickets), body, submitted, deadline)
@@ -723,7 +737,8 @@ impl Client {
         }
     }
 
-    /// Sends held operations while the limits permit.
+    /// Sends the operations that are queued in the client, for as long as the session and
+    /// congestion control permit.
     fn send_held(&mut self, now: Instant) {
         self.is_held_back = false;
         while self.held.len() > 0 && self.prepare_to_send(now) {
@@ -735,8 +750,8 @@ impl Client {
         }
     }
 
-    /// Returns the next held operation for which the windows have room. That is the oldest one,
-    /// unless a short one may pass a long one.
+    /// Returns the next unsent operation for which the congestion windows have room. That is the
+    /// oldest one, unless a single-packet operation may overtake a multi-packet one.
     fn next_held(&mut self, now: Instant) -> Option<Ticket> {
         let [short, long] = [Length::Short, Length::Long].map(|length| {
             let (kind, operation) = self.held.oldest_of(length)?;
@@ -759,8 +774,9 @@ impl Client {
         }
     }
 
-    /// Puts an operation of the application in flight, with the next seq or nonce. A short one
-    /// joins the open request, which leaves when the caller asks for packets.
+    /// Puts an operation of the application in flight, with the next sequence number or nonce. A
+    /// short operation joins the current bundle (a request for several operations), which is sent
+    /// when the caller asks for packets.
     #[inline(always)]
     fn send_operation(&mut self, now: Instant, kind: Kind, mut operation: Operation) {
         let role = self.sessions.take_seq().unwrap_or_else(|| Role::Plain {
@@ -789,7 +805,8 @@ impl Client {
         self.requests.append(id, operation, claim);
     }
 
-    /// Sends the first copies of the requests that have taken operations in this turn.
+    /// Transmits for the first time all requests that have been collecting operations since the
+    /// caller last asked for packets.
     #[inline]
     fn send_unsent(&mut self, now: Instant) {
         while self.bundles.has_unsent()
@@ -804,7 +821,8 @@ impl Client {
         }
     }
 
-    /// Sends the first copy of a request that takes no further operations.
+    /// Creates a request for `operation` alone, which no further operations can join, and transmits
+    /// it.
     fn send_alone(
         &mut self,
         now: Instant,
@@ -820,7 +838,8 @@ impl Client {
         id
     }
 
-    /// Begins a request, whose first operation will be `ticket`.
+    /// Creates a request with its retransmission timeout, and returns its id. `ticket` identifies
+    /// the first operation that the request will carry.
     fn start(&mut self, now: Instant, ticket: Ticket, role: Role, kind: Kind) -> RequestId {
         if !self.awaits_answers() {
             self.heard = now;
@@ -834,7 +853,8 @@ impl Client {
         self.requests.start(now, ticket, role, kind, wait)
     }
 
-    /// Sends a part of a request to the destinations that are due, and sets its timer.
+    /// Transmits the given `part` of a request to the destinations that routing chooses, and sets
+    /// its retransmission timer.
     fn send_copy(&mut self, now: Instant, id: RequestId, part: Part) {
         let is_alone = self.requests.in_flight() == 1;
         self.requests.set_withheld(id, false);
@@ -876,7 +896,8 @@ impl Client {
         }
     }
 
-    /// Asks for packets of incomplete responses while the window has room.
+    /// Requests missing packets of incomplete responses from the servers, while the congestion
+    /// window has room.
     fn send_pulls(&mut self, now: Instant) {
         while let room @ 1.. = self.congestion.room_to_pull(now, self.downloads.pulled())
             && let Some((server, response, pull)) = self.downloads.next_pull(now, room, &self.reassembler)
@@ -890,7 +911,8 @@ impl Client {
         }
     }
 
-    /// Sends the probes that are due, because a request goes to the group.
+    /// Sends the path probes that are due. They accompany a request to the group, test which nodes
+    /// multicast reaches, and keep NATs open.
     fn send_due_probes(&mut self, now: Instant) {
         if self.congestion.sees_overload(now) {
             self.paths.exempt_probe();
@@ -907,7 +929,8 @@ impl Client {
         }
     }
 
-    /// Sends a probe, and returns its head.
+    /// Sends a probe (an admin request that tests a path) to `target`, and returns its header
+    /// fields. `None` if it could not be sent.
     fn send_probe(&mut self, target: Target) -> Option<MessageHead> {
         let request = &self.config.probing.as_ref()?.request;
         // Nodes of other clusters may receive the same multicast address.
@@ -933,8 +956,8 @@ impl Client {
         }
     }
 
-    /// Sends another copy of a request. If too many packets wait for the caller, it tries again after
-    /// `wait` and returns `false`.
+    /// Retransmits a request. If too many outgoing packets are still queued, it schedules another
+    /// attempt after `wait` instead, and returns `false`.
     fn retransmit(&mut self, now: Instant, id: RequestId, part: Part, wait: Duration) -> bool {
         if self.output.is_congested(&self.config) {
             self.counters.retransmissions_skipped += 1;
@@ -987,7 +1010,8 @@ impl Client {
         }
     }
 
-    /// Retransmits a request, asks about it, or sends its next round, if the windows permit.
+    /// Handles a request whose reply is overdue. If the congestion windows permit, retransmits the
+    /// whole request or its missing packets, or asks the server which packets are missing.
     fn handle_missing_answer(&mut self, now: Instant, id: RequestId) {
         // One stall of a process times out all requests at once. The copy of the oldest one finds out
         // whether any is lost.
@@ -1039,8 +1063,9 @@ impl Client {
         self.retransmit(now, id, part, wait);
     }
 
-    /// Ends the operations that have been held for half of their time. During an outage they wait
-    /// until their deadlines, unless the client has given up others.
+    /// Sheds load: fails the unsent operations that have waited for half of their timeout. If the
+    /// cause is an outage rather than overload, they wait until their deadlines, unless the client
+    /// has given up operations in flight.
     fn shed(&mut self, now: Instant) {
         while let Some((_, operation)) = self.held.next_timer().filter(|(at, _)| *at <= now) {
             let (ticket, since) = (operation.ticket, operation.submitted - self.config.give_up);
@@ -1059,9 +1084,12 @@ impl Client {
         }
     }
 
-    /// Returns whether operations wait because they are too many: the client has seen a queue
-    /// `since` that time, or its operations are answered. [No queue forms while the window grows.
-    /// Old operations are sent and given up, and that keeps the window small.]
+    /// Returns whether unsent operations wait because of overload, and not because of an outage.
+    /// That is so if the client has seen signs of queueing after `since`, or has recently got
+    /// replies.
+    ///
+    /// Replies count too, because no queue forms while the congestion window grows. Old operations
+    /// would otherwise be sent and then time out, which keeps the window small.
     fn is_overloaded(&self, now: Instant, since: Instant) -> bool {
         self.congestion.saw_overload(since.min(now - OVERLOAD_LASTS))
             || self.answered.is_some_and(|at| now.since(at) < self.config.give_up / 4)
@@ -1149,8 +1177,8 @@ impl Client {
         }
     }
 
-    /// Processes the replies to several operations of a bundle. Their packet gives its signals
-    /// once.
+    /// Processes a packet with the replies to several operations of a bundle (a request for several
+    /// operations). The packet's congestion and routing signals count only once.
     fn handle_shared_answer(
         &mut self,
         (now, arrived): (Instant, Instant),
@@ -1191,8 +1219,8 @@ impl Client {
         }
     }
 
-    /// Records that a packet has `answered` so many operations of a request. The first reply to a
-    /// bundle determines the size of later ones.
+    /// Records that a packet has the replies to `answered` operations of a request. The first reply
+    /// to a bundle (a request for several operations) determines the size of later bundles.
     #[inline]
     fn note_answered(&mut self, id: RequestId, answered: usize) {
         let Some(request) = self.requests.find_mut(id) else { return };
@@ -1203,8 +1231,8 @@ impl Client {
         request.set_answered();
     }
 
-    /// Processes a packet of a response that is still incomplete. A copy of an earlier packet can only
-    /// begin a download again.
+    /// Processes a packet of a multi-packet response that is still incomplete. For a duplicate
+    /// packet, it is only called to restart a download that has ended.
     fn handle_part(&mut self, now: Instant, arrived: Instant, from: Address, id: RequestId, header: &Header) {
         if header.extensions.session.is_none() || header.extensions.entry_index.is_none() {
             return;
@@ -1223,7 +1251,8 @@ impl Client {
         self.cluster == 0 || message.cluster.map_or(self.config.nonce_seed.is_none(), |cluster| cluster == self.cluster)
     }
 
-    /// Processes a complete reply to the request `id`. Its first packet has `arrived` then.
+    /// Processes a complete reply to the request `id`. `arrived` is the arrival time of the reply's
+    /// first packet.
     fn handle_answer(&mut self, now: Instant, arrived: Instant, from: Address, id: RequestId, answer: Message) {
         let Extensions { status, entry_index, .. } = answer.extensions;
         if status == Some(ReplyStatus::NotLeader) {
@@ -1260,7 +1289,8 @@ impl Client {
         }
     }
 
-    /// Learns about nodes and paths from the reply to `id`.
+    /// Updates the round-trip estimate, congestion control, routing and the newest known membership
+    /// epoch from the reply to the request `id`.
     #[inline]
     fn take_signals(
         &mut self,
@@ -1318,8 +1348,8 @@ impl Client {
         }
     }
 
-    /// Ends the operations of a request that a reply has. `next` returns the position of each in
-    /// the request, with the status and the body of its reply.
+    /// Completes the operations of request `id` that a response has answered. Each call of `next`
+    /// returns one operation's position in the request, with the status and the body of its reply.
     #[inline]
     fn conclude(
         &mut self,
@@ -1380,8 +1410,9 @@ impl Client {
         self.wake_after(now, id, self.config.retransmit_min);
     }
 
-    /// Returns the operation to which an ACK or a DROP belongs. Without a seal, those have only a
-    /// rid. Each DROP then stands for one of the requests that share it.
+    /// Returns the request to which an ACK or a DROP belongs, and the operation's position in it.
+    /// Without packet encryption, these packets carry only a request id. Each DROP then applies to
+    /// one of the requests that share that id.
     fn addressee(&self, header: &Header) -> Option<(RequestId, usize)> {
         let named = self.requests.find_rid(header.rid, |request| request.position_named(&header.extensions));
         let is_unsealed = self.config.nonce_seed.is_none();
@@ -1409,8 +1440,8 @@ impl Client {
         self.wake_after(now, id, wait);
     }
 
-    /// Sends the packets of a request that a server asks for. Without a session those are all but the
-    /// first, and they go to that server.
+    /// Handles an ACK by sending the packets of a request that the server asks for. Without a
+    /// session, these are all packets but the first, and they go to that server.
     fn handle_ack(&mut self, times: (Instant, Instant), from: Address, header: &Header, payload: &[u8]) {
         let is_used = self.addressee(header).is_some_and(|(id, _)| {
             let mut emit = |packet| self.output.send(Target::Address(from), packet);
@@ -1420,7 +1451,8 @@ impl Client {
         *if is_used { &mut self.counters.acks } else { &mut self.counters.acks_ignored } += 1;
     }
 
-    /// Follows an ACK that names the missing packets of a request. Returns `None` if it is unusable.
+    /// Handles an ACK that lists the missing packets of a request: retransmits them now, or sets
+    /// the request's timer. Returns `None` if the ACK is unusable.
     fn repair(&mut self, (now, arrived): (Instant, Instant), from: Address, id: RequestId, ack: Lacking) -> Option<()> {
         let request = self.requests.find_mut(id).filter(|request| !request.is_backing_off())?;
         let (claim, wait, first_sent) = (request.claim(), request.wait(), request.first_sent());
@@ -1482,7 +1514,7 @@ impl Client {
 
     // The end of requests.
 
-    /// Gives up the operation at a position of a request.
+    /// Gives up the operation at position `at` of the request `id`. Its outcome is unknown.
     fn give_up(&mut self, now: Instant, id: RequestId, at: usize) {
         let Some(request) = self.requests.find(id) else { return };
         let operation = &request.operations()[at];
@@ -1502,8 +1534,9 @@ impl Client {
         self.end(id, None, None, |request| request.operations().front().map(|_| (0, outcome.clone())));
     }
 
-    /// Removes operations of a request from all parts. `next` returns the position of each, with the
-    /// outcome that the caller gets unless the request is about the session.
+    /// Ends operations of the request `id`, and removes them from all of the client's state. Each
+    /// call of `next` returns one operation's position and outcome. The caller gets the outcome,
+    /// unless the request opens or updates a session.
     #[inline]
     fn end(
         &mut self,
@@ -1543,7 +1576,8 @@ impl Client {
         }
     }
 
-    /// Ends an operation if it is held, and returns whether it was.
+    /// Ends the operation `ticket` as not executed, if it has not been sent yet. Returns whether it
+    /// did.
     fn end_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
         let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else { return false };
         if let Some(opening) = self.sessions.opening().filter(|_| self.held.len() == 0) {
@@ -1589,7 +1623,8 @@ impl Client {
         self.sessions.requested(id);
     }
 
-    /// Processes the reply to the request `id` for a session, which was first sent at `sent`.
+    /// Processes the reply to the request `id`, which asked for a session and was first sent at
+    /// `sent`.
     fn handle_session_opened(&mut self, id: RequestId, sent: Instant, reply: &Message) {
         let client = reply.extensions.session.map_or(0, |session| session.client);
         if reply.extensions.status.is_some() || !self.sessions.open(client, sent) {
@@ -1603,8 +1638,8 @@ impl Client {
         self.end_request(id, &Outcome::Unknown);
     }
 
-    /// Sends a keep-alive or an acknowledgement if the open session needs one. No pause delays that, or
-    /// the lease of a lock holder would expire.
+    /// Sends a keep-alive or an acknowledgement if the open session needs one. Congestion control
+    /// never delays it, or the lease of a lock holder would expire.
     fn send_due_update(&mut self, now: Instant) {
         if let Some(client) = self.session()
             && self.updates.is_due(now, &self.sessions)
@@ -1613,7 +1648,8 @@ impl Client {
         }
     }
 
-    /// Tells the leader which messages are missing, if that is due.
+    /// Sends a SACK (selective acknowledgement), if one is due. It tells the leader which of the
+    /// service's messages are missing.
     fn send_due_sack(&mut self, now: Instant) {
         let Some((number, sack)) = self.updates.take_sack(now, || self.nonces.take_update()) else { return };
         let (Some(client), Some(rid)) = (self.session(), self.requests.spare_rid()) else { return };
@@ -1628,7 +1664,8 @@ impl Client {
         self.counters.sacks_sent += u64::from(written.is_ok());
     }
 
-    /// Sends the request that a [`renew`](Self::renew) needs next, or notes that it is complete.
+    /// Advances the session keep-alive that [`renew`](Self::renew) has asked for: sends a
+    /// keep-alive, opens a session if there is none, or notes that the renewal is complete.
     fn pursue_renewal(&mut self, now: Instant) {
         if self.sessions.used() >= self.updates.renewal() {
             self.updates.set_renewal(None);
@@ -1662,7 +1699,8 @@ impl Client {
         self.send_update(now, client, fate);
     }
 
-    /// Gives up the session and everything in flight, except admin requests.
+    /// Gives up the client's session, and ends every operation in flight with an unknown outcome.
+    /// Administrative requests, which need no session, continue.
     fn abandon_session(&mut self) {
         for id in self.requests.select(|request| !request.role().is_admin()) {
             self.end_request(id, &Outcome::Unknown);

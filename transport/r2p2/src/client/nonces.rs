@@ -1,4 +1,4 @@
-//! Numbers that name the requests which have no seq (protocol.md §3.5).
+//! Numbers that identify the requests that have no sequence number in a session (protocol.md §3.5).
 
 use crate::wire::Session;
 
@@ -10,12 +10,13 @@ pub(super) struct Nonces {
 }
 
 impl Nonces {
-    /// Creates a source whose nonces follow `seed`, and whose updates follow `last_update`.
+    /// Creates a source whose nonces count up after `seed`, and whose session update numbers count
+    /// up after `last_update`.
     pub(super) const fn new(seed: u64, last_update: u32) -> Self {
         Self { last: seed, last_update: last_update & Session::UPDATE_NUMBER_MAX }
     }
 
-    /// Returns the next nonce. It is never 0, which nodes take for none.
+    /// Returns the next nonce. It is never 0, which nodes interpret as no nonce.
     pub(super) fn take(&mut self) -> u64 {
         self.last = self.last.wrapping_add(1).max(1);
         self.last

@@ -6,8 +6,8 @@ use thiserror::Error;
 use crate::wire::{Policy, ReplyStatus};
 use crate::{Address, Instant};
 
-/// Identifies one submitted operation until its [`Completion`]. Tickets count up, and the
-/// client's own requests take some of them.
+/// Identifies one submitted operation until its [`Completion`]. Tickets increase but may skip
+/// numbers, because the client also uses them for its internal requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
@@ -66,11 +66,11 @@ pub enum Outcome<R = Bytes> {
     /// may have executed an earlier copy before the session expired. Later operations use a new
     /// session.
     Expired,
-    /// Another cluster has taken the place of the one to which the operation was sent, for example
-    /// because it was restored from a backup. The former cluster may have executed the operation,
-    /// and the new one may have its effect or not. Later operations use a new session.
+    /// The cluster to which the operation was sent has been replaced, for example by a restore from
+    /// a backup. The former cluster may have executed the operation, and the new one may or may not
+    /// contain its effect. Later operations use a new session.
     ClusterReplaced,
-    /// The servers refused the request for its length.
+    /// The servers refused the request because it is too long.
     TooLarge {
         /// Length limit of a request body in bytes, as stated by the server, or else this client's
         /// own `request_max`.
@@ -108,7 +108,8 @@ fn stated_limit(body: &[u8]) -> Option<usize> {
 }
 
 impl<R> Outcome<R> {
-    /// Replaces a reply by the outcome that `f` makes of it. Other outcomes stay as they are.
+    /// Applies `f` to the reply of an `Ok` outcome, and returns the resulting outcome. Other
+    /// outcomes stay as they are.
     pub fn and_then<T>(self, f: impl FnOnce(R) -> Outcome<T>) -> Outcome<T> {
         match self {
             Self::Ok(reply) => f(reply),
@@ -167,7 +168,7 @@ pub struct Completion<R = Bytes> {
     pub from: Option<Address>,
     /// How often the request was sent. Copies sent to several targets at the same time count once.
     pub attempts: u32,
-    /// Time of the submission.
+    /// Time at which the application submitted the operation.
     pub submitted: Instant,
 }
 
@@ -176,7 +177,7 @@ pub struct Completion<R = Bytes> {
 pub enum ClientOutput {
     /// Send a UDP payload.
     Transmit {
-        /// Destination.
+        /// Destination of the packet.
         target: Target,
         /// The complete UDP payload.
         packet: Bytes,
@@ -194,7 +195,7 @@ pub enum SubmitError {
     /// Too many operations are waiting.
     #[error("the limit of {limit} waiting operations is reached; take completions before submitting more")]
     Full {
-        /// The limit that was reached.
+        /// Maximum number of operations that may wait in the client.
         limit: usize,
     },
     /// The body is longer than `request_max`.

@@ -17,19 +17,20 @@ use crate::Instant;
 #[derive(Debug, Default)]
 pub(super) struct Output {
     transmits: VecDeque<(Target, Bytes)>,
-    /// Packets of long requests that are not due yet, by their time and their position in the copy.
+    /// Paced packets of multi-packet requests that are not due yet. The key is (due time, request,
+    /// position among the packets of the transmission).
     paced: BTreeMap<(Instant, RequestId, usize), (Target, Bytes)>,
     completions: VecDeque<Completion>,
 }
 
 impl Output {
-    /// Returns the number of packets that wait for the caller.
+    /// Returns the number of outgoing packets that the caller has yet to take and send.
     pub(super) fn packets(&self) -> usize {
         self.transmits.len()
     }
 
-    /// Returns whether so many packets wait that the client must hold operations and skip
-    /// retransmissions.
+    /// Returns whether so many outgoing packets are queued that the client must delay new
+    /// operations and skip retransmissions.
     pub(super) fn is_congested(&self, config: &ClientConfig) -> bool {
         self.transmits.len() + self.paced.len() >= config.transmits_max
     }
@@ -58,8 +59,9 @@ impl Output {
         }
     }
 
-    /// Spreads the packets behind the first `skipped` evenly over the time from `now` to
-    /// `now + over`. They are a copy of the request `id`, and each has gone `to` all destinations.
+    /// Paces the queued packets after the first `skipped` evenly over the time from `now` to `now +
+    /// over`. They are one transmission of the request `id`, with each packet queued once for every
+    /// destination in `to`.
     pub(super) fn pace(&mut self, now: Instant, id: RequestId, to: &Destinations<'_>, skipped: usize, over: Duration) {
         let (packets, each) =
             (self.transmits.drain(skipped..), 1 + to.copies.len() + usize::from(to.in_turn.is_some()));
@@ -68,7 +70,7 @@ impl Output {
             .extend(packets.enumerate().map(|(at, packet)| ((now + over * (at / each) as u32 / gaps, id, at), packet)));
     }
 
-    /// Moves the waiting packets at these positions behind all others.
+    /// Moves the queued packets at `positions` to the end of the queue.
     pub(super) fn send_last(&mut self, positions: Range<usize>) {
         if positions.end < self.transmits.len() {
             self.transmits.make_contiguous()[positions.start..].rotate_left(positions.len());
@@ -115,7 +117,8 @@ impl Output {
         self.take_completion().map(ClientOutput::Done)
     }
 
-    /// Takes the next completion, unless a packet waits.
+    /// Takes the result of the next completed operation. Returns `None` while an outgoing packet
+    /// waits for the caller to send it.
     #[inline]
     pub(super) fn take_completion(&mut self) -> Option<Completion> {
         if self.transmits.is_empty() { self.completions.pop_front() } else { None }

@@ -14,19 +14,25 @@ use crate::message::MessageHead;
 use crate::wire::Header;
 use crate::{Address, Instant};
 
-/// Least time between two probes to the group, and the time that a node has to answer one.
+/// Minimum time between two multicast probes, which test which nodes multicast reaches. It is also
+/// the time that a node has to answer one.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// Least number of requests between two probes while multicast works. It bounds their share.
+/// Minimum number of requests between two multicast probes while multicast works. It bounds the
+/// probes' share of the traffic.
 const REQUESTS_MIN: u32 = 16;
-/// Time between two probes to each node. Linux forgets an idle UDP flow after 30 s.
+/// Time between two unicast probes to each node, which keep NATs and firewalls open for replies.
+/// Linux forgets an idle UDP flow after 30 s.
 const OPEN_EVERY: Duration = Duration::from_secs(10);
 
-/// A client's knowledge of the paths to the nodes.
+/// Tracks which nodes a client's multicast reaches, and when the next probes of these paths are
+/// due.
 #[derive(Debug, Default)]
 pub(super) struct Paths {
-    /// The nodes that get a copy of each request, because they have answered no multicast.
+    /// The nodes that get a unicast copy of each request, because they have not answered a
+    /// multicast probe.
     unreached: Vec<Address>,
-    /// Rid and nonce of the last probe to the group.
+    /// Request id and nonce of the last multicast probe, by which the client recognises the replies
+    /// to it.
     probe: Option<(u16, Option<u64>)>,
     /// The nodes that have not answered the last probe to the group.
     awaited: Vec<Address>,
@@ -34,17 +40,22 @@ pub(super) struct Paths {
     requests: u32,
     /// Earliest time of the next probe to the group.
     probe_at: Instant,
-    /// Time of the last probes to each node.
+    /// Time at which the client last sent a unicast probe to each node, to keep NATs and firewalls
+    /// open.
     opened: Instant,
-    /// Earliest time of the next probes to each node.
+    /// Earliest time at which the client again sends a unicast probe to each node, to keep NATs and
+    /// firewalls open.
     open_at: Instant,
-    /// Whether a probe has confirmed `unreached`.
+    /// Whether a multicast probe has confirmed `unreached`, the list of nodes that multicast does
+    /// not reach. Until then, the list is only an assumption.
     is_confirmed: bool,
-    /// Whether the log has a warning about an unreached node, and no later all-clear.
+    /// Whether the client has logged a warning that multicast does not reach a node, and has not
+    /// logged the recovery yet.
     is_reported: bool,
 }
 
-/// The probes that accompany a request.
+/// The path probes to send along with a request: by unicast to each node, by multicast to the
+/// group, or both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct DueProbes {
     pub(super) to_each_node: bool,
@@ -52,26 +63,30 @@ pub(super) struct DueProbes {
 }
 
 impl Paths {
-    /// Creates the state of a new client, which doubts its paths if the nodes are remote.
+    /// Creates the state of a new client. If the nodes are on other machines, it assumes that
+    /// multicast reaches none of them until they answer a probe.
     pub(super) fn new(config: &ClientConfig) -> Self {
         let mut paths = Self::default();
         paths.nodes_changed(config);
         paths
     }
 
-    /// Returns the nodes that get a copy of each request, because they have answered no multicast.
+    /// Returns the nodes that get a unicast copy of each request, because they have not answered a
+    /// multicast probe.
     pub(super) fn unreached(&self) -> &[Address] {
         &self.unreached
     }
 
-    /// Returns the number of datagrams beyond the first one that take a packet to all nodes.
+    /// Returns the number of extra datagrams, beyond the first, that are needed to deliver one
+    /// packet to all nodes.
     pub(super) fn copies(&self, config: &ClientConfig) -> usize {
         let is_list = config.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::List);
         if is_list { config.nodes.len().saturating_sub(1) } else { self.unreached.len() }
     }
 
-    /// Returns whether requests to the group are accompanied by probes. A client on the machine of
-    /// the nodes probes only after multicast has failed.
+    /// Returns whether the client sends probes along with its requests, to find out which nodes
+    /// multicast reaches. A client on the same machine as the nodes probes only after multicast has
+    /// failed.
     pub(super) fn is_probing(&self, config: &ClientConfig) -> bool {
         config.remote || !self.unreached.is_empty()
     }
@@ -83,7 +98,8 @@ impl Paths {
         }
     }
 
-    /// Counts a request to the group, and returns the probes that the client must send with it.
+    /// Counts a request to all nodes, and returns which probe packets the client must send with it.
+    /// Probes test which nodes multicast reaches, and keep NATs open for replies.
     pub(super) fn take_due_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
         let to_each_node = config.remote && now >= self.open_at;
         if to_each_node {
@@ -104,18 +120,21 @@ impl Paths {
         DueProbes { to_each_node, to_group }
     }
 
-    /// Stops waiting for the replies to the last probe, because a full queue may have dropped them.
-    /// Copies of all requests would only fill it further.
+    /// Stops waiting for the replies to the last multicast probe, because a full queue may have
+    /// dropped them. Sending unicast copies of all requests to the silent nodes would only fill
+    /// that queue further.
     pub(super) fn exempt_probe(&mut self) {
         self.awaited.clear();
     }
 
-    /// Records the head of the probe to the group, or `None` if that probe could not be sent.
+    /// Remembers the header of the multicast probe just sent, to recognise its replies. `probe` is
+    /// `None` if it could not be sent.
     pub(super) fn group_probed(&mut self, probe: Option<MessageHead>) {
         self.probe = probe.map(|head| (head.rid, head.extensions.entry_index));
     }
 
-    /// Forgets which paths work. Each node gets copies until it answers a probe.
+    /// Forgets which nodes multicast reaches. Each node gets a unicast copy of every request until
+    /// it answers a multicast probe.
     pub(super) fn doubt(&mut self, config: &ClientConfig) {
         self.is_confirmed = false;
         self.reopen();
@@ -125,12 +144,15 @@ impl Paths {
         }
     }
 
-    /// Makes the probes to each node due soon, because a NAT may have forgotten this client.
+    /// Schedules the next unicast probe to each node soon, because a NAT may have dropped its
+    /// mapping for this client.
     pub(super) fn reopen(&mut self) {
         self.open_at = self.open_at.min(self.opened + INTERVAL);
     }
 
-    /// Handles a reply that belongs to no operation. Returns whether it is that of a probe.
+    /// Checks whether a reply that matches no pending client operation answers the last probe that
+    /// the client sent by multicast. If so, records that multicast reaches the node `from`, and
+    /// returns `true`.
     pub(super) fn probe_answered(&mut self, reply: &Header, from: Address) -> bool {
         if self.probe != Some((reply.rid, reply.extensions.entry_index)) {
             return false;
@@ -143,7 +165,8 @@ impl Paths {
         true
     }
 
-    /// Notes that a node has answered an operation, so it is not simply down.
+    /// Notes that `node` has answered an operation. If probes have shown that multicast does not
+    /// reach it, logs a warning, because the node is evidently not down.
     pub(super) fn heard(&mut self, node: Address) {
         if self.is_confirmed && !self.is_reported && self.unreached.contains(&node) {
             self.is_reported = true;
@@ -151,7 +174,7 @@ impl Paths {
         }
     }
 
-    /// Checks that only the nodes of `config` get copies.
+    /// Checks that every node that gets unicast copies of requests is one of the nodes in `config`.
     pub(super) fn check(&self, config: &ClientConfig) -> Result<(), String> {
         let stranger = self.unreached.iter().find(|node| !config.nodes.contains(node));
         invariant!(stranger.is_none(), "{stranger:?} gets copies but is no node");

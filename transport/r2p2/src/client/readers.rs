@@ -1,25 +1,28 @@
-//! Choice of the node for each direct read.
+//! Choice of the node for each direct read, which one node answers without a log entry.
 
 use std::time::Duration;
 
 use crate::{Address, Instant};
 
-/// How long a silent node gets no direct reads.
+/// Time for which a node that has stopped answering gets no direct reads (reads sent to it alone).
 const SPARED_FOR: Duration = Duration::from_secs(1);
 
-/// Limit on the ratio between the shares of two nodes. The slowest one still gets reads, which show
-/// when it has become faster.
+/// Limit on the ratio between the shares of reads that two nodes get. The slowest node still gets
+/// some reads, which show when it has become faster.
 const RATIO_MAX: u64 = 64;
 
-/// Stride of the fastest node. Those of the others are rounded to whole numbers.
+/// Stride of the fastest node in the stride scheduling of reads. The strides of slower nodes are
+/// larger, and rounded to whole numbers.
 const STRIDE: u64 = 16;
 
-/// The nodes for direct reads. Each gets a share in inverse proportion to its time for a reply, by
-/// stride scheduling (Waldspurger and Weihl, 1995). Nodes that do not answer get none.
+/// Chooses the node for each direct read (a read sent to one node). Each node gets a share in
+/// inverse proportion to its response time, by stride scheduling (Waldspurger and Weihl, 1995).
+/// Nodes that do not answer get none.
 #[derive(Debug)]
 pub(super) struct Readers {
     nodes: Vec<Reader>,
-    /// Position from which ties are broken.
+    /// Index in `nodes` (modulo their number) at which the search for the node to serve a read
+    /// begins. It breaks ties between equally good nodes.
     first: usize,
 }
 
@@ -29,14 +32,17 @@ struct Reader {
     /// Time of the node's latest reply to any operation.
     heard: Instant,
     spared_until: Instant,
-    /// Smoothed time for the reply to a direct read, in nanoseconds.
+    /// Smoothed response time of the node for reads sent to it alone, in nanoseconds. `None` before
+    /// the first sample.
     delay: Option<u64>,
-    /// Each read adds the node's stride, and the node with the lowest sum gets the next one.
+    /// The node's pass value in stride scheduling. Each read adds the node's stride, and the node
+    /// with the lowest value gets the next read.
     pass: u64,
 }
 
 impl Reader {
-    /// The delay falls faster than it rises, because a slow node gets few chances to correct it.
+    /// Adds the sample `took` to the node's smoothed response time. The estimate falls faster than
+    /// it rises, because a slow node gets few chances to correct it.
     fn observe(&mut self, took: Duration) {
         let took = took.min(SPARED_FOR).as_nanos() as u64;
         self.delay =
@@ -45,8 +51,8 @@ impl Reader {
 }
 
 impl Readers {
-    /// Creates the table. `first` selects the node that gets the first read, so that clients can
-    /// start at different nodes.
+    /// Creates the state with which a client spreads its reads over `nodes`. `first` selects the
+    /// node that gets the first read, so that clients can start at different nodes.
     pub(super) fn new(nodes: &[Address], first: usize) -> Self {
         let mut readers = Self { nodes: Vec::new(), first };
         readers.set_nodes(nodes);
@@ -61,12 +67,14 @@ impl Readers {
         self.nodes = nodes.iter().map(|node| reader(node).unwrap_or_else(|| fresh(*node))).collect();
     }
 
-    /// Returns all nodes, silent or not.
+    /// Returns the addresses of all nodes to which reads can be sent, including those that have
+    /// stopped answering.
     pub(super) fn nodes(&self) -> impl Iterator<Item = Address> {
         self.nodes.iter().map(|reader| reader.node)
     }
 
-    /// Returns the node for a request with so many `reads`, or `None` if all nodes are silent.
+    /// Chooses the node for a request that contains `reads` reads. `None` if all nodes have stopped
+    /// answering.
     pub(super) fn next(&mut self, now: Instant, reads: usize) -> Option<Address> {
         let (len, first) = (self.nodes.len(), self.first.checked_rem(self.nodes.len())?);
         let able = (first..len).chain(0..first).filter(|at| self.nodes[*at].spared_until <= now);
@@ -79,7 +87,8 @@ impl Readers {
         Some(node)
     }
 
-    /// Records that `node` has answered an operation. For a direct read it `took` that time.
+    /// Records that `node` has answered an operation. `took` is its response time if the operation
+    /// was a direct read (one sent to that node alone).
     pub(super) fn answered(&mut self, now: Instant, node: Address, took: Option<Duration>) {
         if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) {
             (reader.heard, reader.spared_until) = (now, now);

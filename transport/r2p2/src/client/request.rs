@@ -17,11 +17,12 @@ use crate::wire::{
 };
 use crate::{Address, Instant};
 
-/// One call of the application, or the content of a request about the session.
+/// One read or write that the application has submitted, or the content of a request that manages
+/// the session, such as a keep-alive.
 #[derive(Debug)]
 pub(super) struct Operation {
     pub(super) ticket: Ticket,
-    /// Seq in the session of its request; 0 without one.
+    /// Sequence number of the operation in its session; 0 without a session.
     pub(super) seq: u64,
     pub(super) submitted: Instant,
     /// Time at which the client gives the operation up.
@@ -30,35 +31,41 @@ pub(super) struct Operation {
 }
 
 impl Operation {
-    /// Creates an operation without a seq.
+    /// Creates an operation that has no sequence number in a session yet.
     pub(super) const fn new(ticket: Ticket, body: Bytes, submitted: Instant, deadline: Instant) -> Self {
         Self { ticket, seq: 0, submitted, deadline, body }
     }
 
-    /// Returns the time after which a held operation is too old to be sent into an overload. [Each
-    /// operation is sent just before its deadline, and none is answered in time.]
+    /// Returns the time halfway between submission and deadline. After it, a waiting operation is
+    /// too old to be sent during an overload. Otherwise each operation would be sent just before
+    /// its deadline, and none would be answered in time.
     pub(super) const fn half_time(&self) -> Instant {
         Instant::from_nanos(self.submitted.as_nanos().midpoint(self.deadline.as_nanos()))
     }
 }
 
-/// Purpose and name of a request.
+/// The purpose of a request, with the values that identify it in replies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Role {
-    /// Request for a session. It has no completion.
+    /// A request to open a session. The application gets no completion for it.
     Open { nonce: u64 },
-    /// Update of a session. It has no completion. `number` tells it from the other updates.
+    /// A session update: a keep-alive, an acknowledgement of messages, or the end of the session.
+    /// The application gets no completion for it. `number` distinguishes it from other updates.
     Update { client: u64, number: u32, acknowledged: u64, closes: bool },
-    /// Operations within a session. `seq` is that of the first one that has not ended.
+    /// Operations within the session `client`. `seq` is the sequence number of the first operation
+    /// that has not ended.
     Session { client: u64, seq: u64 },
-    /// An operation without a session. `handshake`: the first packet waits for an ACK.
+    /// An operation without a session. `handshake` is true while only the first of its packets has
+    /// been sent, and the others wait for an ACK.
     Plain { nonce: Option<u64>, handshake: bool },
-    /// Admin request to a single node. The node repeats the nonce in place of an entry index.
+    /// Admin request to a single node. The node echoes the nonce in the reply's entry index field.
     Admin { node: Address, nonce: u64 },
 }
 
 impl Role {
-    /// Returns the role that an operation of a request with this role would have alone.
+    /// Returns the role that `operation` would have if it were split off from a request with this
+    /// role and sent alone. Only a session role changes: it gets the operation's own sequence
+    /// number.
     pub(super) const fn of(self, operation: &Operation) -> Self {
         if let Self::Session { client, .. } = self { Self::Session { client, seq: operation.seq } } else { self }
     }
@@ -78,7 +85,8 @@ impl Role {
         matches!(self, Self::Admin { .. })
     }
 
-    /// Returns whether this is an update of a session.
+    /// Returns whether the request is a session update: a keep-alive, an acknowledgement of
+    /// messages, or the end of the session.
     pub(super) const fn is_update(self) -> bool {
         matches!(self, Self::Update { .. })
     }
@@ -98,32 +106,33 @@ impl Role {
     }
 }
 
-/// Destination of a copy.
+/// Destination of one transmission of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Path {
-    /// Only the node that sent the latest reply.
+    /// The request is sent only to this node, from which the client got its latest reply.
     Sticky(Address),
-    /// Only this node, as a direct read.
+    /// Only this node, as a direct read, which the node answers without a log entry.
     Reader(Address),
-    /// The group and possibly a single node, or the node of an admin request.
+    /// The transmission goes to the whole group, and possibly also to a single node. For an admin
+    /// request, it goes only to the node that the request addresses.
     Full,
 }
 
-/// All in which the copies of a request differ.
+/// The parameters that can differ between the transmissions of one request.
 #[derive(Clone, Copy)]
 pub(super) struct Transmission {
     pub(super) part: Part,
     pub(super) path: Path,
     pub(super) session: Option<wire::Session>,
     pub(super) timing: Option<Timing>,
-    /// 0 while the id of the cluster is not known.
+    /// Id of the cluster, or 0 while it is not known.
     pub(super) cluster: u64,
 }
 
-/// A request that waits for its replies. A lone operation is a request of one.
+/// A request that waits for its replies. It has one operation, or several if it is a bundle.
 ///
-/// Each copy is written from the operations that have not ended. So no copy has an operation that
-/// was given up, and copies have the same bytes until an operation ends.
+/// Each transmission is encoded from the operations that have not ended. So no transmission has an
+/// operation that was given up, and transmissions have the same bytes until an operation ends.
 #[derive(Debug)]
 pub(super) struct Request {
     role: Role,
@@ -133,31 +142,33 @@ pub(super) struct Request {
     operations: VecDeque<Operation>,
     /// Whether any operation of the request was answered.
     was_answered: bool,
-    /// Digest of the body, computed for the first multi-packet copy.
+    /// Digest of the body, computed when the request is first sent in several packets.
     digest: Option<Digest>,
     upload: Option<Box<Upload>>,
     /// Time at which the first packet of a reply has arrived.
     answer_began: Option<Instant>,
-    /// The room of all operations in the congestion windows, if they need any.
+    /// The share of the congestion windows that all operations of the request occupy. `None` if
+    /// they do not count against the windows.
     claim: Option<Claim>,
     copies: Copies,
 }
 
-/// When and where the copies of a request were sent.
+/// When and where a request was transmitted, and the state of its retransmission timer.
 #[derive(Clone, Copy, Debug)]
 struct Copies {
     first_sent: Instant,
-    /// Time at which the caller has taken the first packet, which may be long after `first_sent`.
+    /// Time at which the I/O code took the request's first packet from the client to send it. This
+    /// may be long after `first_sent`.
     left: Instant,
-    /// Time at which the latest copy was sent.
+    /// Time of the latest transmission of the request.
     last_sent: Instant,
-    /// Time at which the next copy is due.
+    /// Time at which the next retransmission is due.
     retry_at: Instant,
     attempts: u32,
     timeouts: u32,
     /// Current retransmission timeout, without jitter.
     wait: Duration,
-    /// Destination of the latest copy.
+    /// Destination of the latest transmission.
     path: Path,
     to_each: bool,
     to_group: bool,
@@ -167,7 +178,8 @@ struct Copies {
 }
 
 impl Request {
-    /// Creates a request whose first retransmission timeout is `wait`. `operations` is empty.
+    /// Creates a request whose first retransmission timeout is `wait`. `operations` must be empty;
+    /// only its allocation is reused.
     pub(super) const fn new(
         now: Instant,
         role: Role,
@@ -225,14 +237,15 @@ impl Request {
         self.operations
     }
 
-    /// Returns whether the items of a bundle can state a later operation with `role`.
+    /// Returns whether a later operation with `role` can be encoded in this request. It must have
+    /// the same session, and a sequence number within a 16-bit offset of the first operation's.
     #[inline]
     pub(super) fn can_name(&self, role: Role) -> bool {
         matches!((self.role, role), (Role::Session { client: own, seq: first }, Role::Session { client, seq })
             if client == own && seq - first <= u16::MAX.into())
     }
 
-    /// Adds an operation, and its room in the windows.
+    /// Adds an operation to the request, with `claim`, its share of the congestion windows.
     #[inline]
     pub(super) fn append(&mut self, operation: Operation, claim: Option<Claim>) {
         self.operations.push_back(operation);
@@ -242,21 +255,23 @@ impl Request {
         }
     }
 
-    /// Removes the operation at a position. The caller then [settles](Self::settle) the request.
+    /// Removes the operation at position `at`. The caller must then call `settle`
+    /// to update the request's accounting.
     #[inline]
     pub(super) fn take(&mut self, at: usize) -> Option<Operation> {
         if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }
     }
 
-    /// Accounts for so many operations that were `taken`, and returns their room in the windows.
+    /// Updates the request after `taken` operations were removed from it, and returns their share
+    /// of the congestion windows.
     #[inline]
     pub(super) fn settle(&mut self, taken: usize) -> Option<Claim> {
         self.role = self.operations.front().map_or(self.role, |first| self.role.of(first));
         self.claim.as_mut().map(|whole| whole.take_share(taken, taken + self.operations.len()))
     }
 
-    /// Moves the operation at a position into a request of its own, which continues after the copies
-    /// of this one. `operations` is empty.
+    /// Moves the operation at position `at` into a request of its own, which inherits this
+    /// request's retransmission state. `operations` must be empty; only its allocation is reused.
     pub(super) fn detach(&mut self, at: usize, operations: VecDeque<Operation>) -> Self {
         let role = self.role.of(&self.operations[at]);
         let mut own = Self::new(Instant::ZERO, role, self.kind, self.rid, Duration::ZERO, operations);
@@ -274,8 +289,9 @@ impl Request {
         if is_first { Some(0) } else { self.operations.iter().position(|operation| operation.seq == seq) }
     }
 
-    /// Returns the position of the operation that a packet with these extensions names. A matching
-    /// rid is not enough: rids recur, so an attacker can have recorded a reply for each rid.
+    /// Returns the position of the operation that the header extensions `packet` identify. A
+    /// matching request id is not enough: ids recur, so an attacker may have recorded a reply for
+    /// each id.
     #[inline]
     pub(super) fn position_named(&self, packet: &Extensions) -> Option<usize> {
         let is_named = match (self.role, packet.session) {
@@ -295,22 +311,25 @@ impl Request {
         self.operations.iter().fold(Instant::FAR_FUTURE, |earliest, operation| earliest.min(operation.deadline))
     }
 
-    /// Returns the time at which the first copy was sent.
+    /// Returns the time of the request's first transmission.
     pub(super) const fn first_sent(&self) -> Instant {
         self.copies.first_sent
     }
 
-    /// Returns the mean room of an operation in the congestion windows.
+    /// Returns the mean share of the congestion windows that one operation of the request occupies.
     pub(super) fn claim(&self) -> Option<Claim> {
         self.claim.map(|mut whole| whole.take_share(1, self.operations.len()))
     }
 
-    /// Returns the room of all operations in the congestion windows.
+    /// Returns the share of the congestion windows that all operations of the request occupy
+    /// together.
     pub(super) const fn whole_claim(&self) -> Option<Claim> {
         self.claim
     }
 
-    /// Returns whether the request has room in the windows for short requests.
+    /// Returns whether congestion control counts the request as short, which means that it fits
+    /// into one packet. `false` if the request does not count against the client's congestion
+    /// windows.
     pub(super) fn is_short(&self) -> bool {
         self.claim.is_some_and(|claim| claim.length() == Length::Short)
     }
@@ -329,7 +348,8 @@ impl Request {
         self.was_answered = true;
     }
 
-    /// Returns the time at which the caller has taken the first packet.
+    /// Returns the time at which the request left the client, that is, when the caller took its
+    /// first packet for sending.
     pub(super) const fn left(&self) -> Instant {
         self.copies.left
     }
@@ -338,23 +358,24 @@ impl Request {
         self.copies.left = now;
     }
 
-    /// Returns the time at which the latest copy was sent.
+    /// Returns the time of the request's latest transmission.
     pub(super) const fn last_sent(&self) -> Instant {
         self.copies.last_sent
     }
 
-    /// Records the arrival of a packet of a reply, and returns the arrival of the first one.
+    /// Records that a packet of a reply has `arrived`, and returns the arrival time of the reply's
+    /// first packet.
     pub(super) fn note_answer(&mut self, arrived: Instant) -> Instant {
         *self.answer_began.get_or_insert(arrived)
     }
 
-    /// Returns the number of copies sent.
+    /// Returns the number of times that the request was transmitted.
     pub(super) const fn attempts(&self) -> u32 {
         self.copies.attempts
     }
 
-    /// Returns the retransmissions of a request that was sent with a session and in several
-    /// packets.
+    /// Returns the state for retransmitting single packets of the request. `None` unless it was
+    /// sent with a session and in several packets.
     pub(super) fn upload(&self) -> Option<&Upload> {
         self.upload.as_deref()
     }
@@ -373,57 +394,62 @@ impl Request {
         self.copies.wait
     }
 
-    /// Returns the destination of the latest copy.
+    /// Returns the destination of the request's latest transmission.
     pub(super) const fn path(&self) -> Path {
         self.copies.path
     }
 
-    /// Returns whether the first copy went to each node, beside the group.
+    /// Returns whether the first transmission went to each node by unicast, in addition to the
+    /// group's address.
     pub(super) const fn went_to_each(&self) -> bool {
         self.copies.to_each
     }
 
-    /// Returns whether further copies must go to the group, because the request has timed out or
-    /// got a NOT LEADER reply.
+    /// Returns whether further transmissions must go to the whole group, because the request has
+    /// timed out or got a NOT LEADER reply.
     pub(super) const fn needs_group(&self) -> bool {
         self.copies.to_group
     }
 
-    /// Returns whether any copy was sent as a direct read.
+    /// Returns whether the request was ever sent as a direct read, which one node answers without a
+    /// log entry.
     pub(super) const fn was_direct(&self) -> bool {
         self.copies.was_direct
     }
 
-    /// Returns whether a DROP or NOT LEADER reply arrived after the latest copy. The request's
-    /// timer then means a retry, not a missing reply.
+    /// Returns whether a DROP or NOT LEADER reply arrived after the latest transmission. The
+    /// request's timer then means a retry, not a missing reply.
     pub(super) const fn is_backing_off(&self) -> bool {
         self.copies.is_backing_off
     }
 
-    /// Returns whether the request's timer means a copy that was withheld at the latest timeout.
+    /// Returns whether the request's timer is set for a retransmission that the client had deferred
+    /// at the latest timeout. Its firing then counts as no new timeout.
     pub(super) const fn is_released(&self) -> bool {
         self.copies.is_released
     }
 
-    /// Makes the copy that was withheld due at `now`, unless a DROP has delayed it since.
+    /// Makes a retransmission that the client had deferred due at `now`, unless a DROP (a server's
+    /// refusal of the request) has delayed it since. If `is_timeout` is true, the retransmission
+    /// counts as another timeout of the request.
     pub(super) const fn release(&mut self, now: Instant, is_timeout: bool) {
         if !self.copies.is_backing_off {
             (self.copies.is_released, self.copies.retry_at) = (!is_timeout, now);
         }
     }
 
-    /// Returns the round-trip time that a reply at `now` shows. There is none if the reply may
-    /// belong to another copy (Karn's algorithm), or if the request is no ordinary one.
+    /// Returns the round-trip time that a reply at `now` shows. `None` if the reply may belong to
+    /// another transmission (Karn's algorithm), or for an admin request or a session update.
     ///
-    /// Packets that an ACK has asked for are no other copy. [Each long request loses a packet, so the
-    /// timeout only ever doubles.]
+    /// Packets that an ACK has asked for do not count as another transmission. Otherwise, if each
+    /// long request lost a packet, the timeout would only ever double.
     pub(super) fn round_trip(&self, now: Instant) -> Option<Duration> {
         let is_one_copy = self.copies.attempts == 1 || self.upload.is_some() && self.copies.timeouts == 0;
         let is_sample = is_one_copy && !self.copies.is_backing_off && !self.role.is_admin() && !self.role.is_update();
         is_sample.then(|| now.since(self.copies.first_sent))
     }
 
-    /// Emits the packets of a copy.
+    /// Emits the packets of one transmission of the request.
     ///
     /// Of a multi-packet request without a session only the first packet is emitted. The others
     /// follow in [`write_remainder`](Self::write_remainder).
@@ -505,7 +531,8 @@ impl Request {
         config.policy.unwrap_or(self.kind.policy())
     }
 
-    /// Records that a copy was sent on `path`, and whether it also went to each node.
+    /// Records that the request was transmitted on `path`. `to_each` is whether it also went to
+    /// each node by unicast.
     pub(super) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
         (self.copies.last_sent, self.copies.path) = (now, path);
         self.copies.to_each |= to_each;
@@ -514,7 +541,7 @@ impl Request {
         self.copies.attempts = self.copies.attempts.saturating_add(1);
     }
 
-    /// Records that the latest copy got no reply, and doubles the retransmission timeout.
+    /// Records that the latest transmission got no reply, and doubles the retransmission timeout.
     pub(super) fn timed_out(&mut self, rtt: &mut RttEstimator) {
         if !self.role.is_admin() && !self.role.is_update() {
             rtt.timed_out(self.copies.wait);
@@ -524,7 +551,8 @@ impl Request {
         self.copies.to_group = true;
     }
 
-    /// Records a DROP, and doubles the time until the next copy.
+    /// Records that a server has refused the request with a DROP, and doubles the time until the
+    /// next retransmission.
     pub(super) fn dropped(&mut self, rtt: &RttEstimator) {
         self.copies.is_backing_off = true;
         self.copies.wait = rtt.doubled(self.copies.wait);
@@ -544,8 +572,8 @@ impl Request {
         self.copies.wait = self.copies.wait.min(wait);
     }
 
-    /// Makes the next copy due after `wait` and a jitter of up to a quarter of it. A request without a
-    /// session is never retransmitted.
+    /// Makes the next retransmission due after `wait`, plus a jitter of up to a quarter of `wait`.
+    /// An operation without a session is never retransmitted.
     pub(super) fn retry_after(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
         let jitter = wait / 4 * rng.random_range(0..1024) / 1024;
         if !matches!(self.role, Role::Plain { .. }) {
@@ -553,7 +581,8 @@ impl Request {
         }
     }
 
-    /// Returns the time for the request's timer: that of the next copy, or an earlier deadline.
+    /// Returns when the request's timer must fire: at the next retransmission, or at an operation's
+    /// deadline if that is earlier.
     pub(super) fn wake_time(&self) -> Instant {
         self.copies.retry_at.min(self.deadline())
     }

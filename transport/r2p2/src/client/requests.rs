@@ -13,13 +13,15 @@ use crate::Instant;
 pub(super) const SLOTS_MAX: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 16;
 
-/// Names a request. It has the ticket of the request's first operation in its high bits, so older
-/// requests have smaller ids. The low bits are the index of a slot.
+/// Identifies a request inside the client. The high bits hold the serial number (ticket) of the
+/// request's first operation, so older requests have smaller ids. The low bits are its position in
+/// the table of requests in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct RequestId(pub(super) u64);
 
 impl RequestId {
-    /// Returns the ticket of the operation with which the request has begun.
+    /// Returns the ticket (the caller's handle) of the operation for which this request was
+    /// created. A request may carry further operations.
     pub(super) const fn ticket(self) -> Ticket {
         Ticket(self.0 >> SLOT_BITS)
     }
@@ -29,28 +31,34 @@ impl RequestId {
     }
 }
 
-/// The requests in flight. Each has a rid, and one timer from its first copy on.
+/// The requests in flight. Each has a rid (its 16-bit id on the wire), and one timer from its first
+/// transmission on.
 ///
-/// An operation keeps its rid for all copies. So a request that was [detached](Self::detach) from a
-/// bundle shares the bundle's rid, and only the seqs tell their replies apart.
+/// An operation keeps its rid for all retransmissions. So a request that was
+/// [detached](Self::detach) from a bundle shares the bundle's rid, and only the sequence numbers
+/// tell their replies apart.
 #[derive(Debug)]
 pub(super) struct Requests {
     slots: Vec<Slot>,
     vacant: Vec<u32>,
     /// Empty lists of operations, whose memory the next requests use.
     spare: Vec<VecDeque<Operation>>,
-    /// Number of operations with [`Role::Session`] or [`Role::Plain`].
+    /// Number of application operations in flight, with a session ([`Role::Session`]) or without
+    /// one ([`Role::Plain`]).
     in_flight: usize,
     /// Number of requests with [`Role::Admin`].
     admin_in_flight: usize,
     rids: Rids,
-    /// The requests that share a rid with its owner in `rids`.
+    /// The requests that were split off from bundles, by rid (the id on the wire). Each shares its
+    /// rid with the request that owns it in `rids`.
     detached: BTreeSet<(u16, RequestId)>,
     /// Timers of the requests, as ([`Slot::wake`], id).
     timers: BTreeSet<(Instant, RequestId)>,
-    /// The requests whose retransmission is withheld, by the time of their latest copy.
+    /// The requests that have timed out and whose retransmission is deferred, ordered by the time
+    /// of their latest transmission.
     withheld: BTreeSet<(Instant, RequestId)>,
-    /// The oldest request with operations, unless it has ended since it was last needed.
+    /// Cached id of the oldest request with application operations. That request may have ended
+    /// since the cache was last used.
     oldest: Option<RequestId>,
 }
 
@@ -63,7 +71,8 @@ struct Slot {
 }
 
 impl Requests {
-    /// Creates an empty table whose `rid_count` rids begin with `first_rid`.
+    /// Creates an empty table that cycles through `rid_count` request ids on the wire, starting at
+    /// `first_rid`.
     pub(super) const fn new(first_rid: u16, rid_count: usize) -> Self {
         Self {
             slots: Vec::new(),
@@ -105,7 +114,8 @@ impl Requests {
         id
     }
 
-    /// Adds an operation and its room in the windows to a request that has sent no copy.
+    /// Adds an operation, with its share `claim` of the congestion windows, to a request that has
+    /// not been sent yet.
     #[inline(always)]
     pub(super) fn append(&mut self, id: RequestId, operation: Operation, claim: Option<Claim>) {
         let Some(request) = self.find_mut(id) else { return };
@@ -124,8 +134,8 @@ impl Requests {
         self.slots.get_mut(id.slot()).filter(|slot| slot.id == id)?.request.as_mut()
     }
 
-    /// Returns a request that was sent with `rid` and in which `position` finds an operation, and that
-    /// position.
+    /// Returns a request that was sent with the wire id `rid` and in which `position` finds an
+    /// operation, together with that operation's position.
     #[inline]
     pub(super) fn find_rid(
         &self,
@@ -136,8 +146,9 @@ impl Requests {
         look(self.rids.find(rid)?).or_else(|| self.detached_with(rid).find_map(look))
     }
 
-    /// Returns the request of an operation, and its position there. Only a cancellation needs this,
-    /// so it searches all requests, and no operation pays for an index.
+    /// Returns the request that contains the operation `ticket`, and the operation's position in
+    /// it. Only a cancellation needs this, so it searches all requests instead of maintaining an
+    /// index.
     pub(super) fn find_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
         let mut older = self.iter().filter(|(slot, _)| slot.id.ticket() <= ticket);
         older
@@ -149,7 +160,7 @@ impl Requests {
         self.rids.was_issued(rid)
     }
 
-    /// Takes a free rid for a packet that belongs to no request in the table.
+    /// Takes a free request id (rid) for a packet that belongs to no request in flight.
     pub(super) fn spare_rid(&mut self) -> Option<u16> {
         self.rids.skip()
     }
@@ -161,18 +172,20 @@ impl Requests {
         ids
     }
 
-    /// Returns the roles of all operations, in no particular order.
+    /// Returns the role (purpose, such as opening a session) of each operation in flight, in no
+    /// particular order.
     pub(super) fn roles(&self) -> impl Iterator<Item = Role> {
         self.iter().flat_map(|(_, request)| request.operations().iter().map(|of| request.role().of(of)))
     }
 
-    /// Returns the room of all requests in the congestion windows, with the number of their operations.
+    /// Returns, for each request, its share of the congestion windows and the number of its
+    /// operations.
     pub(super) fn claims(&self) -> impl Iterator<Item = (Claim, usize)> {
         self.iter().filter_map(|(_, request)| Some((request.whole_claim()?, request.operations().len())))
     }
 
-    /// Accounts for so many operations that the caller has `taken` out of a request, and returns their
-    /// room in the windows. The request ends with its last operation.
+    /// Updates the counts after the caller has removed `taken` operations from the request `id`,
+    /// and returns their share of the congestion windows. A request without operations is removed.
     #[inline]
     pub(super) fn settle(&mut self, id: RequestId, taken: usize) -> Option<Claim> {
         let request = self.find_mut(id)?;
@@ -184,8 +197,9 @@ impl Requests {
         claim
     }
 
-    /// Returns a request that has only the operation at this position. An operation of a bundle
-    /// continues as if it had been sent alone, with the bundle's rid and timer.
+    /// Splits the operation at position `at` off into a request of its own, and returns that
+    /// request; returns `id` if it has only one operation. The operation continues as if it had
+    /// been sent alone, with the original request's rid and timer.
     #[inline]
     pub(super) fn detach(&mut self, id: RequestId, at: usize) -> RequestId {
         let bundle = self.find(id).filter(|request| request.operations().len() > 1);
@@ -212,8 +226,9 @@ impl Requests {
         self.timers.insert((at, id));
     }
 
-    /// Returns whether a request has its first timeout together with the oldest request, whose
-    /// retransmission is then enough for both. That is so only for short requests.
+    /// Returns whether the request `id` has its first timeout together with the oldest request.
+    /// Retransmitting the oldest one is then enough to detect a loss. This applies only to
+    /// single-packet requests.
     pub(super) fn is_probed_by_oldest(&mut self, id: RequestId) -> bool {
         let Some(sent) = self.find(id).filter(|of| of.is_short() && of.timeouts() == 0).map(Request::last_sent) else {
             return false;
@@ -226,7 +241,8 @@ impl Requests {
         })
     }
 
-    /// Records whether the retransmission of a request is withheld. Each copy must first end that.
+    /// Records whether the retransmission of a request is deferred. The caller must clear this
+    /// before each transmission of the request.
     #[inline]
     pub(super) fn set_withheld(&mut self, id: RequestId, is_withheld: bool) {
         if (is_withheld || !self.withheld.is_empty())
@@ -236,8 +252,11 @@ impl Requests {
         }
     }
 
-    /// Makes the withheld retransmissions due of all requests that the `answered` copy has overtaken.
-    /// If that one has `needed_unicast`, they have their next timeout now, and so go to single nodes too.
+    /// After a reply, triggers the postponed retransmissions of all requests that were sent before
+    /// the answered one. `answered` is that request's send time and id.
+    ///
+    /// `needed_unicast` says that it was answered only after being sent to single nodes. The other
+    /// requests then time out now, and so go to single nodes too.
     #[inline]
     pub(super) fn release_overtaken(&mut self, now: Instant, answered: (Instant, RequestId), needed_unicast: bool) {
         while self.withheld.first().is_some_and(|copy| *copy < answered)
@@ -260,7 +279,7 @@ impl Requests {
     }
 
     /// Checks that the timers, the rids and the counts describe exactly the stored requests.
-    /// `is_unsent` tells those that wait for their first copy.
+    /// `is_unsent` returns whether a request still waits for its first transmission.
     pub(super) fn check(&self, is_unsent: impl Fn(RequestId) -> bool) -> Result<(), String> {
         let (mut timers, mut in_flight, mut admin) = (0, 0, 0);
         for (&Slot { id, wake, .. }, request) in self.iter() {
@@ -300,7 +319,8 @@ impl Requests {
         }
     }
 
-    /// Takes a slot and an empty list of operations for a request that begins with `ticket`.
+    /// Reserves an entry in the table of requests in flight, for a request whose first operation
+    /// has `ticket`. Returns the request's id and an empty list for its operations.
     #[inline]
     fn reserve(&mut self, ticket: Ticket) -> (RequestId, VecDeque<Operation>) {
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
@@ -313,8 +333,8 @@ impl Requests {
         (id, self.spare.pop().unwrap_or_default())
     }
 
-    /// Removes a request without operations, and its timer. Its rid passes to a request that shares
-    /// it, or becomes free.
+    /// Removes a request that has no operations left, and its timer. Its rid (id on the wire)
+    /// passes to another request that shares it, or becomes free.
     fn remove(&mut self, id: RequestId) {
         self.set_withheld(id, false);
         let slot = &mut self.slots[id.slot()];

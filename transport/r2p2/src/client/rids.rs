@@ -1,23 +1,25 @@
-//! Assignment of rids to requests.
+//! Assignment of rids, the 16-bit ids that requests have on the wire.
 
 use std::collections::VecDeque;
 
 use super::requests::RequestId;
 
-/// Number of different rids on the wire.
+/// Number of distinct request ids on the wire, where they have 16 bits.
 pub(super) const RIDS: usize = 1 << 16;
 
-/// The rids in flight, and a counter that cycles through all rids.
+/// The rids (16-bit request ids) in flight, and a counter that cycles through all rids.
 ///
 /// A rid in flight is never assigned again. A free rid is assigned only after the counter has
 /// passed all others, so that late replies to its previous use have the longest time to arrive.
 #[derive(Debug)]
 pub(super) struct Rids {
-    /// The highest rid, which is one less than a power of two.
+    /// The highest request id that the client may use on the wire. It is one less than a power of
+    /// two.
     last: u16,
     next: u16,
     issued: u64,
-    /// The owners of the rids before `next`, from the oldest rid in flight on. A free rid has none.
+    /// The request that uses each rid (16-bit request id on the wire), from the oldest rid in
+    /// flight to the one before `next`. `None` for a free rid.
     recent: VecDeque<Option<RequestId>>,
     in_flight: usize,
 }
@@ -29,10 +31,12 @@ impl Rids {
         Self { last, next: first & last, issued: 0, recent: VecDeque::new(), in_flight: 0 }
     }
 
-    /// Assigns the next free rid to `id`. Returns `None` if all rids are in flight.
+    /// Assigns the next free rid (16-bit request id on the wire) to `id`. Returns `None` if all
+    /// rids are in flight.
     ///
-    /// The counter passes each long-lived rid once per cycle. At most half of all rids are in
-    /// flight (`outstanding_max`), so an allocation checks fewer than two rids on average.
+    /// A wrapping counter proposes the rids, so it skips each long-lived one once per cycle. At
+    /// most half of all rids are in flight (`outstanding_max`), so an allocation checks fewer than
+    /// two rids on average.
     pub(super) fn allocate(&mut self, id: RequestId) -> Option<u16> {
         let rid = self.take(Some(id))?;
         self.in_flight += 1;
@@ -46,7 +50,7 @@ impl Rids {
         rid
     }
 
-    /// Gives a rid in flight to another request.
+    /// Reassigns `rid`, a 16-bit request id that is in use on the wire, to the request `id`.
     pub(super) fn transfer(&mut self, rid: u16, id: RequestId) {
         self.place(rid).into_iter().for_each(|at| self.recent[at] = Some(id));
     }
@@ -57,12 +61,12 @@ impl Rids {
         self.trim();
     }
 
-    /// Returns the number of rids in flight.
+    /// Returns the number of 16-bit wire request ids that are assigned to requests in flight.
     pub(super) const fn len(&self) -> usize {
         self.in_flight
     }
 
-    /// Returns the request for which `rid` is in flight.
+    /// Returns the request in flight that uses the 16-bit wire id `rid`.
     pub(super) fn find(&self, rid: u16) -> Option<RequestId> {
         self.recent[self.place(rid)?]
     }
@@ -72,7 +76,8 @@ impl Rids {
         rid <= self.last && u64::from(self.age(rid)) < self.issued
     }
 
-    /// Gives the next free rid to `owner`.
+    /// Assigns the next free 16-bit wire id to the request `owner`. Returns `None` if all ids are
+    /// in flight.
     fn take(&mut self, owner: Option<RequestId>) -> Option<u16> {
         let count = usize::from(self.last) + 1;
         if self.in_flight == count {
@@ -97,7 +102,8 @@ impl Rids {
         }
     }
 
-    /// Returns the number of rids that the counter has passed after `rid`.
+    /// Returns the age of the request id `rid`: the number of ids that the wrapping id counter has
+    /// passed since then.
     const fn age(&self, rid: u16) -> u16 {
         self.next.wrapping_sub(1).wrapping_sub(rid) & self.last
     }

@@ -1,4 +1,4 @@
-//! Choice of the destinations for each copy of a request.
+//! Choice of the destinations for each transmission of a request.
 
 use std::time::Duration;
 
@@ -9,35 +9,41 @@ use super::readers::Readers;
 use super::request::{Path, Request, Role};
 use crate::{Address, Instant};
 
-/// Stated load from which the nodes count as busy. A lone client causes none.
+/// Load, as reported in a node's reply, at or above which the client considers the nodes busy. A
+/// lone client causes no load.
 const LOAD_MIN: Duration = Duration::from_micros(32);
-/// Time for which they then count as busy.
+/// Time for which the client considers the nodes busy after a reply has reported a load of at least
+/// `LOAD_MIN`.
 const LOADED_FOR: Duration = Duration::from_secs(1);
-/// Factor with which the load of a node adds to the time for its reply. The reads of all nodes wait
-/// for a busy leader, so their times alone do not tell it from its followers.
+/// Factor by which a node's reported queueing delay is multiplied and added to its response time,
+/// when the client chooses nodes for reads. Reads on all nodes wait for a busy leader, so response
+/// times alone do not distinguish it from its followers.
 const LOAD_WEIGHT: u32 = 16;
 
-/// The destinations of one copy of a request.
+/// The destinations of one transmission of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Destinations<'a> {
     pub(super) target: Target,
-    /// The reason for `target`.
+    /// Why `target` was chosen: as the presumed leader, for a direct read, or by default.
     pub(super) path: Path,
-    /// Nodes that get the copy beside the group, because the group may not reach them.
+    /// Nodes that get a unicast copy in addition to the group, because packets for the group may
+    /// not reach them.
     pub(super) copies: &'a [Address],
-    /// Whether `copies` are all nodes, because packets for the group have been lost.
+    /// Whether `copies` lists all nodes, because packets for the group have been lost.
     pub(super) to_each: bool,
-    /// The node whose turn it is to get a retransmission.
+    /// The node that also gets this retransmission by unicast, after repeated timeouts. It is
+    /// chosen round-robin.
     pub(super) in_turn: Option<Address>,
 }
 
 impl<'a> Destinations<'a> {
-    /// Returns the group, and the nodes that it does not reach.
+    /// Returns the destinations for a packet to the group, with unicast copies for the `unreached`
+    /// nodes, which multicast does not reach.
     pub(super) const fn group(unreached: &'a [Address]) -> Self {
         Self { target: Target::Group, path: Path::Full, copies: unreached, to_each: false, in_turn: None }
     }
 
-    /// Returns the node that has a direct read.
+    /// Returns the destinations for a direct read, which goes to `node` alone.
     pub(super) const fn reader(node: Address) -> Self {
         Self { target: Target::Address(node), path: Path::Reader(node), copies: &[], to_each: false, in_turn: None }
     }
@@ -50,12 +56,13 @@ pub(super) struct Routing {
     sticky: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
-    /// Time until which the nodes count as busy.
+    /// Time until which the client considers the nodes busy, because a reply has reported load.
     loaded_until: Instant,
 }
 
 impl Routing {
-    /// Creates the state of a new client. `first_reader` selects the node for its first direct reads.
+    /// Creates the state with which a new client chooses the destinations of its requests.
+    /// `first_reader` selects which of `nodes` gets its first reads that go to a single node.
     pub(super) fn new(nodes: &[Address], first_reader: usize) -> Self {
         Self {
             sticky: None,
@@ -65,8 +72,9 @@ impl Routing {
         }
     }
 
-    /// Chooses the destinations of the next copy of `request`. `unreached` are the nodes that
-    /// multicast does not reach. `is_direct`: the copy is a read for a single node.
+    /// Chooses the destinations of the next transmission of `request`. `unreached` are the nodes
+    /// that multicast does not reach. `is_direct` is whether to send it as a direct read, to a
+    /// single node.
     #[inline]
     pub(super) fn choose<'a>(
         &mut self,
@@ -106,12 +114,14 @@ impl Routing {
         Destinations { target, path, copies, to_each, in_turn }
     }
 
-    /// Whether a node has lately stated so much load that reads should spare the log.
+    /// Whether a node has lately reported so much load that reads should go to single nodes, and
+    /// not through the log.
     pub(super) fn sees_load(&self, now: Instant) -> bool {
         now < self.loaded_until
     }
 
-    /// Records that the node `from` has answered `request`, and has stated this `load`.
+    /// Records that the node `from` has answered `request`. `load` is the queueing delay that the
+    /// node has reported in its reply.
     pub(super) fn answered(
         &mut self,
         now: Instant,
@@ -137,14 +147,15 @@ impl Routing {
         }
     }
 
-    /// Records that `request` has ended with a reply, which shows whether the group has worked.
+    /// Records that `request` has ended with a reply, which shows whether packets for the group get
+    /// through a gateway or router.
     pub(super) fn completed(&mut self, request: &Request, config: &ClientConfig) {
         if config.may_have_forwarder() && !request.went_to_each() {
             self.group_loss.answered(request.timeouts() >= config.unicast_after);
         }
     }
 
-    /// Records that the latest copy of `request` got no reply in time.
+    /// Records that the latest transmission of `request` got no reply in time.
     pub(super) fn timed_out(&mut self, now: Instant, request: &Request) {
         match request.path() {
             Path::Sticky(node) => self.not_leader(node),
@@ -153,7 +164,7 @@ impl Routing {
         }
     }
 
-    /// Stops sending first copies to `node` alone, because it does not seem to be the leader.
+    /// Stops sending new requests to `node` alone, because it does not seem to be the leader.
     pub(super) fn not_leader(&mut self, node: Address) {
         self.sticky = self.sticky.filter(|sticky| *sticky != node);
     }

@@ -1,7 +1,8 @@
-//! Decides when a client tells the leader which messages it lacks (protocol.md §5.10).
+//! Decides when a client tells the leader which of the service's messages it lacks (protocol.md
+//! §5.10).
 //!
-//! A SACK is one datagram without a reply. A client sends at most one in a millisecond, and
-//! none while its messages arrive without gaps.
+//! A SACK (selective acknowledgement) is one datagram without a reply. A client sends at most one
+//! in a millisecond, and none while its messages arrive without gaps.
 
 use std::time::Duration;
 
@@ -9,46 +10,60 @@ use super::inbox::Inbox;
 use crate::Instant;
 use crate::wire::Sack;
 
-/// Time for which a gap must last before a SACK names it. Different nodes send the messages of
-/// one session, so most gaps close by themselves. It is below the target delay of the leader's
-/// window, because it is a part of each round trip that the leader measures.
+/// Time for which a gap in the messages that the service pushes to this client must last before a
+/// SACK (selective acknowledgement) reports it. Different nodes send the messages of one session,
+/// so most gaps close by themselves.
+///
+/// This time adds to each round trip that the leader measures when it retransmits messages. It is
+/// therefore below the target delay of the leader's congestion control.
 const REORDERING: Duration = Duration::from_millis(1);
 
 /// Time after which a SACK is retransmitted for the first time, if a gap remains and nothing
 /// happens.
 const RETRANSMIT_AFTER_MIN: Duration = Duration::from_millis(5);
 
-/// Longest wait for the retransmission of a SACK. After it, the client waits for the leader's
-/// probe.
+/// Longest wait for the retransmission of a SACK (selective acknowledgement). Once the backoff
+/// exceeds it, the client stops retransmitting and waits for the leader's probe.
 const RETRANSMIT_AFTER_MAX: Duration = Duration::from_millis(160);
 
-/// The schedule of the SACKs of one session.
+/// Decides when a client sends and retransmits SACKs (selective acknowledgements), which list the
+/// messages of the service that its session lacks.
 #[derive(Debug, Default)]
 pub(super) struct Sacks {
-    /// Label of the latest packet that had one.
+    /// The latest non-zero label that the client has received. The leader puts this tag into the
+    /// request id field of its retransmissions and probes. The client echoes it in its next
+    /// selective acknowledgement (SACK).
     label: u16,
-    /// Number of the last message whose gap, if it has one, has lasted for [`REORDERING`].
+    /// Highest message number that SACKs cover so far. Any gap up to this number has lasted for
+    /// [`REORDERING`].
     covered: u64,
-    /// When to decide about the next SACK, and the last message that it covers.
+    /// Time at which the client decides whether to send the next SACK, and the highest number of a
+    /// service message that this SACK will cover.
     planned: Option<(Instant, u64)>,
-    /// Whether the leader needs the planned SACK even if it names no new gap.
+    /// Whether the leader needs the planned selective acknowledgement (SACK) even if it reports no
+    /// newly missing message.
     has_news: bool,
-    /// When to retransmit the last SACK, and the wait that ends then.
+    /// Time at which to retransmit the last SACK, and the length of the backoff that ends at that
+    /// time.
     retransmit: Option<(Instant, Duration)>,
-    /// Number of the last SACK. Its retransmissions have the same one, so that followers pass them
-    /// to a deaf leader.
+    /// Number of the last SACK (selective acknowledgement) that this client has sent. Its
+    /// retransmissions keep the number, so that followers recognise them and forward them to a
+    /// leader that misses the clients' multicast.
     number: u32,
 }
 
 impl Sacks {
-    /// Notes the label of a packet, which the next SACK returns. The label 0 means none.
+    /// Notes the label in a received packet's request id field, with which the leader identifies a
+    /// round of retransmissions. Schedules a selective acknowledgement that echoes the label if it
+    /// is new. The label 0 means none.
     pub(super) fn note_label(&mut self, now: Instant, label: u16, inbox: &Inbox) {
         if label != 0 && std::mem::replace(&mut self.label, label) != label {
             self.plan(now, true, inbox);
         }
     }
 
-    /// Plans a SACK if `inbox` has a new gap, or if the leader needs one (`is_news`).
+    /// Schedules a SACK, a selective acknowledgement that lists which of the service's messages the
+    /// client lacks. Does so if `inbox` has a new gap, or if the leader needs a SACK (`is_news`).
     pub(super) fn plan(&mut self, now: Instant, is_news: bool, inbox: &Inbox) {
         self.has_news |= is_news;
         let has_new_gap = inbox.lacks_any(self.covered + 1, inbox.newest());
@@ -57,7 +72,8 @@ impl Sacks {
         }
     }
 
-    /// Returns whether a gap of `inbox` that a SACK has named is still open.
+    /// Returns whether `inbox` still lacks a message of the service that a selective
+    /// acknowledgement (SACK) has already reported as missing.
     pub(super) fn has_named_gaps(&self, inbox: &Inbox) -> bool {
         inbox.lacks_any(1, self.covered)
     }
@@ -68,7 +84,8 @@ impl Sacks {
         self.planned.map(|(at, _)| at).or(self.retransmit.map(|(at, _)| at))
     }
 
-    /// Returns the SACK that is due, with its number. `next_number` supplies that of a new one.
+    /// Returns the SACK that is due, with its number. `next_number` supplies the number of a new
+    /// SACK; a retransmission keeps the old number.
     pub(super) fn take(
         &mut self,
         now: Instant,

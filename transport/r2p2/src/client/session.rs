@@ -1,4 +1,5 @@
-//! Sessions: their seqs, their fencing of given-up operations, and which one new operations use.
+//! The client's sessions: their sequence numbers (seqs), the fencing of given-up operations, and
+//! the choice of the session for new operations.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::{Instant, wire};
 pub(super) enum Current {
     /// No session, and no request for one.
     Closed,
-    /// This request asks for a session for the held operations.
+    /// The request with this id is asking the servers for a session, for which the unsent
+    /// operations wait.
     Opening(RequestId),
     /// The session with this id is open.
     Open(u64),
@@ -24,10 +26,11 @@ pub(super) enum Current {
 pub(super) struct Session {
     client: u64,
     first_unacked: u64,
-    /// For each seq since `first_unacked`, whether the operation has ended. The length never
-    /// exceeds the window, and the first element is always `false`.
+    /// For each sequence number from `first_unacked` on, whether its operation has ended. The
+    /// length never exceeds the sequence window, and the first element is always `false`.
     ended: VecDeque<bool>,
-    /// Number of operations that have a seq and have not ended.
+    /// Number of this session's operations that have been given a sequence number and have not
+    /// ended.
     outstanding: usize,
     /// Latest time at which the session was certainly in use. The servers ordered one of its
     /// operations at this time or later.
@@ -39,10 +42,12 @@ pub(super) struct Session {
 /// copies of them.
 #[derive(Clone, Copy, Debug)]
 struct Unfenced {
-    /// Highest seq of these operations.
+    /// Highest sequence number among the operations that were given up without the servers knowing
+    /// it.
     given_up: u64,
-    /// First operation whose packets carry a first-unacknowledged above `given_up`. The servers
-    /// know that value once they have ordered this operation or a later one.
+    /// Sequence number of the first operation that tells the servers that all numbers up to
+    /// `given_up` are finished; `None` until one is sent. Once this operation or a later one is in
+    /// the log, the servers ignore late copies of the operations that the client has abandoned.
     by: Option<u64>,
 }
 
@@ -60,12 +65,14 @@ impl Session {
         self.outstanding == 0 && now.since(self.used) > idle_max()
     }
 
-    /// Returns whether the next seq is below first-unacknowledged + `window`.
+    /// Returns whether the next sequence number is below the first unacknowledged one plus
+    /// `window`.
     pub(super) fn has_room(&self, window: u64) -> bool {
         (self.ended.len() as u64) < window
     }
 
-    /// Returns the next seq. The caller has checked [`has_room`](Self::has_room).
+    /// Allocates the sequence number of the session's next operation. The caller has checked
+    /// [`has_room`](Self::has_room).
     fn take_seq(&mut self) -> u64 {
         let seq = self.first_unacked + self.ended.len() as u64;
         if let Some(unfenced) = &mut self.unfenced
@@ -112,7 +119,8 @@ impl Session {
         self.unfenced = Some(Unfenced { given_up, by: None });
     }
 
-    /// Returns whether the servers may still execute copies of given-up operations.
+    /// Returns whether the servers may still execute delayed copies of operations that the client
+    /// has abandoned.
     const fn is_unfenced(&self) -> bool {
         self.unfenced.is_some()
     }
@@ -122,7 +130,7 @@ impl Session {
         seq >= 1 && seq < self.first_unacked + self.ended.len() as u64
     }
 
-    /// Returns the session extension for the packets of the operation `seq`.
+    /// Returns the header extension that names this session in the packets of the operation `seq`.
     const fn extension(&self, seq: u64) -> wire::Session {
         wire::Session { client: self.client, seq, first_unacked: self.first_unacked }
     }
@@ -144,7 +152,8 @@ impl Session {
 /// The current session of a client, and earlier ones that still have outstanding operations.
 #[derive(Debug)]
 pub(super) struct Sessions {
-    /// Oldest first. There is nearly always only one.
+    /// The open session and earlier ones with outstanding operations, oldest first. There is nearly
+    /// always only one.
     all: Vec<Session>,
     current: Current,
 }
@@ -196,7 +205,7 @@ impl Sessions {
         self.current = Current::Opening(id);
     }
 
-    /// Records that the request `id` for a session has ended, with or without success.
+    /// Records that the request `id` to open a session has ended, with or without success.
     pub(super) fn request_ended(&mut self, id: RequestId) {
         if self.current == Current::Opening(id) {
             self.current = Current::Closed;
@@ -225,14 +234,15 @@ impl Sessions {
         is_open
     }
 
-    /// Takes the next seq of the open session, and returns the role of the operation with that seq.
+    /// Allocates the next sequence number of the open session. Returns it with the session's id, as
+    /// the `Role` that identifies the new operation in replies. `None` if no session is open.
     pub(super) fn take_seq(&mut self) -> Option<Role> {
         let client = self.id()?;
         Some(Role::Session { client, seq: self.get_mut(client)?.take_seq() })
     }
 
-    /// Records that the servers have ordered and answered a request of the session `client` that was
-    /// first sent at `sent`. `seq` is 0 for an update.
+    /// Records that the servers have ordered and answered a request of the session `client` that
+    /// was first sent at `sent`. `seq` is 0 for a session update, such as a keep-alive.
     pub(super) fn ordered(&mut self, client: u64, seq: u64, sent: Instant) {
         if let Some(session) = self.get_mut(client) {
             session.ordered(seq, sent);
@@ -246,7 +256,8 @@ impl Sessions {
         }
     }
 
-    /// Forgets the session `client` if it is an earlier one, and its last operation has ended.
+    /// Forgets the session with the id `client`, if it is no longer the current session and has no
+    /// outstanding operations.
     #[inline]
     pub(super) fn forget_if_unused(&mut self, client: u64) {
         if self.current != Current::Open(client) {
@@ -278,8 +289,9 @@ impl Sessions {
         self.get(client).is_some_and(|session| now.since(session.used) <= session_idle / 2 && !session.is_unfenced())
     }
 
-    /// Checks the sessions against `roles`, the roles of all outstanding operations: each unended seq
-    /// has one operation, and a session is requested by at most one.
+    /// Checks the invariants of the sessions against `roles`, which has the purpose and identity of
+    /// each outstanding operation. Each outstanding sequence number must have one operation, and at
+    /// most one request may be opening a session.
     pub(super) fn check(&self, roles: impl Iterator<Item = Role>, window: u64) -> Result<(), String> {
         let (mut requests, mut operations) = (0, 0);
         for role in roles {

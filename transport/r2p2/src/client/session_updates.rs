@@ -17,14 +17,16 @@ use super::session::Sessions;
 use crate::Instant;
 use crate::wire::{Sack, Session};
 
-/// Time for which the leader collects updates, which is not part of the round-trip time.
+/// Time for which the leader collects session updates before it orders them. The client allows for
+/// it in addition to the round-trip time.
 pub(super) const COLLECTED_FOR: Duration = Duration::from_millis(20);
 
-/// The clocks of two machines count the same duration with a relative difference of at most
-/// 1 / `CLOCK_RATIO`. Clocks that are corrected over the network stay well below half of that.
+/// Bound on clock drift: two machines measure the same duration with a relative difference of at
+/// most 1 / `CLOCK_RATIO`. Clocks that are corrected over the network stay well below half of that.
 const CLOCK_RATIO: u32 = 500;
 
-/// The effect of an update on its session, with its code on the wire.
+/// Whether a session update keeps its session alive, closes it, or abandons it. The discriminant is
+/// the code on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
     Lives = 0,
@@ -32,8 +34,8 @@ pub(super) enum Fate {
     Abandoned = 2,
 }
 
-/// Decides when a client updates its session, and keeps the events of that session for the
-/// application.
+/// Decides when a client sends session updates: keep-alives, acknowledgements of the service's
+/// messages, and the end of the session. It also queues the session's events for the application.
 #[derive(Debug)]
 pub(super) struct SessionUpdates {
     /// Expiry time that the client has chosen for its sessions. Without one it sends no keep-alives.
@@ -41,12 +43,14 @@ pub(super) struct SessionUpdates {
     inbox: Inbox,
     sacks: Sacks,
     contact: Contact,
-    /// The update in flight, and its effect on the session.
+    /// The session update in flight, such as a keep-alive or an acknowledgement, and whether it
+    /// ends the session.
     in_flight: Option<(RequestId, Fate)>,
-    /// Highest message number whose acknowledgement the servers have confirmed.
+    /// Number of the last message from the service that this client has acknowledged, with the
+    /// servers confirming that acknowledgement.
     confirmed: u64,
-    /// Whether the servers have sent a probe for messages that the application has taken, which
-    /// shows that they lack the acknowledgement.
+    /// Whether the servers have sent a probe for messages that the application has already taken,
+    /// which shows that they lack the acknowledgement.
     is_asked_again: bool,
     /// Time at which the application asked for a keep-alive, until the servers have confirmed one.
     renewal: Option<Instant>,
@@ -66,21 +70,24 @@ impl SessionUpdates {
         }
     }
 
-    /// Notes the label of a packet of an EVENT, whose message may still be incomplete.
+    /// Records the label on a packet of a message that the service has pushed to this client, even
+    /// if that message is still incomplete. The label identifies the leader's round of
+    /// retransmissions or its probe, and the client's next SACK echoes it.
     pub(super) fn note_label(&mut self, now: Instant, label: u16) {
         self.sacks.note_label(now, label, &self.inbox);
     }
 
-    /// Adds the message of an EVENT of the open session, whose last packet had `label`. Returns
-    /// whether the message was new and had room.
+    /// Adds a message of the service (an EVENT) to the inbox of the open session. `named` is its
+    /// session extension, and `label` the tag on its last packet, or 0. Returns whether the message
+    /// was new and there was room for it.
     pub(super) fn receive(&mut self, now: Instant, named: Session, label: u16, body: Option<Bytes>) -> bool {
         let is_new = self.inbox.accept(named.seq, named.first_unacked, body);
         self.sacks.plan(now, label != 0, &self.inbox);
         is_new
     }
 
-    /// Takes a probe: an EVENT whose body is the number of the newest message. The servers no longer
-    /// have the messages before `first`.
+    /// Processes a probe from the servers: an EVENT whose body is the number of the session's
+    /// newest message. The servers no longer have the messages before `first`.
     pub(super) fn receive_probe(&mut self, now: Instant, first: u64, body: &[u8]) {
         let Ok(newest) = body.try_into().map(u64::from_be_bytes) else { return };
         self.inbox.expect(newest, first);
@@ -94,7 +101,8 @@ impl SessionUpdates {
         self.sacks.due_at()
     }
 
-    /// Returns the SACK that is due, with its number. `next_number` supplies that of a new one.
+    /// Returns the SACK (selective acknowledgement) that is due, with its number. `next_number`
+    /// supplies the number of a new SACK; a retransmission keeps the old number.
     pub(super) fn take_sack(&mut self, now: Instant, next_number: impl FnOnce() -> u32) -> Option<(u32, Sack)> {
         self.sacks.take(now, &self.inbox, next_number)
     }
@@ -109,7 +117,8 @@ impl SessionUpdates {
         self.inbox.is_ready() || self.contact.has_report()
     }
 
-    /// Returns the id of the update in flight.
+    /// Returns the request id of the session update in flight: a keep-alive, an acknowledgement of
+    /// messages, or the end of the session.
     pub(super) const fn in_flight(&self) -> Option<RequestId> {
         match self.in_flight {
             Some((id, _)) => Some(id),
@@ -117,12 +126,14 @@ impl SessionUpdates {
         }
     }
 
-    /// Returns whether the update in flight ends a session.
+    /// Returns whether the session update in flight is a request to end the session, rather than
+    /// only a keep-alive or an acknowledgement.
     pub(super) fn is_closing(&self) -> bool {
         self.in_flight.is_some_and(|(_, fate)| fate != Fate::Lives)
     }
 
-    /// Returns whether an update must acknowledge messages now.
+    /// Returns whether the client must now send a session update to acknowledge the messages that
+    /// it has received from the service.
     pub(super) const fn owes_acknowledgement(&self) -> bool {
         self.in_flight.is_none() && (self.inbox.taken() > self.confirmed || self.is_asked_again)
     }
@@ -144,23 +155,25 @@ impl SessionUpdates {
         Some(sessions.used()? + (expiry - expiry / CLOCK_RATIO))
     }
 
-    /// Returns the longest time for which an update may wait for its retransmission.
+    /// Returns the longest time for which a session update may wait for its retransmission.
     ///
     /// The retransmission timeout follows the slowest recent replies, and may exceed the expiry
-    /// time of the session. One lost keep-alive would then end the session, and so would a deaf
-    /// leader, to which followers pass only retransmissions.
+    /// time of the session. One lost keep-alive would then end the session. So would a leader that
+    /// misses the multicast of clients, because followers forward only retransmissions to it.
     pub(super) fn wait_max(&self) -> Duration {
         self.expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
     }
 
-    /// Returns the role and the body of the next update of the session `client`.
+    /// Builds the next keep-alive or closing request of the session `client`, which also
+    /// acknowledges the service's messages. Returns the request's purpose and its body.
     pub(super) fn compose(&self, client: u64, number: u32, fate: Fate) -> (Role, Bytes) {
         let acknowledged = self.inbox.taken();
         let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
         (Role::Update { client, number, acknowledged, closes: fate != Fate::Lives }, body.into())
     }
 
-    /// Records that the update `id` is sent.
+    /// Records that a session update has been sent as the request `id`. An update is a keep-alive,
+    /// an acknowledgement of the service's messages, or the end of the session.
     pub(super) fn sent(&mut self, now: Instant, id: RequestId, fate: Fate) {
         (self.in_flight, self.is_asked_again) = (Some((id, fate)), false);
         self.contact.ask(now);
@@ -177,7 +190,8 @@ impl SessionUpdates {
         self.contact = Contact::default();
     }
 
-    /// Records that the update in flight was answered or given up.
+    /// Records that the session update in flight (a keep-alive, an acknowledgement or a request to
+    /// close) was answered or given up.
     pub(super) fn ended(&mut self) {
         // Without a reply to its closing update, the session ends by its expiry.
         if self.is_closing() {
@@ -186,7 +200,8 @@ impl SessionUpdates {
         self.in_flight = None;
     }
 
-    /// Records that a session was opened. Its messages are numbered from 1.
+    /// Records that a session was opened. The messages that the service pushes to it are numbered
+    /// from 1.
     pub(super) fn session_opened(&mut self) {
         if self.inbox.is_used() {
             self.session_ended();
@@ -209,7 +224,8 @@ impl SessionUpdates {
         self.renewal
     }
 
-    /// Sets the time at which the application asked for a keep-alive. `None` ends the renewal.
+    /// Sets the time at which the application asked for a keep-alive of its session that the
+    /// servers have yet to confirm. `None` means that no such keep-alive is pending.
     pub(super) const fn set_renewal(&mut self, asked: Option<Instant>) {
         self.renewal = asked;
     }
@@ -231,8 +247,9 @@ impl SessionUpdates {
         self.expiry.is_some_and(|expiry| sessions.used().is_some_and(|used| self.contact.report(now, used, expiry)))
     }
 
-    /// Checks the inbox, and that `roles`, the roles of all outstanding operations, contain an update
-    /// exactly if one is in flight.
+    /// Checks the invariants of the inbox of the service's messages. Also checks that `roles`, the
+    /// purposes of all outstanding operations, include a session update exactly if one is recorded
+    /// as in flight.
     pub(super) fn check(&self, roles: impl Iterator<Item = Role>) -> Result<(), String> {
         let updates = roles.filter(|role| role.is_update()).count();
         invariant!(updates == usize::from(self.in_flight.is_some()), "{updates} updates for {:?}", self.in_flight);

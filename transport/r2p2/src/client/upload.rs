@@ -1,12 +1,14 @@
-//! The packets of a long request that servers lack (protocol.md §3.2).
+//! Selective retransmission of the packets of a multi-packet request that servers lack (protocol.md
+//! §3.2).
 //!
-//! A client never retransmits a long request blindly, because the first copy may still be in the
-//! queue of a link. After a timeout it sends an *inquiry*. Each server answers with an ACK that
-//! names the packets which it lacks, and repeats the time of the inquiry. A named packet is lost
-//! only if it was sent before that time, so it is retransmitted once for all servers.
+//! A client never retransmits a long request blindly, because the first transmission may still be
+//! in the queue of a link. After a timeout it sends an *inquiry*. Each server answers with an ACK
+//! that lists the packets that it lacks, and echoes the time of the inquiry. A listed packet is
+//! lost only if it was sent before that time, so it is retransmitted once for all servers.
 //!
-//! Lost packets are retransmitted in *rounds* of one window. If more are wanted, an inquiry follows
-//! the round, and its ACK begins the next one. After [`SPARE_ROUNDS`] a timeout comes between them.
+//! Lost packets are retransmitted in *rounds* of one congestion window. If more are lost, an
+//! inquiry follows the round, and its ACK begins the next one. After [`SPARE_ROUNDS`] a timeout
+//! comes between the rounds.
 //!
 //! A server forgets a request when it is complete. So if no server has a part of it, the reply may
 //! be under way, and the client waits a little longer before it retransmits everything.
@@ -15,9 +17,9 @@ use std::collections::BTreeSet;
 
 use crate::Instant;
 
-/// Number of rounds beyond one for each packet, after which some server evidently loses the
-/// retransmissions too. Further rounds at the speed of the network would only take the link from
-/// others.
+/// Number of retransmission rounds, beyond one for each packet of a request, after which the client
+/// waits for a timeout between rounds. Some server then evidently loses the retransmissions too,
+/// and further rounds at full speed would only take bandwidth from others.
 const SPARE_ROUNDS: usize = 24;
 
 /// The retransmissions of a request that has a session and several packets.
@@ -26,13 +28,15 @@ pub(super) struct Upload {
     packets: Vec<Sent>,
     /// The packets that are lost, and have not been sent again.
     wanted: BTreeSet<u16>,
-    /// Time of the latest round or first copy, and its number of packets.
+    /// Send time and number of packets of the latest round of retransmissions, or of the first
+    /// transmission.
     round: (Instant, usize),
-    /// Number of rounds since all packets were last wanted.
+    /// Number of retransmission rounds since the client last began to send the whole request.
     rounds: usize,
-    /// Time of the latest inquiry that any server has answered.
+    /// Send time of the latest inquiry (query for missing packets) that any server has answered.
     answered: Instant,
-    /// Time of the latest inquiry at which a server had a part of the request.
+    /// Send time of the latest inquiry (query for missing packets) that found a part of the request
+    /// at some server.
     incomplete: Instant,
     phase: Phase,
 }
@@ -40,20 +44,22 @@ pub(super) struct Upload {
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     at: Instant,
-    /// Whether a server has named the packet. It then also reaches those that have forgotten the
-    /// request, and is all that they have.
+    /// Whether a server has reported the packet as missing. Its retransmission also reaches servers
+    /// that have completed and forgotten the request, so its presence there does not prove an
+    /// incomplete request.
     is_repair: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// No packet is wanted.
+    /// No packet waits for retransmission.
     Sent,
-    /// A round is under way, and further packets are wanted.
+    /// A round of retransmissions is in flight, and further packets wait for the next round.
     InRound,
-    /// The next round waits for the timer.
+    /// The next round of retransmissions waits for the request's timer.
     Pausing,
-    /// No server has a part of the request. All packets are wanted when the timer fires.
+    /// No server has a part of the request. The client retransmits all packets when the timer
+    /// fires.
     Forgotten,
 }
 
@@ -61,16 +67,17 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Part {
     Whole,
-    /// No packet, but an inquiry.
+    /// No packet of the request, only an inquiry that asks the servers which packets are missing.
     Inquiry,
-    /// At most so many of the wanted packets.
+    /// A round of retransmissions: at most this many of the lost packets.
     Round(usize),
 }
 
-/// The meaning of an ACK.
+/// What the client learns from an ACK that lists missing packets of a request, and its next step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Report {
-    /// Time of the inquiry, if this is the first ACK for it.
+    /// Send time of the inquiry (query for missing packets) that the ACK answers, if this is the
+    /// first ACK for it.
     pub(super) inquired: Option<Instant>,
     /// Number of packets that have turned out to be lost.
     pub(super) lost: usize,
@@ -80,16 +87,18 @@ pub(super) struct Report {
 /// The next step of a client after an ACK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Next {
-    /// It leaves the timer as it is.
+    /// The ACK needs no action: the client retransmits nothing now, and leaves the request's
+    /// retransmission timer as it is.
     Nothing,
-    /// It sends a round, at once or after a pause.
+    /// The client retransmits the packets of the request that the servers have reported missing, at
+    /// once or after a pause.
     Round,
-    /// It gives the reply some more time.
+    /// The client waits a little longer for the reply, because no server has a part of the request.
     AwaitReply,
 }
 
 impl Upload {
-    /// Creates the state of a request that is sent `now`, in so many packets.
+    /// Creates the state of a request that is sent `now` as `packets` packets.
     pub(super) fn new(now: Instant, packets: u16) -> Self {
         Self {
             packets: vec![Sent { at: now, is_repair: false }; packets.into()],
@@ -107,23 +116,27 @@ impl Upload {
         self.packets.len() as u16
     }
 
-    /// Returns the time of the latest round or first copy, and its number of packets.
+    /// Returns the send time and the number of packets of the latest round of retransmissions, or
+    /// of the first transmission.
     pub(super) const fn round(&self) -> (Instant, usize) {
         self.round
     }
 
-    /// Returns whether the timer of the request means a round, and not a missing reply.
+    /// Returns whether the request's timer is set for the next round of retransmissions, and not
+    /// for an overdue reply.
     pub(super) const fn is_round_due(&self) -> bool {
         matches!(self.phase, Phase::Pausing | Phase::Forgotten)
     }
 
-    /// Returns whether the rounds so far have failed, so that the next one waits for a timeout.
+    /// Returns whether so many rounds of retransmissions have failed that the next one must wait
+    /// for a timeout.
     pub(super) const fn is_stuck(&self) -> bool {
         self.rounds >= self.packets.len() + SPARE_ROUNDS
     }
 
-    /// Takes an ACK for the inquiry from the time `inquired`, or else for the last packet. It has
-    /// judged the packets before `end`, and names the `missing` ones.
+    /// Processes an ACK that lists the `missing` packets among those before `end`. `inquired` is
+    /// the send time of the inquiry that it answers, or `None` if it answers the request's last
+    /// packet.
     pub(super) fn acknowledged(&mut self, inquired: Option<Instant>, missing: &BTreeSet<u16>, end: usize) -> Report {
         let at = inquired.or(self.packets.last().map(|last| last.at)).unwrap_or(Instant::ZERO);
         let inquired = inquired.filter(|at| *at > self.answered);
@@ -150,7 +163,8 @@ impl Upload {
         Report { inquired, lost: self.wanted.len() - before, next }
     }
 
-    /// Returns the packets of `part`, which the caller sends `now`, and whether an inquiry follows.
+    /// Returns the numbers of the packets in `part`, which the caller sends `now`, and whether the
+    /// caller must then send an inquiry about missing packets.
     pub(super) fn take(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
         let room = match part {
             Part::Inquiry => return (Vec::new(), true),

@@ -1,50 +1,58 @@
-//! Separates the queues on a path from its length.
+//! Separates the queueing delay on a path from its propagation delay.
 
 use std::time::Duration;
 
 use super::{StandingQueue, TARGET_DELAY};
 use crate::Instant;
 
-/// Least length of a period. The shortest round trip of each period shows the trend of the delay.
+/// Minimum length of a measurement period. The shortest round trip of each period shows the trend
+/// of the delay.
 const PERIOD: Duration = Duration::from_millis(50);
-/// Number of periods after which a delay that has not changed counts as distance.
+/// Number of measurement periods after which a steady extra delay counts as propagation delay, and
+/// no longer as a queue.
 const STEADY_PERIODS: u32 = 4;
-/// Number of periods after which any delay counts as distance.
+/// Number of measurement periods after which any lasting extra delay counts as propagation delay,
+/// and no longer as a queue.
 const PERIODS_MAX: u32 = 24;
 
 /// Watches the round trips of one path. The shortest one is its *base*, and the rest is queueing.
 ///
 /// A delay that stays although the senders slow down becomes the new base: the route is longer now,
-/// or the queue is that of other traffic. [A sender gives way to a TCP flow until it sends nothing.]
+/// or the queue is that of other traffic. Otherwise a sender would yield to a TCP flow until it
+/// sends nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PathDelay {
     base: Option<Duration>,
     queue: StandingQueue,
-    /// The round trips since the queue has last drained.
+    /// Trend of the round trips since the queue last drained; `None` while there is no queue.
     trend: Option<Trend>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Trend {
-    /// Start of the current period, and its shortest round trip.
+    /// Start of the current measurement period, and the shortest round trip measured in it.
     period: (Instant, Duration),
-    /// Number of complete periods, and their shortest round trip.
+    /// Number of complete measurement periods, and the shortest round trip in all of them.
     all: (u32, Duration),
-    /// Number of the latest periods that have about the same delay, and the first of these delays.
+    /// Number of the latest consecutive periods whose shortest round trips are about equal, and
+    /// that round trip in the first of these periods.
     steady: (u32, Duration),
 }
 
 impl PathDelay {
-    /// Creates a path that is presumably as long as one with this base. [The first sample meets a
-    /// queue, and the sender takes it for distance.]
+    /// Creates a path whose base (the round trip without a queue) is assumed to be `base`, from a
+    /// similar path. Without this, a first sample that meets a queue would be mistaken for the
+    /// base.
     pub fn like(base: Option<Duration>) -> Self {
         Self { base, ..Self::default() }
     }
 
-    /// Records a round trip. If the path has a [`StandingQueue`], returns its excess.
+    /// Records a round-trip time. If the path has a [`StandingQueue`], returns by how much the
+    /// queueing delay exceeds the target delay.
     ///
     /// `round_trip` may be too long now and then, for example after a retransmission. It must not
-    /// be too short, because the sender would slow down until the base has risen again.
+    /// be too short, because the minimum serves as the estimate of the propagation delay. The
+    /// sender would slow down until that estimate has risen again.
     #[inline]
     pub fn observe(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
         let base = self.base.map_or(round_trip, |base| base.min(round_trip));
@@ -61,19 +69,22 @@ impl PathDelay {
         None
     }
 
-    /// Returns whether the latest round trip was above the target, for a burst or a standing queue.
+    /// Returns whether the latest round trip had a queueing delay above the target delay, whether
+    /// from a burst or from a standing queue.
     pub const fn has_waited(&self) -> bool {
         self.queue.since().is_some()
     }
 
-    /// Returns the round trip of the empty path, or `None` before the first sample.
+    /// Returns the path's round-trip time without queueing delay, or `None` before the first
+    /// sample.
     pub const fn base(&self) -> Option<Duration> {
         self.base
     }
 }
 
 impl Trend {
-    /// Records a round trip, and returns the new base if the delay has turned out to be distance.
+    /// Records a round trip. Returns a new base (round trip without a queue) if the extra delay has
+    /// lasted so long that it no longer counts as a queue.
     fn distance(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
         let (start, least) = self.period;
         if now.since(start) < PERIOD {

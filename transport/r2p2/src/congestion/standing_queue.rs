@@ -1,18 +1,20 @@
-//! Tells a queue that does not drain from a burst, as CoDel does (RFC 8289).
+//! Distinguishes a queue that does not drain from a burst, as CoDel does (RFC 8289).
 
 use std::time::Duration;
 
 use super::TARGET_DELAY;
 use crate::Instant;
 
-/// Time for which all waits must exceed the target. A busy machine takes the processor from a
-/// thread for about half as long, and the backlog of such a pause is no overload.
+/// Time for which all waits must exceed the target delay before a queue counts as standing. A busy
+/// machine deschedules a thread for about half as long, and the backlog from that pause is no
+/// overload.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Watches the times that messages have waited in one queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StandingQueue {
-    /// Time of the first wait above the target that no shorter wait has followed.
+    /// Start of the current unbroken series of waits above the target delay. `None` if the latest
+    /// wait was within the target.
     since: Option<Instant>,
 }
 

@@ -1,26 +1,30 @@
 //! Lets short messages pass long ones, such that neither kind starves.
 
-/// Decides whether a short or a long message is next. The two kinds take turns by packets: a short
-/// message has one, and a long one waits for as many short ones as it has packets.
+/// Decides whether a short (single-packet) or a long message is sent next. The two kinds get equal
+/// numbers of packets: a long message waits for as many short ones as it has packets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turns {
-    /// Number of short messages that have passed the next long one.
+    /// Number of single-packet messages that have overtaken the multi-packet message that is next
+    /// in line.
     passed: usize,
 }
 
 impl Turns {
-    /// Returns whether a short message may pass the next long one, which has `packets` packets.
+    /// Returns whether a waiting single-packet message may be sent ahead of the next multi-packet
+    /// message, which has `packets` packets.
     #[inline]
     pub fn is_short_next(&self, packets: usize) -> bool {
         self.passed < packets
     }
 
-    /// Records that a short message has passed a long one.
+    /// Records that a short message has overtaken a queued long one. The count keeps long messages
+    /// from starving.
     pub const fn short_passed(&mut self) {
         self.passed += 1;
     }
 
-    /// Records that a long message has had its turn.
+    /// Records that a long message was sent, so that short ones may overtake the next long one
+    /// again.
     pub const fn long_taken(&mut self) {
         self.passed = 0;
     }

@@ -8,32 +8,34 @@ use crate::Instant;
 /// Longest [pause](Window::pause) for one message, so that a sender notices the end of an overload.
 pub const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Time without a decrease after which the window grows by a factor again. Growth by one unit would take
-/// minutes to fill a long path.
+/// Time without a decrease after which the window grows multiplicatively again. Additive growth by
+/// one unit per round trip would take minutes to fill a long path.
 const CALM: Duration = Duration::from_secs(1);
 
 /// The scale of a [`Window`]. The sender chooses what the numbers count, for example bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WindowLimits {
-    /// Growth in one round trip, and the size below which no loss brings the window. At least 1.
+    /// Additive growth of the window in one round trip, and the size below which loss does not
+    /// shrink it. At least 1.
     pub unit: usize,
-    /// Size at the start.
+    /// Initial size of the congestion window.
     pub initial: usize,
-    /// Least size (at least 1). A sender must [pause](Window::pause) to be slower than one message
-    /// in each round trip.
+    /// Minimum size of the window (at least 1). To send less than one message per round trip, a
+    /// sender must [pause](Window::pause).
     pub min: usize,
-    /// Greatest size (at least `min`).
+    /// Maximum size of the congestion window (at least `min`).
     pub max: usize,
 }
 
-/// A message whose flight has ended.
+/// A message that was in flight, and has now been acknowledged, refused or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct InFlight {
     /// Time at which the message was sent.
     pub sent: Instant,
-    /// The room that the message took in the window.
+    /// The amount of the congestion window that the message occupied while it was in flight, in the
+    /// same unit as the window's size.
     pub cost: usize,
-    /// The cost of all messages in flight, including this one.
+    /// The room that all messages in flight took in the congestion window, including this message.
     pub total: usize,
 }
 
@@ -64,7 +66,9 @@ pub struct Window {
     /// Time of the latest decrease for a queue or a refusal. The messages that were sent before it
     /// do not reflect it yet.
     shrunk: Option<Instant>,
-    /// Time of the first loss in the latest flight that had one, and half of the size before it.
+    /// For the latest round trip with losses: the time of its first loss, and half of the window
+    /// size before that loss. Losses in that round trip shrink the window no further than this
+    /// half.
     loss: Option<(Instant, f64)>,
 }
 
@@ -77,15 +81,15 @@ impl Window {
         Self { unit: limits.unit.max(1) as f64, min, max, size, filled: None, shrunk: None, loss: None }
     }
 
-    /// Returns the size, rounded down.
+    /// Returns the size of the congestion window, rounded down.
     pub const fn size(&self) -> usize {
         self.size as usize
     }
 
     /// Returns whether a message of `cost` may join messages that cost `in_flight` together.
     ///
-    /// The window grows only while it limits its sender, and it learns that from this call. [A calm
-    /// sender collects a huge window, and uses it in one burst.]
+    /// The window grows only while it limits its sender, and it learns that from this call.
+    /// Otherwise a quiet sender would accumulate a huge window, and use it in one burst.
     #[inline]
     pub fn admits(&mut self, now: Instant, in_flight: usize, cost: usize) -> bool {
         let fits = in_flight.saturating_add(cost) as f64 <= self.size;
@@ -95,7 +99,8 @@ impl Window {
         fits || in_flight == 0
     }
 
-    /// Records that a message has arrived. `queue` is the excess of a standing queue on its way.
+    /// Records that a message was acknowledged. If it met a standing queue, `queue` is the time by
+    /// which that queue exceeds the target delay, and the window shrinks.
     #[inline]
     pub fn acknowledged(&mut self, now: Instant, message: InFlight, queue: Option<Duration>) {
         if let Some(excess) = queue {
@@ -119,7 +124,8 @@ impl Window {
         self.size = (self.size + step).min(self.max);
     }
 
-    /// Records that the receiver had no room for a message, or no time.
+    /// Records that the receiver refused a message, or did not handle it in time. Halves the
+    /// window, at most once per round trip.
     pub fn refused(&mut self, now: Instant, message: InFlight) {
         self.shrink(now, message, 0.5);
     }
@@ -133,8 +139,8 @@ impl Window {
         self.size = self.size.min((self.size - cost).max(floor));
     }
 
-    /// Returns the time by which a message of `cost` must take longer than its `round_trip`,
-    /// because it exceeds the window. It is at most [`PAUSE_MAX`].
+    /// Returns how long the sender must pause, in addition to the `round_trip`, for a message whose
+    /// `cost` exceeds the window. It is at most [`PAUSE_MAX`].
     #[inline]
     pub fn pause(&self, cost: usize, round_trip: Duration) -> Duration {
         if cost as f64 <= self.size || self.shrunk.is_none() {
@@ -144,8 +150,8 @@ impl Window {
         Duration::from_secs_f64(seconds.min(PAUSE_MAX.as_secs_f64()))
     }
 
-    /// Returns the most that one acknowledgement adds. Thousands of senders with tiny windows would
-    /// multiply the load with a whole unit each.
+    /// Returns the most that one acknowledgement adds to the window. Thousands of senders with tiny
+    /// windows would multiply the load if each added a whole unit.
     ///
     /// The step falls with the number of messages in the window, to the power of 3/4. With a fixed
     /// step all windows would grow by the same factor, and unequal shares would stay.
@@ -156,7 +162,8 @@ impl Window {
         (message * self.unit).sqrt() / divisor
     }
 
-    /// Multiplies the used part of the window by `factor`, once for each flight.
+    /// Shrinks the window to its used part times `factor`. Messages that were in flight together
+    /// cause only one such decrease.
     fn shrink(&mut self, now: Instant, message: InFlight, factor: f64) {
         if self.shrunk <= Some(message.sent) {
             let used = self.size.min((message.total as f64).max(self.unit));

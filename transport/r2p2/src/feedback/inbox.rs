@@ -5,25 +5,27 @@ use std::collections::BTreeMap;
 use crate::Address;
 use crate::wire::{Answered, Feedback};
 
-/// Limit on the streams remembered per sender. A server has one or two streams, and each restart
-/// leaves old ones behind.
+/// Limit on the streams (separately numbered sequences of FEEDBACK) remembered per sender. A server
+/// has one or two streams, and each restart leaves old ones behind.
 pub const STREAMS_PER_SENDER: usize = 4;
 
-/// Usual and maximum length of the window below the highest number in which repetitions are
-/// recognised. Older numbers count as repeated.
+/// Default and maximum length of the window, below the highest item number received, in which
+/// duplicates are recognised. Older numbers count as duplicates.
 pub const WINDOW: u64 = 1024;
 const WORDS: usize = (WINDOW / 64) as usize;
 
-/// Passes on every answered request at most once, whatever the order and number of copies of its
-/// FEEDBACK.
+/// Deduplicates FEEDBACK, in which servers report answered requests to a gateway or router. It
+/// passes on every answered request at most once, however the packets are reordered or duplicated.
 ///
-/// It holds at most [`STREAMS_PER_SENDER`] streams for each sender whose packets the owner passes
-/// in.
+/// It holds at most [`STREAMS_PER_SENDER`] streams (numbered sequences) for each sender whose
+/// packets the owner passes in.
 #[derive(Debug)]
 pub struct Inbox {
-    /// Length of the window of each stream.
+    /// Length of the window in which duplicate reports of answered requests are detected, in
+    /// sequence numbers. Each sender's numbered stream of reports has its own window.
     window: u64,
-    /// Streams by sender and epoch.
+    /// Deduplication state for each numbered sequence of FEEDBACK, by the sender's address and
+    /// epoch (the random id of its numbering).
     streams: BTreeMap<(Address, u64), Stream>,
     serial: u64,
     counters: InboxCounters,
@@ -33,11 +35,14 @@ crate::counters! {
     /// Counters of an [`Inbox`]. Except for `feedback_unreadable`, they count answered requests.
     pub struct InboxCounters;
 
-    /// Answered requests passed on.
+    /// Servers' reports of answered requests that were new, and were passed on to the gateway or
+    /// router.
     feedback_accepted,
-    /// Answered requests that were passed on before, or that are older than the window.
+    /// Reports of an answered request that were ignored as duplicates: they were received before,
+    /// or are older than the deduplication window.
     feedback_duplicated,
-    /// Answered requests whose number left the window without having been received.
+    /// Reports of answered requests that a server numbered but that never arrived. A report counts
+    /// as lost when its number leaves the window of recent numbers.
     feedback_lost,
     /// FEEDBACK packets whose body is not a list of items, or has more items than their count
     /// states.
@@ -46,12 +51,13 @@ crate::counters! {
 
 #[derive(Debug)]
 struct Stream {
-    /// Highest number received.
+    /// Highest sequence number received in this server's reports of answered requests.
     highest: u64,
-    /// Which numbers of the window up to `highest` were received. Number n has the bit n modulo
-    /// the window.
+    /// Bitmap of the received FEEDBACK sequence numbers in the deduplication window that ends at
+    /// `highest`. Number n has the bit n modulo the window size.
     seen: [u64; WORDS],
-    /// Value of `Inbox::serial` when this stream was last used.
+    /// Value of the counter `Inbox::serial` when this sender's stream of FEEDBACK packets was last
+    /// used. It serves to find the least recently used stream.
     used: u64,
 }
 
@@ -67,7 +73,8 @@ impl Inbox {
         Self::default()
     }
 
-    /// Creates an inbox whose windows have this length, a power of two from 64 to [`WINDOW`].
+    /// Creates an inbox that recognises duplicates among the last `window` item numbers. `window`
+    /// is a power of two from 64 to [`WINDOW`].
     pub fn with_window(window: u64) -> Self {
         let window = window.clamp(64, WINDOW).next_power_of_two();
         Self { window, streams: BTreeMap::new(), serial: 0, counters: InboxCounters::default() }
@@ -109,14 +116,16 @@ impl Inbox {
         self.forget_streams(from);
     }
 
-    /// Removes all streams of a sender.
+    /// Forgets which FEEDBACK (numbered reports of answered requests) has arrived from the server
+    /// `from`.
     pub fn forget(&mut self, from: Address) {
         while let Some((&key, _)) = self.streams.range((from, 0)..=(from, u64::MAX)).next() {
             self.streams.remove(&key);
         }
     }
 
-    /// Returns the number of streams.
+    /// Returns the number of numbered sequences of FEEDBACK packets for which this inbox keeps
+    /// deduplication state.
     pub fn streams(&self) -> usize {
         self.streams.len()
     }
@@ -126,7 +135,8 @@ impl Inbox {
         &self.counters
     }
 
-    /// Removes the least recently used streams of a sender that has too many.
+    /// Forgets the least recently used streams (numbered sequences of FEEDBACK messages) of the
+    /// server `from`, while it has more than `STREAMS_PER_SENDER`.
     fn forget_streams(&mut self, from: Address) {
         let range = || (from, 0)..=(from, u64::MAX);
         while self.streams.range(range()).nth(STREAMS_PER_SENDER).is_some() {
@@ -139,13 +149,17 @@ impl Inbox {
 }
 
 impl Stream {
-    /// Returns whether a number within the window was received.
+    /// Returns whether the FEEDBACK with the sequence number `number` was already received.
+    /// `number` must not be older than the last `window` numbers, which are all that is tracked.
     fn has(&self, number: u64, window: u64) -> bool {
         let (word, bit) = place(number, window);
         number <= self.highest && self.seen[word] & bit != 0
     }
 
-    /// Records a number and returns whether it is new.
+    /// Records the sequence number of a server's report that it has answered a request, and returns
+    /// whether the report is new. Only the latest `window` numbers are tracked, and older ones
+    /// never count as new. Numbers that leave that range without having arrived are added to
+    /// `lost`.
     fn is_new(&mut self, number: u64, window: u64, lost: &mut u64) -> bool {
         if number + window <= self.highest {
             return false;

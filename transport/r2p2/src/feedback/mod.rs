@@ -1,13 +1,13 @@
-//! FEEDBACK that tolerates lost and repeated packets (protocol.md §9). With it a server tells a
+//! FEEDBACK that tolerates lost and duplicated packets (protocol.md §9). With it a server tells a
 //! gateway or router which requests it has answered, which frees room for others.
 //!
 //! A FEEDBACK of the C implementation names one request and has no number. If it is lost, the
 //! gateway or router counts the request as unanswered until a deadline. If a late copy arrives
-//! after the client has reused the rid, the new request is taken for answered.
+//! after the client has reused the rid, the new request is mistaken for answered.
 //!
 //! The FEEDBACK of this crate numbers the answered requests.
 //!
-//! - [`Outbox`] sends all requests answered since its last packet in one packet, and repeats the
+//! - [`Outbox`] sends all requests answered since its last packet in one packet, and resends the
 //!   [`REPEATED`] requests before them. An item gets lost only if several packets in a row are
 //!   lost.
 //!

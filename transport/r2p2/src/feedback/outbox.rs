@@ -6,21 +6,23 @@ use bytes::Bytes;
 
 use crate::wire::{Answered, BASE_PACKET_MAX, Feedback, SEAL_LEN, write_answered};
 
-/// Number of items already sent that each packet repeats.
+/// Number of already reported requests that each FEEDBACK packet includes again, so that a lost
+/// packet loses no report.
 pub const REPEATED: usize = 16;
-/// Limit on the items in one packet.
+/// Maximum number of answered requests that one FEEDBACK packet reports to a gateway or router.
 pub const ITEMS_MAX: usize = (BASE_PACKET_MAX - SEAL_LEN - Answered::HEADER_LEN) / Feedback::LEN;
-/// Limit on the items that wait for [`Outbox::flush`]. Beyond it the oldest items are never sent,
-/// and the gateway or router waits for its deadline.
+/// Limit on the answered requests that wait for [`Outbox::flush`]. Beyond it the oldest ones are
+/// never reported, and the gateway or router counts them as unanswered until its deadline.
 pub const FRESH_MAX: usize = 4096;
 
 const _: () = assert!(REPEATED < ITEMS_MAX);
 
-/// Answered requests that are not yet reported, or were reported only once.
+/// Collects the requests that a server has answered, and reports them in FEEDBACK packets to a
+/// gateway or router. It keeps the latest reported ones, to include them again in the next packets.
 #[derive(Debug)]
 pub struct Outbox {
     epoch: u64,
-    /// Number of requests answered.
+    /// Total number of requests that the server has answered since this outbox was created.
     count: u64,
     /// The latest answered requests, oldest first.
     recent: VecDeque<Feedback>,
@@ -30,8 +32,9 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Creates an outbox with a count of 0. `epoch` must differ from earlier ones whenever the
-    /// count restarts, and between several outboxes that send from one address.
+    /// Creates an empty outbox, which numbers its reports of answered requests from the beginning.
+    /// `epoch` identifies that numbering. It must differ from earlier epochs whenever the numbering
+    /// restarts, and between several outboxes that send from one address.
     pub const fn new(epoch: u64) -> Self {
         Self { epoch, count: 0, recent: VecDeque::new(), fresh: 0, untold: 0 }
     }
@@ -70,15 +73,17 @@ impl Outbox {
         self.recent.drain(..excess);
     }
 
-    /// Returns the packet with which a worker registers, or leaves if `leaves` is set. A worker
-    /// sends it when it starts, periodically, and when it stops.
+    /// Returns the FEEDBACK packet with which a worker (a server behind a router) registers, or
+    /// deregisters if `leaves` is set. A worker sends it when it starts, periodically, and when it
+    /// stops.
     pub fn registration(&self, leaves: bool) -> Bytes {
         let sent = self.recent.len() - self.fresh;
         let repeated = sent.min(REPEATED);
         self.packet(self.count - self.fresh as u64, sent - repeated..sent, !leaves, leaves)
     }
 
-    /// Returns the number of items that were dropped because of [`FRESH_MAX`].
+    /// Returns the number of answered requests that were never reported to the gateway or router,
+    /// because more than [`FRESH_MAX`] waited to be reported.
     pub const fn untold(&self) -> u64 {
         self.untold
     }

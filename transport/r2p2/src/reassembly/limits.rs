@@ -13,7 +13,8 @@ pub struct ReassemblyLimits {
     /// Length limit of a message body in bytes, for messages of one or more packets. Packets of
     /// longer messages are refused with [`Reject::MessageTooLong`](super::Reject::MessageTooLong).
     pub message_max: usize,
-    /// Length limit of a request for a session in bytes, if it is higher than `message_max`.
+    /// Length limit in bytes of a request that opens a session. It applies only if it is higher
+    /// than `message_max`.
     pub opening_max: usize,
     /// Limit on the incomplete messages of one address and port.
     pub slots_per_peer: usize,

@@ -1,4 +1,5 @@
-//! Reassembly of messages from packets that may be reordered, repeated or lost (protocol.md §3.2).
+//! Reassembly of messages from packets that may be reordered, duplicated or lost (protocol.md
+//! §3.2).
 
 mod counters;
 mod limits;
@@ -26,9 +27,9 @@ pub use reject::{Reject, Rejects};
 pub(crate) use slot::Arrived;
 use slot::{Key, Piece, SLOT_COST, Slot};
 
-/// Time within which a retransmitted first packet of a message without a session counts as a copy
-/// made by the network. After this time the sender has retransmitted the message, or reused the rid
-/// for another message. Packets received before that are then discarded.
+/// Time within which a second first packet of a message without a session counts as a duplicate
+/// made by the network. After this time the sender has retransmitted the message, or reused the
+/// request id for another message. Packets received before that are then discarded.
 pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
 
 /// Incomplete messages by source, type, rid, session, seq and entry index.
@@ -49,21 +50,22 @@ pub struct Reassembler {
     slots: BTreeMap<Serial, Slot>,
     by_key: BTreeMap<Key, Serial>,
     by_peer: BTreeMap<Address, BTreeSet<Serial>>,
-    /// Number of slots of each client key.
+    /// Number of incomplete messages held for each client key (the credential of a client).
     shares: Shares,
     next_serial: Serial,
-    /// Bytes of each client key.
+    /// Bytes of incomplete messages held for each client key (the credential of a client).
     bytes: Shares,
     counters: ReassemblyCounters,
 }
 
 type Serial = u64;
 
-/// Effect of one of several packets of a message.
+/// Result of adding one packet to a multi-packet message.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "the large variant is the usual one, and a box would allocate for it")]
 pub(crate) enum Progress {
-    /// The packet completed its message, whose earliest packet has arrived at this time.
+    /// The packet completed this message. The `Instant` is the arrival time of the message's
+    /// earliest packet.
     Complete(Message, Instant),
     /// The packet is the first one of its message, and others are still missing.
     Started,
@@ -191,7 +193,7 @@ impl Reassembler {
     }
 }
 
-/// Assembly of packets.
+/// Assembly of messages from their packets.
 impl Reassembler {
     /// Adds one of several packets to its message.
     pub(crate) fn assemble(
@@ -220,13 +222,14 @@ impl Reassembler {
         }
     }
 
-    /// Returns the packets that have arrived of the incomplete message that has a packet with
-    /// `header`. `None` if that message is not held, or is refused.
+    /// Returns which packets have arrived of the incomplete message from `from` to which `header`
+    /// belongs. `None` if that message is not held, or was refused for its length.
     pub(crate) fn arrived(&self, from: Address, header: &Header) -> Option<Arrived<'_>> {
         self.slots.get(self.by_key.get(&Key::new(from, header))?).filter(|slot| !slot.too_long).map(Slot::arrived)
     }
 
-    /// Counts the age of that message from `now`, because its packets are still being asked for.
+    /// Restarts the expiry time of the incomplete message from `from` to which `header` belongs,
+    /// because its missing packets are still being requested.
     pub(crate) fn renew(&mut self, now: Instant, from: Address, header: &Header) {
         let Some(serial) = self.by_key.get_mut(&Key::new(from, header)) else { return };
         let (Some(mut slot), Some(peer)) = (self.slots.remove(serial), self.by_peer.get_mut(&from)) else { return };
@@ -262,8 +265,9 @@ impl Reassembler {
         if digest(&self.digest_key, session, body) == stated { Ok(()) } else { Err(Reject::DigestMismatch) }
     }
 
-    /// Returns whether a first packet begins another message under the same key; see
-    /// [`COPY_AGE_MAX`]. With a session equal keys always mean the same message.
+    /// Returns whether `piece` is the first packet of a new message that reuses the request id of
+    /// the incomplete message `serial`; see [`COPY_AGE_MAX`]. Always false for a message with a
+    /// session, which is identified uniquely.
     fn starts_anew(&self, now: Instant, serial: Serial, piece: Piece<'_>) -> bool {
         let Some(slot) = self.slots.get(&serial).filter(|slot| slot.key.is_plain() && piece.header.first) else {
             return false;
@@ -347,8 +351,8 @@ impl Reassembler {
         Ok(Progress::Complete(Message { kind, policy, rid, extensions, body: body.into() }, started))
     }
 
-    /// Drops other messages, oldest first, until the slot `serial` may grow from `before` to
-    /// `needed` bytes.
+    /// Drops other incomplete messages, oldest first, until the memory limit lets the message
+    /// `serial` grow from `before` to `needed` bytes.
     fn make_room(&mut self, serial: Serial, before: usize, needed: usize) {
         while self.bytes.total() - before + needed > self.limits.bytes_max {
             let Some(oldest) = self.dispensable(serial, &self.bytes) else {
@@ -360,8 +364,8 @@ impl Reassembler {
         }
     }
 
-    /// The message to drop for `spared`: the oldest one, if possible of a key that has much of
-    /// `scarce`.
+    /// Chooses the incomplete message to evict, other than `spared`. It is the oldest one, if
+    /// possible of a client key that holds at least the average share of the resource `scarce`.
     fn dispensable(&self, spared: Serial, scarce: &Shares) -> Option<Serial> {
         let mut others = self.slots.iter().filter(|(serial, _)| **serial != spared);
         let heavy = others.clone().find(|(_, slot)| scarce.is_heavy(slot.key.client_key));

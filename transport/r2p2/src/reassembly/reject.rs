@@ -15,30 +15,31 @@ pub enum Reject {
     MessageTooLong {
         /// Lower bound on the length of the body in bytes.
         len: usize,
-        /// Value of `message_max`.
+        /// The configured limit on the length of a message body (`message_max`), in bytes.
         limit: usize,
     },
     /// The packet belongs to a message that was refused for its length.
     #[error("the packet belongs to a message that was refused for its length")]
     RestOfTooLong,
-    /// The message alone would exceed `bytes_max`. This is reported once per message, like
-    /// `MessageTooLong`.
+    /// The message alone would exceed `bytes_max`, the memory limit for all incomplete messages.
+    /// This is reported once per message, like `MessageTooLong`.
     #[error("the message needs {needed} bytes of memory, the limit is {limit}")]
     BytesFull {
         /// Bytes that the packets received so far would occupy, including bookkeeping.
         needed: usize,
-        /// Value of `bytes_max`.
+        /// The limit on the memory for incomplete messages, in bytes: the value of `bytes_max`.
         limit: usize,
     },
     /// The number of packets contradicts earlier packets.
     #[error("the packet states {stated} packets, earlier ones state or imply {known}")]
     TotalMismatch {
-        /// Number that this packet states or implies.
+        /// Total number of packets in the message, as the refused packet states or implies it.
         stated: u32,
-        /// Number that earlier packets state, or the lower bound that they imply.
+        /// Number of packets in the message according to its earlier packets, or the lower bound
+        /// that they imply.
         known: u32,
     },
-    /// The index is not less than the number of packets.
+    /// The packet's index in its message is not less than the message's number of packets.
     #[error("packet index {index} in a message of {total} packets")]
     IndexBeyondTotal {
         /// Index of the packet.
@@ -52,7 +53,7 @@ pub enum Reject {
     LengthMismatch {
         /// Body length of this packet in bytes.
         len: usize,
-        /// Body length of the other packets in bytes.
+        /// Body length in bytes of the other packets of the same message.
         others: usize,
     },
     /// The digest of the complete message differs from the stated one.
@@ -61,7 +62,7 @@ pub enum Reject {
 }
 
 impl Reject {
-    /// Number of reasons.
+    /// Number of different reasons for which a packet can be rejected.
     pub const COUNT: usize = ParseError::COUNT + NAMES.len();
 
     /// Returns the reason's index, which is less than [`COUNT`](Self::COUNT).

@@ -13,10 +13,11 @@ pub(super) struct Key {
     pub(super) from: Address,
     kind: MessageType,
     rid: u16,
-    /// Client id and seq.
+    /// Session id and sequence number of the operation; `None` without a session.
     session: Option<(u64, u64)>,
     entry_index: Option<u64>,
-    /// Number of the client's key, so that no other client can add packets.
+    /// Number of the key with which the sender has authenticated, or 0 without one. It is part of
+    /// the reassembly key, so that a client with another key cannot add packets to this message.
     pub(super) client_key: u32,
 }
 
@@ -28,26 +29,29 @@ impl Key {
         Self { from, kind: header.kind, rid: header.rid, session, entry_index, client_key }
     }
 
-    /// Returns whether the sender may soon use the same key for another message.
+    /// Returns whether the message has no session. Its sender may then soon reuse the request id,
+    /// so that another message gets the same reassembly key.
     pub(super) const fn is_plain(&self) -> bool {
         self.session.is_none()
     }
 }
 
-/// Bytes that count towards `bytes_max` for each slot in addition to its packets: the slot itself
-/// and its entries in three trees.
+/// Memory overhead in bytes of each incomplete message, which counts towards the reassembler's
+/// `bytes_max` in addition to the packets. It covers the message's slot and its entries in three
+/// trees.
 pub(super) const SLOT_COST: usize = 640;
 /// Bytes that count for each stored packet in addition to its body.
 pub(super) const WAITING_COST: usize = 64;
 const _: () = assert!(size_of::<Slot>() + 3 * size_of::<Key>() <= SLOT_COST);
 
-/// One incomplete message.
+/// The reassembly state of one message of which only some packets have arrived.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) key: Key,
     /// Arrival time of the first packet received, whatever its index.
     pub(super) started: Instant,
-    /// Time from which its age counts.
+    /// Time from which the message's age counts for expiry. It is reset while its missing packets
+    /// are being requested.
     pub(super) renewed: Instant,
     /// Header fields, known once packet 0 has arrived.
     head: Option<MessageHead>,
@@ -57,26 +61,28 @@ pub(super) struct Slot {
     total: Option<u32>,
     /// Lower bound on the number of packets: every packet that is not the last has a successor.
     total_least: u32,
-    /// Body length of all later packets except the last.
+    /// Body length that all packets of the message share, except the first and the last.
     later_len: Option<usize>,
     last_len: Option<usize>,
-    /// Bodies of the packets before `next`, concatenated.
+    /// The message body as far as it has arrived without gaps: the payloads of the packets before
+    /// packet number `next`, concatenated.
     assembled: Vec<u8>,
     next: u32,
-    /// Packets after `next`, which is still missing.
+    /// Bodies of the packets that arrived out of order, by index. They wait for the missing packet
+    /// `next`.
     waiting: BTreeMap<u32, Box<[u8]>>,
     waiting_bytes: usize,
     /// The message was refused for its length. The slot stores no data and refuses further packets.
     pub(super) too_long: bool,
 }
 
-/// The packets that an incomplete message has.
+/// View of which packets of an incomplete message have arrived.
 #[derive(Clone, Copy)]
 pub(crate) struct Arrived<'a> {
-    /// The first missing packet.
+    /// Index of the message's first packet that has not arrived.
     next: u32,
     later: &'a BTreeMap<u32, Box<[u8]>>,
-    /// Number of packets that the message is known to have.
+    /// Total number of packets in the message, or a lower bound on it while the total is unknown.
     known: u32,
 }
 
@@ -93,7 +99,7 @@ impl<'a> Arrived<'a> {
     }
 }
 
-/// One packet, as passed to a slot.
+/// The header and body of one packet, as passed to the reassembly of its message.
 #[derive(Clone, Copy)]
 pub(super) struct Piece<'a> {
     pub(super) header: &'a Header,
@@ -218,7 +224,8 @@ impl Slot {
         later.saturating_add(self.first_len).saturating_add(self.last_len.unwrap_or(0))
     }
 
-    /// Updates first-unacknowledged, which may be higher in a retransmission (protocol.md §3.3).
+    /// Raises the first unacknowledged sequence number in the stored header to that in `header`. A
+    /// retransmission may carry a higher one (protocol.md §3.3).
     pub(super) fn advance_first_unacked(&mut self, header: &Header) {
         if let (Some(head), Some(new)) = (&mut self.head, header.extensions.session)
             && let Some(session) = &mut head.extensions.session
@@ -227,13 +234,14 @@ impl Slot {
         }
     }
 
-    /// Returns the bytes that this slot counts towards `bytes_max`.
+    /// Returns the bytes that this partly received message counts towards the reassembler's memory
+    /// limit `bytes_max`.
     pub(super) fn charge(&self) -> usize {
         SLOT_COST + self.assembled.capacity() + self.waiting_bytes + self.waiting.len() * WAITING_COST
     }
 
-    /// Returns an upper bound on [`charge`](Self::charge) after [`insert`](Self::insert) of the
-    /// packet.
+    /// Returns an upper bound on the memory that this incomplete message would take with the packet
+    /// `piece`: its [`charge`](Self::charge) after [`insert`](Self::insert).
     pub(super) fn charge_with(&self, piece: Piece<'_>, message_max: usize) -> usize {
         if piece.index() == self.next {
             // Stored packets that follow this one move to `assembled`. They count twice here,
@@ -245,14 +253,16 @@ impl Slot {
         }
     }
 
-    /// Returns the new capacity of `assembled`. It doubles, so that each byte is moved a constant
-    /// number of times, but does not exceed the length limit of a message.
+    /// Returns the capacity that the reassembly buffer `assembled` needs for `len` bytes. The
+    /// capacity doubles, so that each byte is moved a constant number of times, but does not exceed
+    /// the length limit of a message.
     fn capacity_for(&self, len: usize, message_max: usize) -> usize {
         let capacity = self.assembled.capacity();
         if len <= capacity { capacity } else { len.max((2 * capacity).min(message_max)) }
     }
 
-    /// Adds a packet that the slot does not [have](Self::has).
+    /// Adds a packet to the message that is being reassembled. The message must not
+    /// [have](Self::has) that packet yet.
     pub(super) fn insert(&mut self, piece: Piece<'_>, message_max: usize) {
         let index = piece.index();
         if index != self.next {
@@ -280,8 +290,8 @@ impl Slot {
         self.next += 1;
     }
 
-    /// Frees the stored data. The slot stays, so that further packets of the message are
-    /// recognised.
+    /// Marks the message as too long, and frees its buffered packets. Its reassembly record stays,
+    /// so that further packets of the message are recognised.
     pub(super) fn refuse_rest(&mut self) {
         self.too_long = true;
         self.assembled = Vec::new();
@@ -289,7 +299,8 @@ impl Slot {
         self.waiting_bytes = 0;
     }
 
-    /// Returns whether the stored packets follow a gap, and have the counted bytes.
+    /// Returns whether the packets in `waiting` all come after a missing packet, and their total
+    /// length equals `waiting_bytes`.
     pub(super) fn is_consistent(&self) -> bool {
         self.waiting.first_key_value().is_none_or(|(index, _)| *index > self.next)
             && self.waiting.values().map(|body| body.len()).sum::<usize>() == self.waiting_bytes

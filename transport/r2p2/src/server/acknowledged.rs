@@ -12,15 +12,17 @@ use crate::{Address, Instant};
 
 type RpcId = (Address, u16);
 
-/// RPC ids acknowledged within the last [`COPY_AGE_MAX`], at most `limit` of them.
+/// The RPC ids (client address and request id) for which the server has sent an ACK within the last
+/// [`COPY_AGE_MAX`], at most `limit` of them.
 #[derive(Debug)]
 pub(super) struct Acknowledged {
     limit: usize,
     at: BTreeMap<RpcId, Instant>,
-    /// For each host, the id in `at` whose request was completed last.
+    /// For each client host, the acknowledged RPC id (a key of `at`) whose request was most
+    /// recently received in full.
     completed: BTreeMap<IpAddr, RpcId>,
-    /// Acknowledgements in order of time. An id may occur several times. Only the time in `at` is
-    /// valid.
+    /// Acknowledged RPC ids with the times of their ACKs, oldest first. An id may occur several
+    /// times; only the entry whose time matches that in `at` is valid.
     oldest_first: VecDeque<(Instant, RpcId)>,
 }
 
@@ -54,7 +56,8 @@ impl Acknowledged {
         }
     }
 
-    /// Removes ids that are too old, and the oldest ones beyond the limit.
+    /// Forgets the ids of acknowledged requests that are too old, and the oldest ones beyond the
+    /// limit on their number.
     pub(super) fn forget(&mut self, now: Instant) {
         while let Some((at, id)) = self.oldest_first.front().copied() {
             if self.oldest_first.len() <= self.limit && now.since(at) <= COPY_AGE_MAX {
@@ -68,7 +71,8 @@ impl Acknowledged {
         }
     }
 
-    /// Checks that each id will be forgotten, and that each completed one is known.
+    /// Checks the invariants of this set of acknowledged request ids. Each id must be queued for
+    /// expiry, and each id recorded as completed must be in the set.
     pub(super) fn check(&self) -> Result<(), String> {
         let queued: BTreeMap<RpcId, Instant> = self.oldest_first.iter().map(|(at, id)| (*id, *at)).collect();
         invariant!(self.at.iter().all(|(id, at)| queued.get(id) == Some(at)), "an acknowledged id never expires");

@@ -24,14 +24,15 @@ pub struct ServerConfig {
     pub events_bytes_max: usize,
     /// Limit on packets that wait to be polled. Further packets are dropped and counted.
     pub transmits_max: usize,
-    /// Limit on the RPC ids remembered as acknowledged, each for
-    /// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX).
+    /// Limit on the RPC ids (client address and request id) that the server remembers having sent
+    /// an ACK for, each for [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX).
     pub acknowledged_max: usize,
 }
 
 impl Default for ServerConfig {
-    /// No forwarders; requests without a cluster; 4096 events with 64 MiB; 4096 packets; 16 384 RPC
-    /// ids.
+    /// Returns the defaults: no gateway or router may forward requests, and requests that name no
+    /// cluster are accepted. Up to 4096 events with 64 MiB, and 4096 outgoing packets, may wait to
+    /// be polled. Up to 16 384 acknowledged RPC ids are remembered.
     fn default() -> Self {
         Self {
             reassembly: ReassemblyLimits::default(),

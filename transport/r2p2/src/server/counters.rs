@@ -13,16 +13,19 @@ crate::counters! {
     packets_received,
     /// Complete requests reported as events.
     requests_received,
-    /// FEEDBACK packets reported as events.
+    /// FEEDBACK packets (reports of answered requests) that the endpoint has received and passed to
+    /// its caller as events.
     feedback_received,
     /// Requests refused for their length.
     requests_refused_too_long,
-    /// First packets received through the group and reported as events, so that the caller can
-    /// acknowledge them.
+    /// First packets of multi-packet requests that arrived at the group's address. They are
+    /// reported as events, so that the caller can acknowledge them.
     handshakes_received,
-    /// First packets received through the group while this server does not acknowledge.
+    /// First packets of multi-packet requests that arrived at the group address and asked for an
+    /// ACK, while this server was set not to acknowledge them.
     handshakes_unacknowledged,
-    /// First packets repeated shortly after their acknowledgement.
+    /// First packets of multi-packet requests that arrived again shortly after this server had
+    /// acknowledged them.
     handshakes_retransmitted,
     /// ACK packets sent.
     acks_sent,
@@ -39,7 +42,8 @@ crate::counters! {
     packets_refused_without_cluster,
     /// Events dropped because of `events_max` or `events_bytes_max`.
     events_dropped_full,
-    /// Packets dropped because of `transmits_max`.
+    /// Outgoing packets dropped because the server's send queue already held `transmits_max`
+    /// packets.
     packets_dropped_full,
     /// Requests dropped because some of their packets did not arrive in time.
     requests_dropped_incomplete,

@@ -69,7 +69,8 @@ pub struct Server {
     /// Id of the cluster that this server belongs to; 0 while it is not known.
     cluster: u64,
     misdirected: Option<Misdirected>,
-    /// Client and rid of the latest request of which a part has come by unicast.
+    /// Client address and request id of the latest multi-packet request of which a packet has
+    /// arrived by unicast.
     unicast_part: Option<(Address, u16)>,
     /// Latest time that the caller passed in.
     now: Instant,
@@ -83,7 +84,7 @@ pub struct Server {
 /// Address to which a packet was sent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Via {
-    /// This server's own address.
+    /// The packet was sent to this server's own address.
     Unicast,
     /// An address that several servers receive.
     Group,
@@ -99,7 +100,7 @@ pub enum ServerEvent {
     Feedback {
         /// Address of the server that answered.
         from: Address,
-        /// The answered request.
+        /// Identifies the request that the server at `from` reports as answered.
         feedback: Feedback,
     },
     /// The first packet of a multi-packet request arrived through the group. Its client waits for
@@ -120,10 +121,11 @@ pub struct IncomingRequest {
     /// Address for the reply: the client, which for a forwarded request differs from the packet's
     /// source.
     pub from: Address,
-    /// Address that received the request. For several packets that of the packet which completed
-    /// it, unless a request with a session has just had one by unicast.
+    /// Whether the request arrived by unicast or through the group. For a multi-packet request, the
+    /// packet that completed it decides. A request with a session also counts as unicast if one of
+    /// its packets has just arrived that way.
     pub via: Via,
-    /// Time of its earliest packet.
+    /// Arrival time of the request's earliest packet.
     pub began: Instant,
     /// The request.
     pub message: Message,
@@ -143,12 +145,14 @@ pub struct Misdirected {
 pub struct TooLongRequest {
     /// Address for the reply.
     pub from: Address,
-    /// Address that received the packet which exceeded the limit.
+    /// Whether the packet that exceeded the request length limit was sent to this server's own
+    /// address or to the group's.
     pub via: Via,
-    /// Header of the packet that exceeded the limit. If it is not the first packet, some extensions
-    /// may be missing, but not the session.
+    /// Header of the packet with which the request exceeded the length limit. If that is not the
+    /// request's first packet, some header extensions may be missing, but never the one that names
+    /// the session.
     pub head: MessageHead,
-    /// Length limit in bytes.
+    /// The limit in bytes that the request's length has exceeded.
     pub limit: usize,
 }
 
@@ -248,8 +252,9 @@ impl Server {
         self.transmits.push_back((from, write_ack_for(rid, extensions)));
     }
 
-    /// Sets whether the caller may acknowledge first packets received through the group. The
-    /// initial value is `true`. With `false` such packets are neither stored nor reported.
+    /// Sets whether the caller may acknowledge the first packet of a multi-packet request that was
+    /// sent to the whole group of servers. The initial value is `true`. With `false` such packets
+    /// are neither stored nor reported to the caller.
     pub const fn set_acknowledging(&mut self, acknowledging: bool) {
         self.acknowledging = acknowledging;
     }
@@ -307,7 +312,7 @@ pub const fn response_head(rid: u16, extensions: Extensions) -> MessageHead {
 /// Divides the reply to the request `rid` into packets; see [`write_packets`] for arguments and
 /// errors.
 ///
-/// `extensions` must repeat the request's session or nonce, and must be empty if the request had no
+/// `extensions` must echo the request's session or nonce, and must be empty if the request had no
 /// extensions. A long reply [gets a digest](MessageHead::with_digest).
 pub fn write_response(
     rid: u16,
@@ -319,7 +324,7 @@ pub fn write_response(
     write_packets(&response_head(rid, extensions).with_digest(body, packet_max), body, packet_max, emit)
 }
 
-/// Receiving.
+/// Handling of received packets.
 impl Server {
     fn handle_request(&mut self, via: Via, from: Address, header: &Header, body: &[u8]) {
         let from = match header.extensions.forwarded {
@@ -407,8 +412,8 @@ impl Server {
         }
     }
 
-    /// Returns whether the request of this packet is for the cluster of this server. Requests about
-    /// the server itself need no cluster: clients learn it by them.
+    /// Returns whether the request of this packet is for the cluster of this server. Admin requests
+    /// need no cluster id, because clients use them to learn that id.
     fn is_addressed(&mut self, from: Address, header: &Header) -> bool {
         let cluster = header.extensions.cluster;
         let counter = match cluster {
@@ -422,8 +427,9 @@ impl Server {
         false
     }
 
-    /// Tells a client which of the first `packets` of its request are missing. `header` is that of
-    /// its inquiry, or of its last packet.
+    /// Sends a client an ACK that lists which of the first `packets` packets of its request are
+    /// missing. `header` is that of the client's inquiry about missing packets, or of the request's
+    /// last packet.
     #[cold]
     fn name_missing(&mut self, from: Address, header: &Header, packets: u16) {
         if self.transmits.len() >= self.config.transmits_max {
@@ -467,8 +473,8 @@ impl Server {
         }
     }
 
-    /// Takes room for an event with a body of `len` bytes, which the caller then queues. Returns
-    /// `false` if there is none.
+    /// Reserves room in the event queue for an event with a body of `len` bytes, which the caller
+    /// then queues. Returns `false` if the queue is full.
     fn admit_event(&mut self, len: usize) -> bool {
         let bytes = self.events_bytes.saturating_add(len);
         let full = self.events.len() >= self.config.events_max
@@ -488,7 +494,8 @@ impl Server {
 }
 
 impl ServerEvent {
-    /// Returns the bytes of body that the event holds.
+    /// Returns the length in bytes of the request body in this event; 0 if the event is not a
+    /// request.
     fn bytes(&self) -> usize {
         match self {
             Self::Request(request) => request.message.body.len(),

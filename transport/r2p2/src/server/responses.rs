@@ -1,4 +1,5 @@
-//! Responses of several packets, kept until their clients have pulled them (protocol.md §3.2).
+//! Multi-packet responses, kept so that their clients can pull (request) the remaining or lost
+//! packets (protocol.md §3.2).
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,11 @@ use crate::wire::{Extensions, Pull, UNASKED_PACKETS};
 /// Limit on the bytes of all kept responses. A reply of a replicated service has at most 16 MiB.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes with which a response counts beside its body: its head, and its entries in two trees.
+/// Bytes of overhead that each kept response counts in addition to its body: its head, and its
+/// entries in two trees.
 const RESPONSE_COST: usize = 512;
 
-/// Sends responses, and answers the pulls for them.
+/// Sends responses, and answers the pulls with which clients request further packets of them.
 ///
 /// # Contract
 ///
@@ -24,20 +26,21 @@ const RESPONSE_COST: usize = 512;
 /// emitted completely.
 ///
 /// A response is dropped when a later one shows that its client has acknowledged it. Beyond
-/// [`RESPONSE_BYTES_MAX`] the least recently used one is dropped, of a client key that has at least
-/// the average. Its client then retransmits the request.
+/// [`RESPONSE_BYTES_MAX`] the least recently used one is dropped, preferably of a client key that
+/// holds at least the average number of bytes. Its client then retransmits the request.
 #[derive(Debug)]
 pub struct Responses {
     packet_max: usize,
     kept: BTreeMap<Name, Kept>,
-    /// The names in the order of their latest use.
+    /// The keys of the responses in `kept`, least recently used first.
     by_use: BTreeMap<u64, Name>,
     uses: u64,
     bytes: Shares,
     evicted: u64,
 }
 
-/// The order of the fields keeps the responses of a session together, by seq.
+/// Identifies a kept response by client key, session, sequence number and log index. The order of
+/// the fields keeps the responses of a session together, sorted by sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Name {
     key: u32,
@@ -95,8 +98,9 @@ impl Responses {
         Ok(())
     }
 
-    /// Emits the packets that a client has pulled with a request that has these extensions. Returns
-    /// `false` if the response is not kept, or belongs to another client key.
+    /// Emits the packets of a kept response that a client asks for in `pull`. `request` has the
+    /// extensions of the client's request, which identify the response. Returns `false` if the
+    /// response is not kept, or belongs to another client key.
     pub fn pull(&mut self, request: &Extensions, pull: Pull, emit: &mut dyn FnMut(Bytes)) -> bool {
         let Some((name, kept)) = Name::of(request).and_then(|name| Some((name, self.kept.get_mut(&name)?))) else {
             return false;
@@ -112,13 +116,14 @@ impl Responses {
         self.bytes.total()
     }
 
-    /// Returns the number of responses that were dropped for [`RESPONSE_BYTES_MAX`].
+    /// Returns the number of stored responses that were evicted to keep their total size within
+    /// [`RESPONSE_BYTES_MAX`].
     pub const fn evicted(&self) -> u64 {
         self.evicted
     }
 
-    /// Checks that the order of use and the bytes describe exactly the kept responses, for tests and
-    /// simulations.
+    /// Checks that the least-recently-used order and the byte counts match the responses that are
+    /// kept for retransmission. For tests and simulations.
     ///
     /// # Errors
     ///
@@ -153,8 +158,9 @@ impl Responses {
         self.kept.insert(name, Kept { head, body: body.into(), used: self.uses });
     }
 
-    /// Returns the response to drop. The search for a greedy key is short, because it precedes each
-    /// new response while the limit is reached.
+    /// Returns the stored response to evict: the least recently used one, preferably of a client
+    /// key whose responses take at least the average number of bytes. The search for such a key is
+    /// limited, because it precedes each new response while the store is full.
     fn dispensable(&self) -> Option<Name> {
         let greedy = self.by_use.values().take(64).find(|old| self.bytes.is_heavy(old.key));
         greedy.or_else(|| self.by_use.values().next()).copied()

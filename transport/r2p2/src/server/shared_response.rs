@@ -7,17 +7,18 @@ use crate::Address;
 use crate::message::write_packets;
 use crate::wire::{BundleWriter, Extensions, ITEM_LEN, ReplyStatus, SEAL_GROWTH, Session};
 
-/// The replies that wait to leave together.
+/// Collects replies to operations of one session, to send them together in one packet.
 ///
 /// # Contract
 ///
-/// Replies share a packet if they go to the same address, and differ only in rid, seq, status and
-/// body. Any other reply first sends the waiting ones. The caller must [`flush`](Self::flush)
-/// before it waits for anything.
+/// Replies share a packet if they go to the same address, and differ only in request id, sequence
+/// number, status and body. Pushing any other reply first sends the waiting ones. The caller must
+/// [`flush`](Self::flush) before it waits for anything.
 #[derive(Debug)]
 pub struct SharedResponse {
     packet_max: usize,
-    /// Receiver, rid and extensions of the first reply.
+    /// Destination, request id and header extensions of the first reply in the packet that is being
+    /// filled.
     first: Option<(Address, u16, Extensions)>,
     items: BundleWriter,
 }
@@ -53,8 +54,9 @@ impl SharedResponse {
         is_added
     }
 
-    /// Adds a reply that the caller knows to be like the last one that it has pushed. Returns
-    /// `false` if that one has left, or if this one cannot join it.
+    /// Adds a reply that the caller knows to have the same receiver and header as the last one
+    /// pushed, except for `rid`, `seq` and `status`. Returns `false` if that reply has already been
+    /// sent, or if this one cannot join its packet.
     #[inline]
     pub fn push_alike(&mut self, (rid, seq): (u16, u64), status: Option<ReplyStatus>, body: &[u8]) -> bool {
         self.first.is_some() && self.items.push((rid, seq), status, body, self.room())

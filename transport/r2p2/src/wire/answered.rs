@@ -1,4 +1,5 @@
-//! The FEEDBACK extension *answered*, which tolerates lost and repeated packets (protocol.md §9).
+//! The FEEDBACK extension *answered*, which numbers a server's answered requests so that lost and
+//! duplicated packets do no harm (protocol.md §9).
 
 use bytes::Bytes;
 
@@ -17,11 +18,13 @@ use super::{Feedback, HEADER_LEN, Packet, ParseError};
 /// | 16 | flags: 0x01 registers, 0x02 leaves; others are refused |
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Answered {
-    /// Random number that the sender draws when its count starts at 0.
+    /// Random id of the sender's numbering of answered requests. The sender draws a new one
+    /// whenever its `count` starts at 0.
     pub epoch: u64,
-    /// Number of requests answered under this epoch, including those in this FEEDBACK.
+    /// Number of requests that the sender has answered since it drew `epoch`, including those that
+    /// this FEEDBACK packet reports.
     pub count: u64,
-    /// The sender is a worker and accepts requests.
+    /// The sender is a worker (a server behind a router), and registers to receive requests.
     pub registers: bool,
     /// The sender accepts no further requests.
     pub leaves: bool,
@@ -33,14 +36,14 @@ const REGISTERS: u8 = 0x01;
 const LEAVES: u8 = 0x02;
 
 impl Answered {
-    /// Length of the header of a FEEDBACK with this extension, in bytes.
+    /// Header length in bytes of a FEEDBACK packet with the extension *answered*, which numbers the
+    /// requests that a server reports as answered.
     pub const HEADER_LEN: usize = HEADER_LEN + 2 + LEN;
 
-    /// Returns the extension of a packet, or `None` if it has none, as in packets of the C
-    /// implementation.
+    /// Returns the packet's header extension *answered*, which numbers a server's reports of
+    /// answered requests. `None` if the packet lacks it, as those of R2P2's C implementation do.
     ///
     /// # Errors
-    ///
     /// [`ParseError`] if the extension is malformed or occurs twice.
     pub fn of(packet: &Packet<&[u8]>) -> Result<Option<Self>, ParseError> {
         packet.only_extension(KIND)?.map(Self::parse).transpose()

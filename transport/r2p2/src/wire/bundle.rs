@@ -26,9 +26,9 @@ pub const ITEM_LEN: usize = 7;
 /// The request of one operation in a bundle, or its reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// Rid of the request in which the operation was first sent.
+    /// R2P2 request id of the request in which the operation was first sent.
     pub rid: u16,
-    /// Distance of the operation's seq from that of the first item.
+    /// The operation's sequence number minus that of the bundle's first item.
     pub offset: u16,
     /// Status of a reply, unless the request simply succeeded.
     pub status: Option<ReplyStatus>,
@@ -45,8 +45,8 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Returns the first `count` items without a check of the whole. Any bytes are safe: the items end
-    /// before the first one that is incomplete.
+    /// Returns an iterator over the first `count` items of `body`, without validating the bundle.
+    /// Any bytes are safe: the iterator ends before the first incomplete item.
     #[inline]
     pub const fn new(body: &'a [u8], count: u8) -> Self {
         Self { body, at: 0, left: count }
@@ -92,7 +92,7 @@ impl Iterator for Items<'_> {
 pub struct BundleWriter {
     body: Vec<u8>,
     count: u8,
-    /// The seqs of the first and the last item.
+    /// The sequence numbers of the first and the last item.
     seqs: (u64, u64),
 }
 
@@ -121,7 +121,8 @@ impl BundleWriter {
         self.count
     }
 
-    /// Returns the items so far.
+    /// Returns the packet body written so far: the encoded operations or replies that share this
+    /// packet.
     pub fn as_bytes(&self) -> &[u8] {
         &self.body
     }

@@ -25,7 +25,8 @@ pub struct Feedback {
 }
 
 impl Feedback {
-    /// Length of one item in bytes.
+    /// Length in bytes of one item of a FEEDBACK packet: the request id and the client address of a
+    /// finished request.
     pub const LEN: usize = 2 + Address::LEN;
     /// Length of a FEEDBACK packet of the C implementation, in bytes.
     pub const PACKET_LEN: usize = HEADER_LEN + 8;

@@ -30,14 +30,15 @@ pub enum ParseError {
     /// The packet has flags that are not defined.
     #[error("unknown flags {0:#04x}")]
     BadFlags(u8),
-    /// The packet order contradicts the flags. The count must be 1 in a single packet, and more
-    /// than 1 in the first of several packets. The index of a later packet is never 0. Control
-    /// messages have a single packet.
+    /// The header's `order` field contradicts the flags. As a packet count, it must be 1 in a
+    /// single packet, and more than 1 in the first of several packets. As the index of a later
+    /// packet, it is never 0. Control messages have a single packet.
     #[error("invalid packet order {order} with flags {flags:#04x}")]
     BadOrder {
         /// Flags of the packet: 0x80 first, 0x40 last.
         flags: u8,
-        /// Number of packets, or index of the packet.
+        /// The header's order field: the message's number of packets in a first packet, and the
+        /// packet's index in any other.
         order: u16,
     },
     /// An extension extends beyond the header, or a known extension has the wrong length.
@@ -63,7 +64,7 @@ pub enum ParseError {
 }
 
 impl ParseError {
-    /// Number of reasons.
+    /// Number of distinct reasons why a packet can fail to parse.
     pub const COUNT: usize = Self::NAMES.len();
 
     pub(crate) const NAMES: [&'static str; 11] = [

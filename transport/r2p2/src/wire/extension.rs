@@ -39,8 +39,8 @@ pub struct Extensions {
     /// The signals of congestion control. Only a message with a session has them.
     pub timing: Option<Timing>,
     /// Index of the log entry at which the request was executed. In a request without a session it
-    /// is a nonce instead, which every reply repeats. A request with a session has it only if it is
-    /// a [pull](super::Pull).
+    /// is a nonce instead, which every reply echoes. A request with a session has it only if it is
+    /// a [pull](super::Pull) for packets of a response, or an inquiry about missing packets.
     pub entry_index: Option<u64>,
     /// Status of a reply, unless the request simply succeeded.
     pub status: Option<ReplyStatus>,
@@ -58,40 +58,45 @@ pub struct Extensions {
     /// Id of the cluster that the message belongs to, so that clusters on the same addresses do not
     /// receive each other's requests.
     pub cluster: Option<u64>,
-    /// Number of operations in the body, if that is a [bundle](super::Items).
+    /// Number of operations in the body, if the body is a [bundle](super::Items) of several
+    /// requests or replies.
     pub bundle: Option<u8>,
-    /// The key with which the client has proved itself. It is always the last extension.
+    /// The key with which the client has authenticated itself. It is always the last extension.
     ///
-    /// Only the process that opens and seals packets may be trusted to write it. Without sealing,
-    /// anyone can claim any key.
+    /// Only the process that decrypts and encrypts packets may be trusted to write it. Without
+    /// packet encryption, anyone can claim any key.
     pub key: Option<ClientKey>,
 }
 
 /// A client's key: who a client is, and what it may do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClientKey {
-    /// Number of the key. 0 means no key, and never occurs.
+    /// Number that identifies the client's key; it is not the secret itself. It is never 0, which
+    /// stands for no key.
     pub number: u32,
     /// Rights: a sum of [`ClientKey::WRITE`] and [`ClientKey::OPERATE`]. Every key may read.
     pub rights: u8,
 }
 
 impl ClientKey {
-    /// Serial of the key that the owners of the cluster's key file use as clients.
+    /// Serial number of the key with which holders of the cluster's key file act as clients.
     pub const OWNER: u32 = 1;
 
-    /// Returns the number of a key: 4 bits of its secret's epoch, and 28 bits of its serial. The
-    /// epoch is a part of it because log entries name only the number.
+    /// Returns the number of a client key: 4 bits of its secret's epoch (generation in key
+    /// rotation), and 28 bits of its serial number. The epoch is included because log entries
+    /// record only this number.
     pub const fn number(epoch: u8, serial: u32) -> u32 {
         (epoch as u32) << 28 | serial & 0x0fff_ffff
     }
 
-    /// Returns the epoch of the secret to which the key with this number belongs.
+    /// Returns the epoch (generation in key rotation) of the secret from which the key with this
+    /// number is derived.
     pub const fn epoch(number: u32) -> u8 {
         (number >> 28) as u8
     }
 
-    /// Returns whether the key with this number has the serial [`Self::OWNER`].
+    /// Returns whether this key number has the serial [`Self::OWNER`], with which holders of the
+    /// cluster's own key file act as clients.
     pub const fn is_of_owner(number: u32) -> bool {
         Self::number(0, number) == Self::OWNER
     }
@@ -101,7 +106,8 @@ impl ClientKey {
     /// Right to send commands of an operator.
     pub const OPERATE: u8 = 2;
 
-    /// Returns the key for a reply to a client, in which the rights mean nothing. `None` for 0.
+    /// Returns the key extension for a reply to the client with this key `number`. Its rights are
+    /// 0, because they mean nothing in a reply. `None` if `number` is 0 (no key).
     pub const fn of_answer(number: u32) -> Option<Self> {
         if number == 0 { None } else { Some(Self { number, rights: 0 }) }
     }
@@ -112,15 +118,17 @@ impl ClientKey {
     }
 }
 
-/// Name of an operation, the same for all its retransmissions.
+/// The header extension that identifies an operation by session and sequence number. These stay the
+/// same for all its retransmissions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Session {
     /// Id of the client's session. 0 requests a new session, and `seq` is then a nonce.
     pub client: u64,
     /// Number of the operation within the session.
     pub seq: u64,
-    /// The client has a reply to all operations below this seq, or has given them up. An update
-    /// of the session, which has seq 0, has its number here.
+    /// The client has a reply to all operations below this sequence number, or has given them up.
+    /// In a session update (such as a keep-alive), which has `seq` 0, this field holds the update's
+    /// number instead.
     pub first_unacked: u64,
 }
 
@@ -133,7 +141,8 @@ impl Session {
 /// them in place of [`Session::first_unacked`], because no seq is in use yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SessionTerms {
-    /// Time without any request after which the session ends; zero for that of the servers.
+    /// Time without any request after which the session ends. Zero selects the servers' own expiry
+    /// time.
     pub expiry: Duration,
     /// Whether the service never sees the session, which then only deduplicates requests.
     pub is_anonymous: bool,
@@ -142,18 +151,21 @@ pub struct SessionTerms {
 impl SessionTerms {
     const ANONYMOUS: u64 = 1 << 63;
 
-    /// Decodes the terms. Every number is valid.
+    /// Decodes the properties that a client chooses for its session: its expiry time, and whether
+    /// the service sees it. Every value of `word` is valid.
     pub const fn from_word(word: u64) -> Self {
         Self { expiry: Duration::from_nanos(word & !Self::ANONYMOUS), is_anonymous: word & Self::ANONYMOUS != 0 }
     }
 
-    /// Encodes the terms: the highest bit for an anonymous session, and the expiry time in ns.
+    /// Encodes these session options as one word. The highest bit is set for an anonymous session
+    /// (one hidden from the service), and the other bits hold the expiry time in ns.
     pub fn to_word(self) -> u64 {
         let expiry = self.expiry.as_nanos().min(u128::from(!Self::ANONYMOUS)) as u64;
         expiry | if self.is_anonymous { Self::ANONYMOUS } else { 0 }
     }
 
-    /// Returns the terms of a request that opens a session.
+    /// Decodes the session properties that a client asks for, such as the expiry time, from the
+    /// session fields of its request to open a session.
     pub fn of(opening: Option<Session>) -> Self {
         Self::from_word(opening.map_or(0, |opening| opening.first_unacked))
     }
@@ -183,8 +195,8 @@ pub enum ReplyStatus {
     ServiceError,
     /// Another node is the leader. The request was not executed, and the body may name the leader.
     NotLeader,
-    /// The request was not executed, and no copy of it ever will be. The body is the reason, in
-    /// UTF-8.
+    /// The request was not executed, and no retransmission of it ever will be. The body is the
+    /// reason, in UTF-8.
     Refused,
 }
 
@@ -199,7 +211,8 @@ const EPOCH: u8 = 9;
 const CLUSTER: u8 = 12;
 const TIMING: u8 = 13;
 const BUNDLE: u8 = 14;
-/// Type of the extension *key*.
+/// Type code of the header extension *key*, which identifies the client's key and states its
+/// rights.
 pub const KEY: u8 = 8;
 const PADDING: u8 = 0;
 
@@ -216,15 +229,18 @@ const EPOCH_LEN: usize = 8;
 const CLUSTER_LEN: usize = 8;
 const TIMING_LEN: usize = 5;
 const BUNDLE_LEN: usize = 1;
-/// Length of the extension *key* in a packet that is not sealed.
+/// Length in bytes of the value of the extension *key* in a packet that is not sealed (encrypted).
 pub const KEY_LEN: usize = 5;
-/// Length of the extension *key* in a sealed packet. Its first [`KEY_LEN`] bytes are the same.
+/// Length in bytes of the value of the extension *key* in a sealed (encrypted) packet. Its first
+/// [`KEY_LEN`] bytes are the same as in an unsealed packet.
 pub const SEALED_KEY_LEN: usize = 52;
 /// Length of the authentication tag at the end of a sealed packet.
 pub const SEAL_TAG_LEN: usize = 16;
-/// Bytes that sealing adds to a packet without the extension *key*.
+/// Bytes that sealing (encryption and authentication) adds to a packet that does not yet have the
+/// header extension *key*, which names the client's key.
 pub const SEAL_LEN: usize = PREFIX_LEN + SEALED_KEY_LEN + SEAL_TAG_LEN;
-/// Bytes that sealing adds to a packet that has the extension *key* already.
+/// Bytes that encryption and authentication add to a packet whose header already has the extension
+/// *key*, which identifies the client's key.
 pub(crate) const SEAL_GROWTH: usize = SEALED_KEY_LEN - KEY_LEN + SEAL_TAG_LEN;
 
 impl Extensions {
@@ -234,8 +250,8 @@ impl Extensions {
     pub(crate) const TIMING_LEN: usize = PREFIX_LEN + TIMING_LEN;
 
     /// Returns the extensions of an ACK or a DROP for the request that has these extensions. They
-    /// name that request, so that a recorded packet does not count for another one with its rid
-    /// (protocol.md §3.5).
+    /// identify that request, so that a replayed packet does not apply to another request with the
+    /// same request id (protocol.md §3.5).
     pub fn echo(&self) -> Self {
         let key = self.key.and_then(|key| ClientKey::of_answer(key.number));
         // Without a key anyone can write a DROP, so the session would only add bytes.
@@ -277,8 +293,9 @@ impl Extensions {
             + len(self.key.is_some(), KEY_LEN)
     }
 
-    /// Returns the extensions for the later packets of a message: those that distinguish messages,
-    /// without those that describe the message as a whole.
+    /// Returns the header extensions for the packets of a message after its first. It keeps those
+    /// that tell which message a packet belongs to, and omits those that describe the message as a
+    /// whole.
     pub const fn of_later_packets(&self) -> Self {
         Self {
             session: self.session,
@@ -296,8 +313,10 @@ impl Extensions {
         }
     }
 
-    /// Parses the extensions of a usual request or response without a loop. They have the order of
-    /// [`emit`](Self::emit), except that a gateway puts *forwarded* first. `None` for any others.
+    /// Fast path that parses the header extensions of a typical request or response without a loop.
+    /// They must be in the order in which [`emit`](Self::emit) writes them, except that the
+    /// extension *forwarded*, which a gateway adds, comes first. Returns `None` for any other
+    /// extensions or order.
     #[inline]
     pub(super) fn parse_usual(raw: RawExtensions<'_>) -> Option<Self> {
         let mut rest = raw.rest;
@@ -366,7 +385,8 @@ impl Extensions {
         Ok(())
     }
 
-    /// Writes exactly `header_len() - HEADER_LEN` bytes.
+    /// Encodes the header extensions into `buffer`. Writes exactly `header_len() - HEADER_LEN`
+    /// bytes.
     pub(super) fn emit(&self, buffer: &mut [u8]) {
         let mut rest = buffer;
         if let Some(Session { client, seq, first_unacked }) = self.session {
@@ -447,7 +467,8 @@ fn forwarded_of([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
     Forwarded { client: Address::from_bytes(client), hop }
 }
 
-/// Decodes a key. Messages of nodes and network roles are sealed too, without the key of a client.
+/// Decodes the extension *key*. Returns `None` for the key number 0: messages of nodes, gateways,
+/// routers and aggregators are encrypted too, but have no client key.
 fn key_of([a, b, c, d, rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
     let number = u32::from_be_bytes([a, b, c, d]);
     (number != 0).then_some(ClientKey { number, rights })
@@ -457,7 +478,8 @@ const fn timing_of([a, b, c, d, mark]: [u8; TIMING_LEN]) -> Timing {
     Timing { micros: u32::from_be_bytes([a, b, c, d]), mark: Mark::from_bits(mark) }
 }
 
-/// Returns the offset of the value of *timing* in a header that this module has written.
+/// Returns the byte offset of the value of the header extension *timing*, or `None` if it is
+/// absent. This module must have written the header.
 pub(super) const fn timing_offset(header: &[u8]) -> Option<usize> {
     const AT: usize = HEADER_LEN + SESSION_END;
     let has_timing = header.len() > AT && header[HEADER_LEN] == SESSION && header[AT] == TIMING;

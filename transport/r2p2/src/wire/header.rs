@@ -11,7 +11,7 @@ use super::{Extensions, HEADER_LEN, HEADER_LEN_MAX, MAGIC, Packet, ParseError};
 pub enum MessageType {
     /// Request from a client to a server.
     Request = 0,
-    /// Answer from a server to a client.
+    /// Reply from a server to a client.
     Response,
     /// Notice from a server to a gateway or router that it has answered a request.
     Feedback,
@@ -57,7 +57,8 @@ pub struct Header {
     pub last: bool,
     /// The client's number for the request.
     pub rid: u16,
-    /// In the first packet the number of packets, in later ones the packet's index.
+    /// In the first packet of a message, the number of packets in that message. In each later
+    /// packet, that packet's index.
     pub order: u16,
     /// Extensions. The C implementation understands none.
     pub extensions: Extensions,
@@ -68,7 +69,7 @@ impl Header {
     ///
     /// # Errors
     ///
-    /// [`ParseError`] if an extension is malformed, unknown in its value, or repeated.
+    /// [`ParseError`] if an extension is malformed, has an unknown value, or occurs twice.
     #[inline]
     pub fn parse<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
         let with = |extensions| Self {

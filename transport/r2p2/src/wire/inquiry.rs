@@ -14,10 +14,12 @@ use super::{Digest, Extensions, Header, MessageType, Policy, Pull};
 use crate::Instant;
 use crate::message::MessageHead;
 
-/// Limit on the pulls in one ACK, which keeps it short. The next ACK names further packets.
+/// Limit on the `Pull`s (bitmaps of missing packets) in one ACK, which keeps it short. The next ACK
+/// lists further packets.
 const PULLS_MAX: usize = 32;
 
-/// Returns the inquiry about the request with this head, which has so many packets.
+/// Returns an inquiry, which asks the servers which packets of a request they lack. `request` is
+/// the head of that request, and `packets` its number of packets.
 pub(crate) fn write_inquiry(request: &MessageHead, now: Instant, packets: u16) -> Bytes {
     let Extensions { session, cluster, .. } = request.extensions;
     // The wrong digest keeps a receiver that knows no inquiries from taking this one for the request.
@@ -26,14 +28,16 @@ pub(crate) fn write_inquiry(request: &MessageHead, now: Instant, packets: u16) -
     write_control(MessageType::Request, request.policy, request.rid, extensions, &packets.to_be_bytes())
 }
 
-/// Returns the number of packets that a packet of a request states, if it is an inquiry.
+/// If the packet is an inquiry about the missing packets of a request, returns the number of
+/// packets that this request has.
 #[inline]
 pub(crate) fn inquired_packets(header: &Header, body: &[u8]) -> Option<u16> {
     header.extensions.entry_index.and(header.extensions.session)?;
     body.try_into().ok().map(u16::from_be_bytes)
 }
 
-/// Returns the ACK for a packet with `header`. It names the first of the ascending `missing` packets.
+/// Returns the ACK that answers the packet with `header` by listing the `missing` packets, which
+/// must be ascending. If they are too many, it lists only the first ones.
 pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>) -> Bytes {
     let mut missing = missing.peekable();
     let pulls = std::iter::from_fn(|| {
@@ -44,13 +48,15 @@ pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>)
     write_control(MessageType::Ack, Policy::Fixed, header.rid, header.extensions.echo(), &body)
 }
 
-/// The statement of an ACK that names missing packets.
+/// The decoded contents of an ACK that lists the missing packets of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Lacking {
-    /// Time of the inquiry. `None` if the ACK answers the last packet of the request.
+    /// Time at which the client sent the inquiry that this ACK answers. `None` if the ACK answers
+    /// the last packet of the request.
     pub(crate) inquired: Option<Instant>,
     pub(crate) missing: BTreeSet<u16>,
-    /// The ACK says nothing about the packets from this one on.
+    /// Number of the first packet of the request that the ACK does not cover. The ACK does not say
+    /// whether this packet or later ones are missing.
     pub(crate) end: usize,
 }
 

@@ -48,8 +48,8 @@ pub const HEADER_LEN: usize = 8;
 /// Ethernet's MTU of 1500 minus the IP, UDP and R2P2 headers.
 pub const PAYLOAD_MAX: usize = 1500 - 20 - 8 - HEADER_LEN;
 
-/// Longest UDP payload that needs no probe of the path, in bytes. It fits the 1280 bytes that IPv6
-/// guarantees, and that tunnels such as VXLAN or WireGuard leave.
+/// Longest UDP payload that is safe without path MTU probing, in bytes. It fits into the 1280 bytes
+/// that IPv6 guarantees, and that tunnels such as VXLAN or WireGuard leave.
 pub const BASE_PACKET_MAX: usize = 1232;
 
 /// Body bytes in the first packet of a multi-packet request that waits for an ACK. The packet then

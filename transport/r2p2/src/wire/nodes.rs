@@ -18,7 +18,8 @@ pub struct Nodes {
     pub cluster: u64,
     /// Epoch of the membership. It increases with every change.
     pub epoch: u64,
-    /// Number of the gateway's packets that the sender has received at the address for all nodes.
+    /// Number of the gateway's packets that the reporting node has received by multicast, that is,
+    /// at the address that all nodes share.
     pub shared: u64,
     /// Addresses of the nodes: at least one, at most [`NODES_MAX`].
     pub nodes: Vec<NodeAddresses>,
@@ -69,7 +70,8 @@ impl NodeAddresses {
     }
 }
 
-/// Returns a FEEDBACK packet that names the first [`NODES_MAX`] of `nodes`.
+/// Returns a FEEDBACK packet that tells a gateway the addresses of a group's nodes. It lists the
+/// first [`NODES_MAX`] of `nodes`.
 pub fn write_nodes(
     cluster: u64,
     epoch: u64,

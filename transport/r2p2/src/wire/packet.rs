@@ -83,9 +83,9 @@ impl<T: AsRef<[u8]>> Packet<T> {
         if in_order { Ok(()) } else { Err(ParseError::BadOrder { flags, order }) }
     }
 
-    /// The C implementation leaves header size, flags, rid and packet order of a FEEDBACK
-    /// uninitialised. Such a packet is recognised by its length, and these four fields are not
-    /// read.
+    /// Returns whether this is a FEEDBACK of the C implementation of R2P2, which is recognised by
+    /// its length. That implementation leaves header size, flags, rid and packet order
+    /// uninitialised, so these four fields are not read.
     fn is_c_feedback(&self) -> bool {
         let bytes = self.bytes.as_ref();
         bytes.len() == Feedback::PACKET_LEN && bytes[field::TYPE_POLICY] >> 4 == MessageType::Feedback as u8

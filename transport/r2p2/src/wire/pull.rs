@@ -1,11 +1,11 @@
 //! The pull, with which a client asks for packets of a long response (protocol.md §3.2).
 
-/// Number of packets of a response with a session that a server sends unasked. A client pulls the
-/// others, and those that were lost.
+/// Number of leading packets of a response with a session that a server sends without being asked.
+/// The client requests (pulls) the remaining packets, and any that were lost.
 pub const UNASKED_PACKETS: u16 = 32;
 
-/// A set of packets of one response. It is the body of a request that names the session and the
-/// entry index of that response.
+/// A set of packets of one long response that a client asks the server to send. It is the body of a
+/// request that names the session and the log index of that response.
 ///
 /// On the wire it is `first` u16 and `bits` u64. Bit n stands for the packet `first + n`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,9 +15,10 @@ pub struct Pull {
 }
 
 impl Pull {
-    /// Length of a pull in bytes.
+    /// Length in bytes of an encoded pull, with which a client asks for packets of a long response.
     pub const LEN: usize = 10;
-    /// Limit on the packets of one pull.
+    /// Maximum number of packets of a long response that a client can ask for in one request (a
+    /// pull).
     pub const PACKETS_MAX: usize = u64::BITS as usize;
 
     /// Returns the pull for as many of the ascending `packets` as one pull can name. `None` if
@@ -35,7 +36,7 @@ impl Pull {
             .filter_map(move |bit| self.first.checked_add(bit))
     }
 
-    /// Encodes the pull.
+    /// Encodes this pull, a client's request for specific packets of a long response.
     pub fn emit(self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..2].copy_from_slice(&self.first.to_be_bytes());
@@ -43,7 +44,8 @@ impl Pull {
         bytes
     }
 
-    /// Decodes a pull. `None` if the bytes have another length.
+    /// Decodes a pull, a client's request for specific packets of a long response. `None` if
+    /// `bytes` has the wrong length.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (first, bits) = bytes.split_first_chunk()?;
         Some(Self { first: u16::from_be_bytes(*first), bits: u64::from_be_bytes(bits.try_into().ok()?) })

@@ -5,41 +5,46 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 
-/// Room of a client for messages that its application has not taken, in bytes. Each message counts
-/// with its body and [`MESSAGE_COST`].
+/// Size in bytes of a client's buffer for messages of the service that its application has not
+/// taken. Each message counts with its body and [`MESSAGE_COST`].
 pub const INBOX_BYTES: usize = 8 << 20;
 
-/// Bytes with which a message of the service counts beside its body, in budgets and windows. It is
-/// about the length of its headers, and about the memory that keeps it.
+/// Bytes of overhead that each message of the service counts in addition to its body, in budgets
+/// and windows. It approximates both the length of its headers and the memory needed to keep it.
 pub const MESSAGE_COST: usize = 128;
 
-/// A client's statement about the messages of its session. It is the body of a request with seq 0.
+/// A selective acknowledgement, in which a client states which of the service's messages to its
+/// session it lacks. It is the body of a request with sequence number 0.
 ///
 /// On the wire it is `taken` u64, `newest` u64, `room` u64 and `label` u16. Each gap follows as two
 /// numbers in LEB128: its distance from the previous gap or from `taken + 1`, and its length.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sack {
-    /// Number of the last message that the application has taken or missed.
+    /// Number of the last message from the service that the client's application has consumed, or
+    /// that it has missed for good.
     pub taken: u64,
     /// Number of the last message that the SACK covers. Up to it, all messages outside of `gaps`
     /// have arrived.
     pub newest: u64,
-    /// Free room of the client in bytes, at most [`INBOX_BYTES`].
+    /// Free space in the client's buffer for messages, in bytes; at most [`INBOX_BYTES`].
     pub room: u64,
-    /// Label of the latest packet that had one, or 0. The leader labels its retransmissions and
-    /// probes.
+    /// Echo of the label on the latest labelled packet that the client has received, or 0. A label
+    /// is a tag that the leader puts on its retransmissions and probes.
     pub label: u16,
-    /// Numbers of the missing messages, in ascending order, after `taken` and up to `newest`.
+    /// Ranges of the sequence numbers of the service's messages that the client lacks, in ascending
+    /// order, after `taken` and up to `newest`.
     pub gaps: Vec<Range<u64>>,
 }
 
 impl Sack {
-    /// Length of a SACK without gaps, in bytes. It exceeds that of a sealed session update, so
-    /// that a gateway can tell the two apart.
+    /// Length of a SACK without gaps, in bytes. It exceeds the length of an encrypted session
+    /// update, so that a gateway can tell the two apart.
     pub const LEN_MIN: usize = 26;
-    /// Length limit of a SACK in bytes. It fits one packet on every path, and about 500 gaps.
+    /// Length limit of a SACK in bytes. A SACK of this length fits into one packet on every path,
+    /// and holds about 500 gaps.
     pub const LEN_MAX: usize = 1024;
-    /// Number of gaps from which a SACK is certainly cut.
+    /// Upper bound on the gaps in a SACK. With this many gaps, the encoding certainly exceeds
+    /// `LEN_MAX` and is truncated.
     pub const GAPS_MAX: usize = Self::LEN_MAX / 2;
 
     /// Encodes the SACK in at most `len_max` bytes, but at least [`LEN_MIN`](Self::LEN_MIN). If
@@ -81,7 +86,8 @@ impl Sack {
         Some(Self { taken, newest, room, label, gaps })
     }
 
-    /// Returns whether the message `number` is in a gap.
+    /// Returns whether this SACK reports the service's message `number` as missing, that is, lists
+    /// it in one of its gaps.
     pub fn lacks(&self, number: u64) -> bool {
         self.gaps.get(self.gaps.partition_point(|gap| gap.end <= number)).is_some_and(|gap| gap.start <= number)
     }

@@ -15,7 +15,8 @@ use crate::Instant;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Mark(u8);
 
-/// The square roots of the powers of two.
+/// `ROOTS[n]` is the square root of 2^n, rounded down. The table converts a `Mark`, a queueing
+/// delay on a logarithmic scale, to microseconds.
 const ROOTS: [u32; 64] = {
     let (mut roots, mut step) = ([0; 64], 0);
     while step < roots.len() {
@@ -26,10 +27,11 @@ const ROOTS: [u32; 64] = {
 };
 
 impl Mark {
-    /// No standing queue.
+    /// The congestion mark of a request that has met no standing (persistent) queue.
     pub const NONE: Self = Self(0);
 
-    /// Returns the mark for a queue that exceeds the target delay by `excess`.
+    /// Returns the congestion mark for a queue whose delay exceeds the target delay by `excess`.
+    /// `None` gives the value for no congestion.
     #[inline]
     pub fn of(excess: Option<Duration>) -> Self {
         excess.map_or(Self::NONE, |excess| {
@@ -44,24 +46,26 @@ impl Mark {
         self.0.checked_sub(1).map(|step| Duration::from_micros(ROOTS[usize::from(step)].into()))
     }
 
-    /// Decodes the lowest 6 bits.
+    /// Decodes a congestion mark from the lowest 6 bits of `bits`.
     pub const fn from_bits(bits: u8) -> Self {
         Self(bits & 0x3f)
     }
 
-    /// Encodes the mark as a number below 64.
+    /// Encodes this congestion mark as a number below 64, for the packet header.
     pub const fn to_bits(self) -> u8 {
         self.0
     }
 }
 
-/// The signs of an overload that a client reports in the [`Mark`] of a request. They only inform
-/// the operators of the servers.
+/// The signs of an overload that a client reports in the congestion [`Mark`] of a request. They
+/// only inform the operators of the servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pressure {
-    /// The client has lately seen a standing queue in the network. Bit 0 of the mark.
+    /// Whether the client has recently seen a persistent queue in the network. It is bit 0 of the
+    /// request's congestion mark.
     pub in_network: bool,
-    /// The latest operation has waited long in the client before it was sent. Bit 1 of the mark.
+    /// Whether the latest operation has waited long in the client before it was sent. It is bit 1
+    /// of the request's congestion mark field.
     pub in_client: bool,
 }
 
@@ -77,7 +81,8 @@ impl From<Mark> for Pressure {
     }
 }
 
-/// Number of the lowest bits in which a response states how long its request was held.
+/// Number of low bits of `Timing::micros` in which a response states how long the server has held
+/// its request.
 const HELD_BITS: u32 = 26;
 const HELD_MAX: u32 = (1 << HELD_BITS) - 1;
 
@@ -87,21 +92,22 @@ pub struct Timing {
     /// In a request: the time until the client gives up, in µs. In a response: the time for which
     /// the server has [held](Self::held) the request, and in the highest 6 bits its [load](Self::load).
     pub micros: u32,
-    /// In a request: the [`Pressure`] on the client. In a response: the queue that the request has
-    /// met in the servers.
+    /// Congestion signal. In a request: the [`Pressure`] on the client, that is, whether its
+    /// operations wait in the network or in the client. In a response: the length of the standing
+    /// queue that the request has met in the servers, if any.
     pub mark: Mark,
 }
 
 impl Timing {
-    /// Returns the timing of a request whose client waits for `left`. More than 71 minutes count as
-    /// 71 minutes.
+    /// Returns the timing of a request whose client will give up after the time `left`. More than
+    /// 71 minutes count as 71 minutes.
     #[inline]
     pub fn of_request(left: Duration, pressure: Pressure) -> Self {
         Self { micros: u32::try_from(left.as_micros()).unwrap_or(u32::MAX), mark: pressure.into() }
     }
 
-    /// Returns the timing of the response to a request that has `arrived`. The response is complete
-    /// only after [`stamp`] has added the time of its departure.
+    /// Returns the timing of the response to a request that arrived at `arrived`. The value is
+    /// complete only after [`stamp`] has added the time of the response's departure.
     #[inline]
     pub const fn of_response(arrived: Instant, mark: Mark) -> Self {
         Self { micros: micros_of(arrived).wrapping_neg(), mark }
@@ -120,8 +126,8 @@ impl Timing {
         Duration::from_micros((self.micros & HELD_MAX) as u64)
     }
 
-    /// Returns the load of the server of a response: about the time for which datagrams of clients
-    /// have lately waited behind others in its sockets.
+    /// Returns the load that the server reports in a response: roughly the time for which datagrams
+    /// of clients have lately queued in its sockets.
     #[inline]
     pub fn load(self) -> Duration {
         Mark::from_bits((self.micros >> HELD_BITS) as u8).excess().unwrap_or_default()
@@ -135,8 +141,8 @@ impl fmt::Display for Timing {
     }
 }
 
-/// Completes the [`Timing`] of a response that leaves a server with this `load` `now`. Returns any
-/// other packet unchanged.
+/// Completes the [`Timing`] of a response with its departure time `now` and the server's `load`.
+/// Returns any other packet unchanged.
 ///
 /// A driver calls this once for each packet to a client, as late as possible. The code that writes
 /// a response reads no clock, and cannot know how long the execution and the batch have taken.

@@ -39,12 +39,15 @@ const EARLIEST: u64 = 1_000_000;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Import {
-    /// The token of the importer, and its last session. `None` if no import runs.
+    /// The token that identifies the running importer (the client that copies data from another
+    /// Redis), and the session that it last used. `None` if no import is running.
     importer: Option<(u64, Option<ClientId>)>,
-    /// The token of the last `Begin`. It outlasts the importer's session.
+    /// The token that identifies the importer that last began an import of Redis data. It outlasts
+    /// the importer's session.
     last_token: Option<u64>,
     staged: Staged,
-    /// Set while the data is the copy of a source.
+    /// The position in the source's replication stream, and the stream's parser state. `Some` while
+    /// the data is a copy of a running Redis.
     copy: Option<(Position, Stream)>,
 }
 
@@ -54,7 +57,7 @@ impl Import {
         self.importer.is_some()
     }
 
-    /// Whether the command of a client is refused now.
+    /// Whether a running import forbids this client command, because the command may change data.
     pub(super) fn forbids(&self, command: &Command) -> bool {
         const CHANGE_NO_DATA: &str =
             "config|resetstat eval_ro pfcount publish script|flush script|load slowlog|reset spublish touch xread";
@@ -63,17 +66,20 @@ impl Import {
             && !CHANGE_NO_DATA.split(' ').any(|name| name == command.name)
     }
 
-    /// The position of the data in its source's stream, if it is a copy.
+    /// The position that the data has reached in the replication stream of the source Redis. `None`
+    /// unless the data is a copy of such a source.
     pub(super) fn position(&self) -> Option<&Position> {
         self.copy.as_ref().map(|(position, _)| position)
     }
 
-    /// The time of the servers when the agreed time is `agreed`, in microseconds since 1970.
+    /// Returns the time for the Redis servers, in microseconds since 1970. This is the cluster's
+    /// time `agreed`, except while the data is a copy that follows its source's clock.
     pub(super) fn clock(&self, agreed: u64) -> u64 {
         self.position().map_or(agreed, |position| position.micros.max(EARLIEST).min(agreed))
     }
 
-    /// Advances the clock of a copy to a time of its source.
+    /// Advances the clock of the imported copy to `micros`, a time on the clock of the source
+    /// Redis.
     pub(super) fn advance(&mut self, micros: u64) {
         if let Some((position, _)) = &mut self.copy {
             position.micros = position.micros.max(micros);
@@ -95,32 +101,37 @@ impl Import {
         self.last_token = Some(token);
     }
 
-    /// Whether this importer was the last to begin, and no operator has ended its import.
+    /// Whether the importer with `token` was the last to begin an import, and no operator has ended
+    /// that import.
     pub(super) fn has_begun_with(&self, token: u64) -> bool {
         self.last_token == Some(token)
     }
 
-    /// Checks the token of a step, and notes the session in which it has come.
+    /// Checks that `token` belongs to the current importer, and records `client` as the importer's
+    /// session.
     pub(super) fn admit(&mut self, token: u64, client: Option<ClientId>) -> Result<(), &'static str> {
         self.importer.as_mut().filter(|(own, _)| *own == token).ok_or(REPLACED)?.1 = client;
         Ok(())
     }
 
-    /// Takes the file to load it. With a `position` the data becomes a copy, and without one the
-    /// import ends.
+    /// Removes and returns the uploaded RDB file, so that the caller can load it. With a
+    /// `position`, the data becomes a copy that follows its source. With `None`, the import ends.
     pub(super) fn load(&mut self, position: Option<Position>) -> Staged {
         self.copy = position.map(|position| (position, Stream::default()));
         self.importer.take_if(|_| self.copy.is_none());
         std::mem::take(&mut self.staged)
     }
 
-    /// Whether `len` bytes of a stream that end at `end` continue the copy.
+    /// Whether `len` bytes of the replication stream that end at `end` begin exactly at the
+    /// position that the cluster has reached.
     pub(super) fn is_next(&self, len: usize, end: &Position) -> bool {
         self.position().is_some_and(|position| position.offset.checked_add(len as u64) == Some(end.offset))
     }
 
-    /// Adds the [next](Self::is_next) bytes of the stream, and returns the commands that they
-    /// complete. The clock does not advance, because these commands are earlier than `end`.
+    /// Adds the [next](Self::is_next) bytes of the replication stream from the Redis that is being
+    /// imported, and returns the commands that they complete. `end` is the stream position after
+    /// the bytes. The import's clock does not advance, because these commands are earlier than the
+    /// time in `end`.
     pub(super) fn feed(&mut self, bytes: &[u8], end: &Position, agreed: u64) -> Result<Vec<Replicated>, String> {
         let Some((position, stream)) = &mut self.copy else { return Ok(Vec::new()) };
         *position = Position { micros: position.micros, ..end.clone() };
@@ -131,8 +142,9 @@ impl Import {
         *self = Self::default();
     }
 
-    /// Discards the upload of an importer whose session has ended. A copy stays read-only: a write
-    /// of a client would make it differ from its source, so that no importer could continue.
+    /// Discards the uploaded data if `client`, whose session has ended, is the importer. A cluster
+    /// that already holds a copy of the source Redis stays read-only. A client's write would make
+    /// it differ from the source, so that no importer could continue.
     pub(super) fn session_closed(&mut self, client: ClientId) {
         if self.importer.is_some_and(|(_, own)| own == Some(client)) {
             self.staged = Staged::default();
@@ -140,7 +152,8 @@ impl Import {
         }
     }
 
-    /// Answers a request that begins with [`CHECK`].
+    /// Answers a request that begins with [`CHECK`]: loads the uploaded RDB file on this node as a
+    /// test, and replies with its number of keys.
     pub(super) fn check(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) {
         match decode::<(u8, u64)>(request) {
             _ if !context.is_operator() => reply.refuse(NOT_OPERATOR),

@@ -13,23 +13,26 @@ use crate::request::{DATABASES, PIECE_LEN};
 use crate::resp::read;
 use crate::server::{Batch, Server};
 
-/// The first bytes of an RDB file, in a temporary file that only grows. So a clone is a snapshot.
+/// The part of an RDB file that has been uploaded so far. It is in an append-only temporary file,
+/// so a clone is a snapshot.
 ///
-/// Only the length is encoded. The owner stores the bytes beside it.
+/// Only the length is serialized. The owner stores the bytes separately.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(in crate::service) struct Staged {
     len: u64,
-    /// The file, or why this node has lost it. A full disk must not stop the node yet: all nodes
-    /// may have the same problem, which the trial then reports.
+    /// The temporary file, or the error with which this node has failed to write it. A full disk
+    /// must not stop the node yet: all nodes may have the same problem, which the test load then
+    /// reports.
     #[serde(skip)]
     file: Option<Result<Arc<File>, String>>,
-    /// The result of the trial on this node. A client repeats a read that takes long.
+    /// Cached result of the test load on this node: the number of keys, or an error. It is cached
+    /// because a client retransmits a read that takes long.
     #[serde(skip)]
     verdict: OnceLock<Result<u64, String>>,
 }
 
 impl Staged {
-    /// Length in bytes.
+    /// Number of bytes of the RDB file that have been uploaded so far.
     pub(in crate::service) fn len(&self) -> u64 {
         self.len
     }
@@ -43,7 +46,8 @@ impl Staged {
         self.verdict.take();
     }
 
-    /// Reads the bytes of a decoded value.
+    /// Refills the temporary file from `from` after deserialization, which restores only the
+    /// length.
     pub(in crate::service) fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         let (len, mut buffer) = (std::mem::take(self).len, vec![0; PIECE_LEN]);
         while self.len < len {
@@ -54,12 +58,13 @@ impl Staged {
         Ok(())
     }
 
-    /// Returns a reader of the bytes. It fails if this node could not store them.
+    /// Returns a reader of the RDB file that is being imported. Reading fails if this node could
+    /// not store the file's bytes.
     pub(in crate::service) fn reader(&self) -> impl Read + '_ {
         Reader { staged: self, offset: 0 }.take(self.len)
     }
 
-    /// Loads the file into a further server, and returns the number of its keys.
+    /// Loads the file into a separate Redis server as a test, and returns the number of its keys.
     pub(super) fn try_out(&self) -> &Result<u64, String> {
         let load = || {
             let (mut server, mut batch) = (Server::start(0)?, Batch::new(EARLIEST, 0, false));
@@ -77,7 +82,7 @@ impl Staged {
     }
 }
 
-/// Reads by offset, because several threads share the file.
+/// Reader of a `Staged` file. It keeps its own offset, because several threads share the file.
 struct Reader<'a> {
     staged: &'a Staged,
     offset: u64,

@@ -12,13 +12,13 @@ use crate::table::{Kind, Spec, is_keyword};
 
 /// Maximum length of a command or a transaction in bytes, as with `client-query-buffer-limit`.
 const HELD_MAX: usize = 1 << 30;
-/// Bytes that each command of a transaction counts beside its length.
+/// Overhead in bytes that is counted for each command of a transaction, in addition to its length.
 const COST: usize = 64;
 
 /// Writes that Redis propagates from version 7.4 on, and that the table of commands lacks.
 const NEWER: &str = "delex hgetdel hgetex hpersist hpexpireat hsetex msetex xackdel xdelex";
 
-/// A write of the source.
+/// A write command from the replication stream of the source Redis.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub(in crate::service) struct Replicated {
     db: u8,
@@ -42,11 +42,12 @@ impl Replicated {
     }
 }
 
-/// The part of a stream that cannot be executed yet.
+/// Parser state of a replication stream: the input that cannot be executed yet, such as an open
+/// transaction.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(in crate::service) struct Stream {
     db: u8,
-    /// The beginning of a command.
+    /// The bytes of a command that has not arrived completely.
     incomplete: Blob,
     parser: Parser,
     /// The commands since `MULTI`, and their cost in bytes.
@@ -54,8 +55,9 @@ pub(in crate::service) struct Stream {
 }
 
 impl Stream {
-    /// Adds bytes, and returns the commands that they complete. Those of a transaction come
-    /// together. `agreed` is the agreed time in microseconds since 1970.
+    /// Adds bytes of the replication stream, and returns the commands that they complete. The
+    /// commands of a transaction are returned together. `agreed` is the cluster's time in
+    /// microseconds since 1970.
     pub(super) fn feed(&mut self, bytes: &[u8], agreed: u64) -> Result<Vec<Replicated>, String> {
         self.feed_within(bytes, agreed, HELD_MAX)
     }
@@ -106,8 +108,8 @@ impl Stream {
     }
 }
 
-/// Whether the command is an effect of a write. A source must not control the servers in other
-/// ways.
+/// Whether a command from the replication stream is an ordinary write of data. The source Redis
+/// must not control the cluster's servers in other ways.
 fn changes_data(name: &str, arguments: &[&[u8]]) -> bool {
     match Spec::find(arguments[0], arguments.get(1).copied()) {
         Some(spec) => matches!(spec.kind, Kind::Write | Kind::Grow) && !matches!(name, "config" | "debug" | "slowlog"),
@@ -115,8 +117,8 @@ fn changes_data(name: &str, arguments: &[&[u8]]) -> bool {
     }
 }
 
-/// Encodes a command such that it has the effect that it would have on a replica at `now`, in
-/// milliseconds since 1970.
+/// Encodes a command from the replication stream of the Redis being imported. It is rewritten to
+/// have the effect that it would have on a Redis replica at `now`, in milliseconds since 1970.
 fn adapt(name: &str, arguments: &[&[u8]], now: u64) -> Vec<u8> {
     // Before version 7, a source sends times of expiry as durations. By the late clock of the copy
     // they would end earlier than at the source.

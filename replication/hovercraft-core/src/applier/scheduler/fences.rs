@@ -1,5 +1,5 @@
-//! The session fields of the entries in the window, which may exclude later requests (protocol.md
-//! §3.3).
+//! The session fields of the entries in the scheduler's window. They show whether an earlier entry
+//! may make the session table refuse a later request (protocol.md §3.3).
 
 use std::collections::VecDeque;
 
@@ -11,10 +11,13 @@ const BUCKETS: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Fences {
-    /// The fields of each operation, with its number.
+    /// The serial number and the session fields (client id and sequence numbers) of each operation
+    /// in the scheduler's reorder buffer, oldest first.
     entries: VecDeque<(u64, Session)>,
-    /// For the clients of each bucket: the number of their newest entry, and the highest seq that
-    /// their entries may exclude. A request with a higher seq needs no search.
+    /// Summary of the scheduled operations, in hash buckets by client id. Each bucket has the
+    /// scheduler's serial number of its clients' newest operation, and the highest session sequence
+    /// number that their operations may invalidate. A request with a higher sequence number needs
+    /// no search of `entries`.
     buckets: Box<[(u64, u64); BUCKETS]>,
 }
 
@@ -23,22 +26,25 @@ impl Fences {
         Self { entries: VecDeque::new(), buckets: Box::new([(0, 0); BUCKETS]) }
     }
 
-    /// Adds the fields of the newest entry.
+    /// Records the client id and sequence numbers (`session`) of the newest operation in the
+    /// scheduler. `number` is the scheduler's serial number for that operation.
     pub(super) fn push(&mut self, number: u64, session: Session) {
         let highest = self.highest(session.client).unwrap_or(0).max(session.seq).max(session.first_unacked);
         self.buckets[session.client as usize % BUCKETS] = (number, highest);
         self.entries.push_back((number, session));
     }
 
-    /// Removes the entries up to `number`.
+    /// Stops tracking the session ids and sequence numbers of the scheduled operations up to and
+    /// including the operation `number`.
     pub(super) fn retire(&mut self, number: u64) {
         while self.entries.front().is_some_and(|(oldest, _)| *oldest <= number) {
             self.entries.pop_front();
         }
     }
 
-    /// Whether an earlier entry in the window can make the session table refuse `request`. Such an
-    /// entry is of the same client, and has the same seq or acknowledges that seq.
+    /// Whether an earlier log entry that is scheduled but not yet applied can make the session
+    /// table refuse `request`. Such an entry is of the same client, and has the same sequence
+    /// number or acknowledges it.
     pub(super) fn exclude(&self, request: Session) -> bool {
         self.highest(request.client).is_some_and(|highest| request.seq <= highest)
             && self.entries.iter().any(|(_, earlier)| excludes(earlier, &request))

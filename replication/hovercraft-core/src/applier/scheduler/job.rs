@@ -15,17 +15,19 @@ use crate::panics::catch;
 use crate::service::table::scope;
 use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply};
 
-/// Maximum size in bytes of a buffer for replies that is kept for another job.
+/// Maximum capacity in bytes of a reply buffer that is kept for reuse by another job.
 const SPARE_REPLY_MAX: usize = 4096;
 
 /// Number of a piece of work that the scheduler has accepted.
 pub type Ticket = u64;
 
-/// A request together with its partitions. Any thread may [run](Self::run) it.
+/// A request together with the partitions of the service's state that it accesses. Any thread may
+/// [run](Self::run) it.
 pub struct Job {
     task: Task,
     reply: Reply,
-    /// The messages of a write, and the next timer of each of its partitions.
+    /// Side effects of a write: the messages that it sends to clients, and the next timer of each
+    /// state partition that it uses.
     effects: Effects,
     /// Message of the service's panic.
     panic: Option<String>,
@@ -43,11 +45,14 @@ pub(super) struct Task {
     pub(super) partitions: PartitionSet,
     pub(super) body: Bytes,
     pub(super) context: QueryContext,
-    /// Index of the request's entry, or of the last entry before a direct read.
+    /// Index of the request's entry. For a read without a log entry of its own, the index of the
+    /// last entry before it.
     pub(super) index: LogIndex,
-    /// The request and the origin that its reply names; `None` if another node answers it.
+    /// The request to reply to, and the header metadata (cluster, epoch, timing) for the response;
+    /// `None` if another node replies.
     pub(super) answer_to: Option<(RequestHead, Origin)>,
-    /// Whether the request is a read without a log entry.
+    /// Whether the request is a direct read: one that a single node answers without adding an entry
+    /// to the log.
     pub(super) is_direct: bool,
 }
 
@@ -87,7 +92,8 @@ impl Job {
         self.task.cost
     }
 
-    /// Whether the job reads a view, so that no other request waits for it.
+    /// Whether the job is a read on a view (a separate copy of its partitions), so that no other
+    /// request waits for it.
     pub fn is_on_view(&self) -> bool {
         self.task.access == Access::View
     }
@@ -104,15 +110,16 @@ impl Job {
         self.panic.is_some()
     }
 
-    /// Adds the version, the seed, the time of day and the timeline to the context of a new job.
-    /// The scheduler knows only its index, its log time and its caller.
+    /// Completes the context that the service sees when this job runs, with values of the
+    /// replicated state. These are the service version, random seed, time of day and timeline. The
+    /// scheduler has set only the log index, the entry's time and the caller.
     pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated) {
         let QueryContext { index, now, caller, .. } = self.task.context;
         self.task.context = replicated.context(index, now, caller);
     }
 
-    /// Answers the client of a job that has run, if this node is the replier. A write that has
-    /// panicked gets no reply, nor does a direct read that has to go through the log.
+    /// Sends the reply of a job that has run, if this node was chosen to reply. A write that has
+    /// panicked gets no reply. Neither does a read without a log entry that turns out to need one.
     pub(in crate::applier) fn answer(
         &mut self,
         answering: &mut Answering,
@@ -134,8 +141,8 @@ impl Job {
         }
     }
 
-    /// Returns the partitions of a write to the service, and notes the next timer of each. Returns
-    /// false for a read, which has dropped its partitions.
+    /// Gives the state partitions that a write has borrowed back to the service, and notes the next
+    /// timer of each. Returns false for a read, which has already dropped its partitions.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
         let Some(loan) = self.task.loan.take() else { return false };
         service.take_back(loan);
@@ -147,8 +154,9 @@ impl Job {
         true
     }
 
-    /// Moves the timers, the messages and the reply of a write out of the job, as if the service
-    /// had executed the write just now.
+    /// Makes a write that a worker thread has executed take effect, as if the service had executed
+    /// it just now. Moves its timer changes and messages to clients into `replicated`, and its
+    /// reply into `reply`.
     pub(in crate::applier) fn retire(&mut self, replicated: &mut Replicated, reply: &mut Reply) -> Result<(), Panic> {
         replicated.take_effects(self.task.partitions.iter(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);

@@ -40,30 +40,38 @@ use job::Task;
 pub use job::{Job, Ticket};
 use slot::{Claim, Request, Slot, State};
 
-/// Maximum number of pieces of work in the window. Further work waits with the driver.
+/// Maximum number of pieces of work in the scheduler's window, a reorder buffer for requests that
+/// execute in parallel. Further work waits in the caller's queue.
 pub const WINDOW_MAX: usize = 256;
-/// Maximum number of reads that have a view. A further read makes writes wait instead.
+/// Maximum number of reads that run at the same time on a view (a separate copy of their
+/// partitions). A further read makes writes wait instead.
 pub const VIEWS_MAX: usize = 16;
-/// Log time after which entries wait for a read on a view, which keeps old data in memory.
+/// Maximum log time by which execution may run ahead of a read on a view (a copy of its
+/// partitions). Later entries wait for the read, because the view keeps old data in memory.
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
-/// Number of entries after which further ones wait for a read on a view.
+/// Maximum number of entries by which execution may run ahead of a read on a view (a copy of its
+/// partitions). Further entries wait for the read.
 const VIEW_ENTRIES_MAX: u64 = 65_536;
 
 /// Minimum cost of a long request. On the applier's thread it would delay other requests by more
 /// than the hand-over to a worker takes.
 const LONG: Duration = Duration::from_micros(50);
-/// Minimum cost at which parallel execution saves more time than the dispatch takes.
+/// Minimum estimated execution time of a request at which running it on a worker thread saves more
+/// time than the dispatch takes.
 const MEDIUM: Duration = Duration::from_micros(5);
-/// Minimum number of workers for requests of [`MEDIUM`] cost to run on them.
+/// Minimum number of worker threads at which the scheduler hands them requests that take only
+/// [`MEDIUM`] time to execute. With fewer threads, only longer requests are worth the hand-over.
 const SEVERAL_WORKERS: usize = 3;
-/// Minimum length of a chain that runs on the applier's thread, to catch up without hand-overs. A
-/// *chain* is a sequence of requests that all conflict with the first one.
+/// Minimum length from which a chain of requests runs on the scheduler's own thread, to catch up
+/// without hand-overs to worker threads. A *chain* is a sequence of requests that all conflict with
+/// the first one, and so cannot run in parallel with it.
 const CHAIN_MIN: usize = 32;
-/// Cost at which the hand-over is negligible, so that even a chain runs on workers.
+/// Request cost from which the hand-over to a worker is negligible. From this cost on, even a
+/// sequence of conflicting requests runs on workers.
 const CHAIN_COST_MAX: Duration = Duration::from_millis(5);
 
-/// Time for which the threads of a node with so many workers poll for jobs and results before they
-/// sleep.
+/// Returns how long the threads of a node with this number of `workers` poll for jobs and results
+/// before they sleep.
 ///
 /// Waking a thread can cost as much as a request of medium length. Without polling, the workers
 /// would fall asleep as fast as the applier's thread wakes them.
@@ -71,38 +79,47 @@ pub const fn poll_time(workers: usize) -> Duration {
     if workers >= SEVERAL_WORKERS { LONG } else { Duration::ZERO }
 }
 
-/// Number of upcoming pieces of work that the scheduler searches for an independent request.
+/// Number of queued work items that the scheduler looks ahead, to find a request that can run in
+/// parallel with the current one.
 const SIGHT: usize = 8;
 
-/// The next step for the oldest work that a driver has.
+/// Tells the driver (the code that runs the applier) what to do with its oldest pending work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Route {
-    /// Pass the work to `handle`, as without workers.
+    /// Execute the pending work at once on the calling thread, by passing it to the applier's
+    /// `handle`, as if there were no worker threads.
     Now,
-    /// Pass the work to `schedule`, with this plan.
+    /// Pass the work to `schedule`, so that it can run in parallel with other requests. The plan
+    /// states the state partitions and the time that it needs.
     Schedule(Plan),
-    /// Replace the bundle by its [operations](Committed::split), and ask again. Workers take them one by
-    /// one.
+    /// The work is a log entry with several operations. Replace it by its
+    /// [operations](Committed::split), and call `route` again. Worker threads take the operations
+    /// one by one.
     Split,
-    /// Ask again after a step, or after a job is complete.
+    /// The applier cannot take the pending work yet. Keep it, and call `route` again after the next
+    /// call of `step`, or after a running job has completed.
     Wait,
 }
 
-/// The partitions and the time that a piece of work needs.
+/// The partitions of the service's state that a work item reads or writes, and its estimated
+/// execution time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
     claim: Claim,
     cost: Duration,
 }
 
-/// Result of one step with the scheduled work.
+/// Result of one step of the scheduler, which executes independent requests in parallel. For
+/// example, it may have a job for a worker thread.
 #[derive(Debug)]
 pub enum Step {
-    /// A worker has to run this job.
+    /// The caller must hand this job to a worker thread for execution.
     Dispatch(Box<Job>),
-    /// The calling thread has executed the work with this ticket and this estimated cost.
+    /// The calling thread has executed a scheduled work item itself, instead of a worker thread.
+    /// Holds the item's ticket (its id) and its estimated execution time.
     Executed(Ticket, Duration),
-    /// A request that was started earlier has retired.
+    /// A request that had started ahead of its turn is now finished: its results were recorded in
+    /// log order.
     Retired,
 }
 
@@ -111,36 +128,44 @@ pub enum Step {
 pub(super) struct Scheduler {
     me: NodeId,
     workers: usize,
-    /// Cost below which a request never goes to a worker.
+    /// Estimated execution time below which a request is never handed to a worker thread.
     cost_min: Duration,
     window: VecDeque<Slot>,
-    /// Ticket of the first slot.
+    /// Ticket (serial number) of the oldest item in `window`, the queue of work that the scheduler
+    /// has accepted and not finished.
     first: Ticket,
     /// Index and log time of the newest entry.
     last: (LogIndex, Instant),
-    /// Number of the newest operation.
+    /// Running number of the client operation that was scheduled last.
     number: u64,
     fences: Fences,
-    /// Retired jobs whose memory the next ones use; at most [`WINDOW_MAX`].
+    /// Finished jobs, kept so that new jobs can reuse their allocations; at most [`WINDOW_MAX`].
     #[expect(clippy::vec_box, reason = "the boxes are the memory that is kept")]
     spare: Vec<Box<Job>>,
-    /// Lower bound on the expiry of the sessions that were opened through the window.
+    /// Earliest expiry of the client sessions opened by entries that are scheduled but not applied
+    /// yet. It is in log time, the clock that the leader writes into entries.
     expiry_of_new: Instant,
-    /// Number of slots that cannot start now, and their claims. New work need not look at them
-    /// again.
+    /// Number of requests at the front of the scheduler's queue that are known to be unable to
+    /// start, and the partitions of the service's state that they need. The next search for a
+    /// request to start skips them.
     searched: (usize, Claim),
-    /// Whether a slot has retired since the last search. The searched slots may have waited for it.
+    /// Whether a slot has left the window since the last search for a request to start. The slots
+    /// in `searched` may have waited for it, and must be checked again.
     has_retired: bool,
-    /// The running reads that have a view, each with its index and log time.
+    /// The reads that are running on a frozen copy of the state partitions that they need. Each has
+    /// its ticket (its id in the scheduler), log index and log time.
     views: Vec<(Ticket, (LogIndex, Instant))>,
     /// Number of jobs of [`LONG`] cost that have started and are not complete.
     long_jobs: usize,
-    /// Whether the window has only dependent requests, and accepts no work until it is empty.
+    /// Whether all scheduled requests conflict with the first one, so that the scheduler accepts no
+    /// further work until they have all finished.
     is_draining: bool,
-    /// Number of upcoming requests that are known to form a chain, so that the search for an
-    /// independent request can skip them.
+    /// Number of upcoming requests that are known to conflict with an earlier one. They are
+    /// executed without another search for an independent request.
     known_dependent: usize,
-    /// Whether work is waiting at a limit. It makes each such wait count only once.
+    /// Whether the next work is already known to be blocked. It waits for room in the scheduler's
+    /// reorder buffer, or for a long-running read on an old copy of the state. The flag makes the
+    /// counters count each such wait only once.
     is_held_up: bool,
 }
 
@@ -149,37 +174,45 @@ pub(super) struct Lender<'a> {
     pub(super) service: &'a mut dyn Partitions,
     pub(super) sessions: &'a mut SessionTable,
     pub(super) counters: &'a mut ApplierCounters,
-    /// The applied index, and the number of the last executed operation.
+    /// Index of the last applied log entry, and the number of the last executed operation. They
+    /// differ because an entry may hold several operations.
     pub(super) applied: (LogIndex, u64),
     pub(super) health: &'a Health,
     pub(super) reply_max: usize,
     pub(super) origin: Origin,
 }
 
-/// Work that has left the window, and is executed in log order now.
+/// Work that has left the parallel scheduler's reorder buffer, and that the applier now completes
+/// in log order.
 pub(super) struct Retired {
     pub(super) ticket: Ticket,
     pub(super) cost: Duration,
     pub(super) work: Work,
-    /// The address at which this node reaches the entry's client, if the entry states another.
+    /// The address at which this node reaches the entry's client, if a NAT makes it differ from the
+    /// address in the entry.
     pub(super) translated: Option<Address>,
-    /// `None` unless a job has executed the request.
+    /// The result of the request, if it was already executed ahead of the preceding log entries;
+    /// otherwise `None`.
     pub(super) started: Option<Started>,
 }
 
-/// A request that a job has executed before its turn.
+/// The state of a request that a worker thread has started out of order, before the preceding log
+/// entries were applied.
 pub(super) enum Started {
-    /// The read is answered, or still runs on a view.
+    /// The request is a read that has been answered, or that still runs on a copy of the state
+    /// partitions that it needs.
     Read,
-    /// The write is executed, or has panicked. The job has its reply, timers and messages.
+    /// The write was executed ahead of earlier log entries, or has panicked. The job holds its
+    /// reply, and the timers and client messages that it has produced.
     Write(Box<Job>),
 }
 
 /// The next action of the applier's thread.
 pub(super) enum Next {
-    /// Retire the [first slot](Scheduler::pop).
+    /// Remove the [oldest work](Scheduler::pop) from the scheduler's reorder buffer, and finish it
+    /// in log order.
     Retire,
-    /// Run a job and complete it.
+    /// Run this job on the applier's own thread, and complete it.
     Run(Box<Job>),
     /// Hand a job to a worker.
     Dispatch(Box<Job>),
@@ -214,7 +247,8 @@ impl Scheduler {
         self.workers
     }
 
-    /// Checks the window, which follows the entry at `applied`. Returns the violated invariant.
+    /// Checks the invariants of the requests that are scheduled for parallel execution, which must
+    /// follow the last applied entry `applied`. Returns the violated invariant.
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
         let fits = self.window.len() <= WINDOW_MAX && self.views.len() <= VIEWS_MAX && self.spare.len() <= WINDOW_MAX;
         invariant!(fits, "the scheduler's window, views and spare jobs are within their limits");
@@ -229,19 +263,22 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Whether the service has exactly the state after the applied index.
+    /// Whether no scheduled requests are unfinished, so that none has changed the service's state
+    /// beyond the applied index.
     #[inline]
     pub(super) fn is_settled(&self) -> bool {
         self.window.is_empty()
     }
 
-    /// Whether the window is empty, and no read runs on a view.
+    /// Returns whether all scheduled work has finished, including the reads that run on a copy of
+    /// the service's state.
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.is_settled() && self.views.is_empty()
     }
 
-    /// Whether this work is too short for a worker, and nothing is in flight.
+    /// Whether `work` can be executed directly, without scheduling: it is too cheap to be worth a
+    /// worker thread, and no scheduled work is in flight.
     #[inline]
     pub(super) fn is_bypassed(&self, service: &dyn Partitions, work: &Work) -> bool {
         self.is_idle()
@@ -256,7 +293,8 @@ impl Scheduler {
             }
     }
 
-    /// Decides whether `work` enters the window, waits outside, or needs no window.
+    /// Decides how `work` proceeds: it enters the scheduler's window of work in progress, waits
+    /// outside, runs at once, or is split into its operations.
     pub(super) fn route(
         &mut self,
         lender: &mut Lender<'_>,
@@ -290,8 +328,9 @@ impl Scheduler {
         }
     }
 
-    /// Adds work to the window. `translated` is the address at which this node reaches the entry's
-    /// client, if the entry states another.
+    /// Adds work to the scheduler's reorder buffer, and returns its ticket (serial number).
+    /// `translated` is the address at which this node reaches the client of the work's log entry,
+    /// if a NAT makes it differ from the address in the entry.
     pub(super) fn push(
         &mut self,
         sessions: &SessionTable,
@@ -327,12 +366,15 @@ impl Scheduler {
         self.first + self.window.len() as u64 - 1
     }
 
-    /// Whether no entry in the window can make the session refuse this request.
+    /// Whether no earlier entry that is still in the scheduler can cause the client's session to
+    /// refuse `request`, for example as a duplicate.
     fn leaves_alone(&self, request: Session) -> bool {
         !self.fences.exclude(request) || mutated!(CopiesOvertake)
     }
 
-    /// Whether `work` is an entry so far ahead of the oldest running view that it must wait for it.
+    /// Whether `work` is a log entry that must wait, because its index or time is too far ahead of
+    /// a read that is still running. The oldest read that runs on a view (a frozen copy of the
+    /// state) sets the limit.
     fn outlives_view(&self, work: &Work) -> bool {
         let (Some((_, (index, time))), Work::Apply(next)) = (self.views.iter().min(), work) else { return false };
         next.index > index + VIEW_ENTRIES_MAX || next.entry.time > *time + VIEW_AGE_MAX
@@ -389,7 +431,9 @@ impl Scheduler {
         Some(Plan { claim: Claim::new(request.class, set), cost: cost(service, request.body) })
     }
 
-    /// Whether a request should open the window: it is long, or another one can run beside it.
+    /// Whether it pays to schedule a request for the worker threads while no other request is
+    /// scheduled. It does if the request takes long, or an upcoming request can run in parallel
+    /// with it.
     fn pays(&mut self, service: &dyn Partitions, plan: Plan, upcoming: &mut dyn Iterator<Item = &Work>) -> bool {
         if plan.cost >= LONG || plan.cost < self.cost_min {
             return plan.cost >= self.cost_min;
@@ -411,8 +455,8 @@ impl Scheduler {
         false
     }
 
-    /// Returns the next action: retire the oldest slot if that is possible, or else start a
-    /// request.
+    /// Returns the scheduler's next action: complete (retire) the oldest pending work in log order,
+    /// or start a request on a worker thread.
     pub(super) fn next(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
         let first = self.window.front()?;
         let retires = match first.state {
@@ -459,7 +503,8 @@ impl Scheduler {
         (found && (position == 0 || !is_next)).then(|| self.start(lender, position))
     }
 
-    /// Removes the first slot.
+    /// Removes the oldest work from the scheduler's queue, and returns it for the applier to
+    /// finish.
     pub(super) fn pop(&mut self) -> Retired {
         let slot = self.window.pop_front().expect("only a slot in the window retires");
         self.fences.retire(slot.number);
@@ -473,7 +518,8 @@ impl Scheduler {
         Retired { ticket: self.first - 1, cost: slot.cost, work: slot.work, translated: slot.translated, started }
     }
 
-    /// Takes back a job that has run, with its partitions.
+    /// Takes back a request that a worker thread has executed, and returns the state partitions
+    /// that it had borrowed to `service`.
     pub(super) fn complete(&mut self, service: &mut dyn Partitions, mut job: Box<Job>) {
         self.long_jobs -= usize::from(job.cost() >= LONG);
         if job.is_on_view() {
@@ -490,20 +536,21 @@ impl Scheduler {
         slot.state = if job.return_partitions(service) { State::Written(job) } else { State::Read };
     }
 
-    /// Keeps the memory of a write that has retired.
+    /// Keeps the job of a finished write, so that a later job can reuse its memory.
     pub(super) fn recycle(&mut self, mut job: Box<Job>) {
         if self.spare.len() < WINDOW_MAX && job.clear() {
             self.spare.push(job);
         }
     }
 
-    /// Whether a request should run on a worker. One of medium cost must not queue behind long
-    /// ones.
+    /// Whether a request should run on a worker. A long request always does. A request of medium
+    /// cost does only if long requests do not occupy all workers.
     fn suits_worker(&self, slot: &Slot) -> bool {
         slot.cost >= LONG || slot.cost >= self.cost_min && self.long_jobs < self.workers
     }
 
-    /// Whether a request whose partitions are free gets the result that it would get in log order.
+    /// Whether the request in `slot` may start now, because it is certain to get the same result as
+    /// in log order. The caller has checked that the state partitions which it needs are free.
     fn may_start(&self, lender: &Lender<'_>, slot: &Slot) -> bool {
         let is_admitted = match &slot.work {
             Work::Apply(committed) => {
@@ -518,8 +565,9 @@ impl Scheduler {
         is_admitted && (!has_own_timer() || mutated!(TimersOvertaken)) && !is_due(lender.service.next_timer_across())
     }
 
-    /// Whether all requests in the window wait for the first one, so that a hand-over only loses
-    /// time.
+    /// Whether the oldest scheduled request should run on the applier's thread instead of a worker
+    /// thread. That is so if all other scheduled requests wait for it, and a hand-over would only
+    /// lose time. May also set `is_draining`.
     fn leads_chain(&mut self) -> bool {
         let Slot { claim, cost, .. } = self.window[0];
         let mut length = 0;
@@ -533,7 +581,9 @@ impl Scheduler {
         cost < LONG || claim.is_write() && cost < CHAIN_COST_MAX && length >= CHAIN_MIN
     }
 
-    /// Lends its partitions to the request at `position` of the window, and returns its job.
+    /// Starts the request at `position` in the scheduler's queue: borrows the partitions of the
+    /// service's state that it needs, and creates its job. The result says whether a worker thread
+    /// or this thread runs the job.
     fn start(&mut self, lender: &mut Lender<'_>, position: usize) -> Next {
         let is_for_worker = self.suits_worker(&self.window[position]);
         let (ticket, slot) = (self.first + position as u64, &mut self.window[position]);
@@ -580,7 +630,8 @@ impl Scheduler {
     }
 }
 
-/// Whether work is a bundle. The window takes only single operations.
+/// Whether `work` is a bundle (an entry with several operations). Only single operations are
+/// scheduled for parallel execution.
 #[inline]
 fn is_bundle(work: &Work) -> bool {
     matches!(work, Work::Apply(of) if matches!(of.entry.request.bundling, Bundling::Bundle { .. }))

@@ -11,32 +11,41 @@ use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{EntryKind, RequestHead};
 use crate::service::{Class, PartitionSet};
 
-/// A piece of work in the window.
+/// One work item in the reorder buffer of the scheduler, which executes independent requests in
+/// parallel.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) work: Work,
     pub(super) state: State,
-    /// The address at which this node reaches the entry's client, if the entry states another.
+    /// The address at which this node reaches the entry's client, if a NAT makes it differ from the
+    /// address in the entry.
     pub(super) translated: Option<Address>,
-    /// Index and log time of the entry, or of the last entry before this work.
+    /// Index and timestamp of this work item's log entry. For work without an entry, those of the
+    /// last entry before it.
     pub(super) at: (LogIndex, Instant),
-    /// Number of the operation, or of the last one before this work. The service sees it as the index.
+    /// Serial number of this operation among all operations in the log. The service sees it as the
+    /// operation's index. For work without a log entry, the number of the last operation before it.
     pub(super) number: u64,
-    /// The partitions that later work must leave alone for now.
+    /// The partitions that this work reads or writes. Later work that conflicts with them must
+    /// wait.
     pub(super) claim: Claim,
     pub(super) cost: Duration,
 }
 
-/// Progress of the work in a slot.
+/// Execution progress of one item of work, such as a request, in the queue of the parallel
+/// scheduler.
 #[derive(Debug)]
 pub(super) enum State {
-    /// The work is executed when all earlier work has retired.
+    /// The work does not run in parallel. It is executed when all earlier work in the scheduler's
+    /// reorder buffer has finished.
     InOrder,
     /// The request starts as soon as its partitions are free.
     Waiting,
-    /// A worker has the request and its partitions.
+    /// A worker thread is executing the request, and holds the partitions of the service's state
+    /// that it accesses.
     Running,
-    /// The read is answered, or runs on a view.
+    /// The request is a read that has been answered, or that still runs on its own copy of the
+    /// state partitions that it needs.
     Read,
     /// The write is executed, or has panicked.
     Written(Box<Job>),
@@ -75,7 +84,8 @@ impl Claim {
     }
 }
 
-/// A request that this node executes, unless its session refuses it.
+/// A client request that this node executes, unless the client's session rules it out, for example
+/// as a duplicate.
 pub(super) struct Request<'a> {
     pub(super) head: &'a RequestHead,
     pub(super) body: &'a Bytes,

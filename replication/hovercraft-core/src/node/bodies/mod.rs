@@ -27,17 +27,19 @@ use crate::requests::fetcher::{Fetched, Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
-/// The bodies that a node has outside its log, and those that it misses.
+/// The request bodies that a node holds outside its log, and the missing bodies that it must fetch.
 pub(super) struct Bodies {
     config: Arc<NodeConfig>,
-    /// Bodies that no log entry names yet.
+    /// Requests that this node has received, and that have no log entry yet.
     unordered: UnorderedSet,
-    /// Bodies that are missing here.
+    /// Fetches the request bodies that this node lacks from other members.
     fetcher: Fetcher,
-    /// Sessionless requests that were ordered lately.
+    /// Requests of clients without a session that recently got a log entry. They are remembered to
+    /// detect duplicates.
     sessionless: SessionlessDedup,
     return_paths: ReturnPaths,
-    /// The pieces that members have asked for, until their entries are read from the journal.
+    /// The body pieces that each member has requested, and that wait until their entries are read
+    /// from the journal.
     deferred: BTreeMap<MemberId, Vec<FetchItem>>,
 }
 
@@ -46,26 +48,30 @@ pub(super) struct Bodies {
 pub(super) enum Known {
     /// The request is new, and must be ordered.
     No,
-    /// The request waits to be ordered, or has no session and was ordered lately.
+    /// The request is a duplicate: it already waits to be ordered, or it has no session and was
+    /// ordered recently.
     Copy,
     /// The request has a session, and the log has its entry at this index.
     Logged(LogIndex),
 }
 
-/// A request that the unordered set has just taken, and that a leader has to order.
+/// A request that was just added to the unordered set (requests without a log entry), and that a
+/// leader has to order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Queued {
     /// Number of the client's key, by which the leader shares its time among clients.
     pub(super) key: u32,
     pub(super) identity: Digest,
-    /// Number of the request's stay in the unordered set.
+    /// Serial number of this insertion into the set of requests without a log entry. The same
+    /// request gets a new number if it is removed and inserted again.
     pub(super) stay: u64,
     pub(super) size: Size,
 }
 
-/// The unordered set.
+/// Operations on the unordered set: the requests that no log entry names yet.
 impl Bodies {
-    /// Creates the part without bodies. `sessionless` are the requests in the restored log.
+    /// Creates the state with no bodies. `sessionless` has the sessionless requests of the restored
+    /// log, for deduplication.
     pub(super) fn new(config: &Arc<NodeConfig>, sessionless: SessionlessDedup) -> Self {
         Self {
             config: Arc::clone(config),
@@ -82,17 +88,19 @@ impl Bodies {
         &self.unordered
     }
 
-    /// The sessionless requests that were ordered lately.
+    /// The record of recently ordered requests from clients without a session, which serves to
+    /// detect their duplicates.
     pub(super) fn sessionless(&self) -> &SessionlessDedup {
         &self.sessionless
     }
 
-    /// Whether a sessionless request was ordered so recently that the same bytes are a copy of it.
+    /// Whether `head` is a sessionless request that was ordered so recently that it counts as a
+    /// duplicate.
     pub(super) fn was_ordered(&mut self, now: Instant, head: &RequestHead) -> bool {
         head.session.is_none() && self.sessionless.knows(now, head.client, &head.identity)
     }
 
-    /// Finds out whether a request that has arrived is a copy, and counts it if so.
+    /// Determines whether an arriving request is a duplicate, and counts it if so.
     pub(super) fn recognise(&mut self, head: &RequestHead, cx: &mut Context<'_>) -> Known {
         let now = cx.now;
         if let Some(waiting) = self.unordered.get(&head.identity) {
@@ -120,39 +128,42 @@ impl Bodies {
         known
     }
 
-    /// Notes that a client asks for a session, so that the reply finds it behind NAT (§7.16).
+    /// Records a client's request to open a session, so that the reply reaches a client behind NAT
+    /// (§7.16).
     pub(super) fn note_opening(&mut self, head: RequestHead) {
         self.return_paths.note_opening(head);
     }
 
-    /// Adds a request to the unordered set. Returns `None` if the set is full.
+    /// Adds a request to the set of received requests that have no log entry yet. Returns `None` if
+    /// the set is full.
     pub(super) fn insert(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Option<Queued> {
         let size = Size { len: body.len(), operations: head.operations() };
         let stay = self.unordered.insert(now, arrival, head, body).ok()?;
         Some(Queued { key: head.key, identity: head.identity, stay, size })
     }
 
-    /// Adds a body for which an entry waits, even if the unordered set is full.
+    /// Adds a body that a log entry is waiting for, even if the set of unordered requests is full.
     pub(super) fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
         self.unordered.insert_needed(now, head, body);
     }
 
-    /// Removes a request from the unordered set.
+    /// Removes a request from the set of received requests that have no log entry yet.
     pub(super) fn discard(&mut self, identity: &Digest) {
         self.unordered.take(identity);
     }
 
-    /// Removes the requests that have waited too long.
+    /// Removes the unordered requests that have waited too long.
     ///
     /// A leader drops requests earlier than its followers do: it may no longer order them, and they
-    /// would take the room of others.
+    /// would take up room that new requests need.
     pub(super) fn expire(&mut self, now: Instant, is_leader: bool, out: &mut Outbox) {
         let age_max = self.config.timing.order_age_max;
         let expired = if is_leader { self.unordered.expire_older(now, age_max) } else { self.unordered.expire(now) };
         out.counters_mut().unordered_requests_expired += expired as u64;
     }
 
-    /// Keeps the body of a request beyond its client's deadline, because a pending Append names it.
+    /// Keeps the body of a request beyond its client's deadline, because an Append that this
+    /// follower has yet to add to its log refers to it.
     pub(super) fn note_named(&mut self, identity: &Digest) {
         self.unordered.note_named(identity);
     }
@@ -162,14 +173,14 @@ impl Bodies {
         self.unordered.contains(identity) || log.find(identity).is_some()
     }
 
-    /// Length of the body of a request, if this node has it. An entry that names another length is
-    /// about another request.
+    /// Length of the body of a request, if this node has it. An entry that states a different
+    /// length refers to a different request.
     pub(super) fn len_of(&self, identity: &Digest, log: &Log) -> Option<usize> {
         let waiting = self.unordered.get(identity).map(|waiting| waiting.body.len());
         waiting.or_else(|| body_in_log(identity, log).map(|body| body.len()))
     }
 
-    /// Computes the identity of a request, by which entries name it.
+    /// Computes the identity of a request: the keyed hash by which log entries refer to it.
     pub(super) fn identity_of(&self, head: &RequestHead, body: &[u8]) -> Digest {
         let (key, session) = (&self.config.digest_key, head.session.as_ref());
         // A bundle and a single operation with the same bytes are different requests.
@@ -177,10 +188,10 @@ impl Bodies {
     }
 }
 
-/// Bodies that enter and leave the log.
+/// Moving request bodies into and out of the log.
 impl Bodies {
-    /// Makes the record that is appended to `log` next: an entry joined with its body, which leaves
-    /// the unordered set.
+    /// Builds the next record of `log` by joining an entry, which holds only metadata, with the
+    /// body of its request. Removes that body from the set of requests that wait for a log entry.
     ///
     /// # Panics
     /// If the entry needs a body that this node does not have.
@@ -233,8 +244,8 @@ impl Bodies {
         LogRecord { term, entry, body, at }
     }
 
-    /// Takes the request of an entry that another leader has replaced, so that it can be ordered
-    /// again.
+    /// Puts the request of `record` back among the requests without a log entry, because another
+    /// leader has overwritten its entry. The request can then get a new entry.
     pub(super) fn put_back(&mut self, record: LogRecord) {
         if record.entry.is_request() {
             self.sessionless.withdraw(&record.entry.request.identity);
@@ -244,7 +255,8 @@ impl Bodies {
         }
     }
 
-    /// Continues from a received snapshot, which remembers the requests in `sessionless`.
+    /// Resets the state after this node has installed a received snapshot. `sessionless` is the
+    /// snapshot's deduplication state for sessionless requests.
     ///
     /// `replaced` are the uncommitted records of the old log that this process has appended itself.
     pub(super) fn restore(
@@ -266,8 +278,9 @@ impl Bodies {
         }
     }
 
-    /// Returns the address at which this node has heard the client of a committed entry, if the
-    /// entry states another one (§7.16).
+    /// Returns the source address from which this node received the request of the committed entry
+    /// at `index`. `None` unless it differs from the address in the entry, as it can behind NAT
+    /// (§7.16).
     pub(super) fn take_return_path(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
         self.return_paths.take(index, request)
     }
@@ -275,7 +288,7 @@ impl Bodies {
 
 /// Recovery of bodies that multicast has lost.
 impl Bodies {
-    /// Notes that a body is missing.
+    /// Notes that this node lacks a request body, so that it is fetched from another node.
     pub(super) fn note_missing(&mut self, now: Instant, missing: Missing, out: &mut Outbox) {
         if !self.is_fetching(&missing.identity()) {
             out.counters_mut().bodies_missing += 1;
@@ -285,13 +298,14 @@ impl Bodies {
         }
     }
 
-    /// Whether a body is noted as missing, and not given up.
+    /// Whether this node lacks the request body with this digest, and is still trying to fetch it
+    /// from other nodes.
     pub(super) fn is_fetching(&self, identity: &Digest) -> bool {
         self.fetcher.wants(identity)
     }
 
-    /// Takes a piece that the member `from` has sent. Returns the body if it is complete now, and
-    /// was missing.
+    /// Handles a piece of a body from the member `from`. Returns the body if it was missing and is
+    /// now complete.
     pub(super) fn take_piece(&mut self, now: Instant, from: MemberId, piece: Piece, out: &mut Outbox) -> Option<Bytes> {
         let (head, is_whole) = (piece.head, piece.is_whole());
         // A short body is checked first, so that a damaged reply does not end the questions for it.
@@ -312,8 +326,9 @@ impl Bodies {
         self.fetcher.done(identity)
     }
 
-    /// Stops asking for all bodies, because the leader has changed. The next leader names those
-    /// that are still needed. Those of the last one may no longer exist anywhere.
+    /// Stops fetching all bodies, because the leader has changed. The new leader's entries show
+    /// which bodies are still needed. Bodies that the old leader named may no longer exist
+    /// anywhere.
     pub(super) fn forget_missing(&mut self) {
         self.fetcher.clear();
     }
@@ -336,8 +351,8 @@ impl Bodies {
         }
     }
 
-    /// Answers a Fetch with the pieces of the bodies that are here, in messages of one datagram if
-    /// possible, and with the identities of the others.
+    /// Answers a Fetch with the requested body pieces that this node has, and with the identities
+    /// of the bodies that it lacks. Each reply message fits one datagram if possible.
     pub(super) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let budget = cx.out.packet_max().saturating_sub(128);
@@ -387,27 +402,30 @@ impl Bodies {
         self.deferred.values().map(Vec::len).sum()
     }
 
-    /// Answers the questions that have waited for a read from the journal, as far as that has come.
+    /// Answers other nodes' requests for request bodies that first had to be read from the on-disk
+    /// journal. Those whose read has not completed keep waiting.
     pub(super) fn answer_deferred(&mut self, cx: &mut Context<'_>) {
         for (to, items) in std::mem::take(&mut self.deferred) {
             self.handle_fetch(to, &Fetch { items }, cx);
         }
     }
 
-    /// Notes the bodies that the member `from` does not have, so that another one is asked.
+    /// Records that the member `from` lacks these bodies, so that this node asks another member.
     pub(super) fn note_unavailable(&mut self, now: Instant, from: MemberId, identities: &[Digest], out: &mut Outbox) {
         for identity in identities {
             out.counters_mut().bodies_of_forward_ids_given_up += u64::from(self.fetcher.not_there(now, from, identity));
         }
     }
 
-    /// Whether a body from another member matches the identity and the length in its head.
+    /// Whether a request body received from another member matches the digest and the length in
+    /// `head`, the request's metadata.
     pub(super) fn is_genuine(&self, head: &RequestHead, body: &[u8]) -> bool {
         head.body_len as usize == body.len() && self.identity_of(head, body) == head.identity
             || mutated!(FetchedBodyUnchecked)
     }
 
-    /// Looks for a piece that another member asks for, in the log and in the unordered set.
+    /// Looks for the piece of a request body that another member asks for: first in the log, then
+    /// among the requests without a log entry.
     fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
         let in_log = |index| log.read(index).filter(|record| record.entry.request.identity == item.identity);
         if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
@@ -417,7 +435,8 @@ impl Bodies {
         Some(Piece::of(waiting.head, &waiting.body, item.piece))
     }
 
-    /// The missing bodies and the remembered requests, with their limits.
+    /// Returns the length and the limit of each queue: missing bodies, pieces in flight, pieces
+    /// that wait for the journal, and remembered sessionless requests.
     pub(super) fn queues(&self) -> [Queue; 4] {
         let limits = &self.config.limits;
         [
@@ -428,8 +447,8 @@ impl Bodies {
         ]
     }
 
-    /// Checks that the unordered set counts the requests and bytes that it has, and that only
-    /// missing bodies are asked for.
+    /// Checks that the unordered set's counts of requests and bytes match its contents, and that
+    /// only missing bodies are being fetched.
     pub(super) fn check(&self) -> Result<(), String> {
         let waiting = || self.unordered.in_arrival_order();
         let found = (waiting().count(), waiting().map(|waiting| waiting.body.len()).sum::<usize>());

@@ -1,8 +1,8 @@
-//! Answers clients where this node has heard them (protocol.md §7.16).
+//! Sends replies to the address from which this node received the request (protocol.md §7.16).
 //!
 //! An entry states the client's address as the leader has seen it. A symmetric NAT shows each node
-//! another port, and passes only that node's replies to it. So a replier prefers the source of its
-//! own copy of the request. This never touches replicated state.
+//! a different port, and passes only that node's replies to it. So the replying node prefers the
+//! source of its own copy of the request. This never touches replicated state.
 //!
 //! A copy from a gateway states the port that the gateway has seen, so this does not help there.
 
@@ -13,23 +13,24 @@ use r2p2::{Address, Digest};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 
-/// Number of the latest requests for a session that are remembered. An earlier one costs a client
-/// behind a symmetric NAT one retransmission.
+/// Number of recent requests to open a session that are remembered. A forgotten request costs a
+/// client behind a symmetric NAT one retransmission.
 const OPENINGS_MAX: usize = 256;
 
-/// The addresses at which this node has heard clients, where they differ from those in the log.
+/// The source addresses from which this node received requests, where NAT makes them differ from
+/// the client addresses in the log.
 #[derive(Debug, Default)]
 pub(super) struct ReturnPaths {
-    /// Identity of the request and address of its client, for entries that this node has yet to
-    /// answer.
+    /// By log index, for entries that this node has yet to answer: the request's identity hash, and
+    /// the address from which this node received it.
     seen: BTreeMap<LogIndex, (Digest, Address)>,
-    /// The latest requests for a session, the oldest first.
+    /// The latest requests to open a session, the oldest first.
     openings: VecDeque<RequestHead>,
 }
 
 impl ReturnPaths {
-    /// Notes a request for a session. Its identity covers the port, so it may differ from the
-    /// leader's.
+    /// Records a request to open a session. Its identity hash covers the source port, so behind NAT
+    /// it may differ from the identity that the leader computes.
     pub(super) fn note_opening(&mut self, head: RequestHead) {
         if self.openings.len() == OPENINGS_MAX {
             self.openings.pop_front();
@@ -37,19 +38,23 @@ impl ReturnPaths {
         self.openings.push_back(head);
     }
 
-    /// Returns the identity under which this node has received an ordered request for a session.
+    /// Returns the identifying hash of this node's own copy of `ordered`, a request to open a
+    /// session that the leader has put into the log. Behind a NAT, the two copies may have
+    /// different client addresses.
     pub(super) fn own_copy(&self, ordered: &RequestHead) -> Option<Digest> {
         let name = |head: &RequestHead| (head.session, head.rid, head.key, head.client.ip());
         self.openings.iter().rfind(|head| name(head) == name(ordered)).map(|head| head.identity)
     }
 
-    /// Notes where this node has heard the request of an entry.
+    /// Records `seen`, the source address from which this node received the request of the entry at
+    /// `index`.
     pub(super) fn insert(&mut self, index: LogIndex, request: &RequestHead, seen: Address) {
         self.seen.insert(index, (request.identity, seen));
     }
 
-    /// Returns where this node has heard the request of a committed entry, and forgets all
-    /// addresses up to `index`. Returns `None` if another leader has replaced the entry meanwhile.
+    /// Returns the source address recorded for the request of the committed entry at `index`, and
+    /// forgets all addresses up to `index`. `None` if there is no record, or if another leader has
+    /// replaced the entry meanwhile.
     pub(super) fn take(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
         loop {
             let (at, (identity, seen)) = self.seen.first_entry().filter(|first| *first.key() <= index)?.remove_entry();

@@ -1,67 +1,76 @@
 //! Maximum silence of a leader before a follower suspects it (protocol.md §7.3).
 //!
 //! A *silence* is a time in which no packet at all arrives from the leader. There are two limits.
-//! Both follow the silences of the last 10 to 20 seconds after which the leader was heard again. So
-//! a leader on a busy machine gets more time, and keeps that time for a while.
+//! Both adapt to the silences of the last 10 to 20 seconds after which the leader was heard again.
+//! So a leader on a busy machine gets more time, and keeps that time for a while.
 //!
 //! - The *usual limit* is four times the longest silence. It allows for the gaps between
 //!   heartbeats.
-//! - The *short limit* applies while a request waits to be ordered, because the leader then owes an
-//!   Append at once. It is three times the longest *stall*: the part of a silence in which the
-//!   leader owed an Append or a heartbeat. A request alone never causes a suspicion, because each
+//! - The *short limit* applies while a request waits to be ordered, because the leader should then
+//!   send an Append at once. It is three times the longest *stall*: the part of a silence in which
+//!   an Append or a heartbeat was overdue. A request alone never causes a suspicion, because each
 //!   heartbeat ends the silence.
 //!
 //! A leader tolerates the silence of its followers up to the usual limit.
 //!
 //! The follower counts silence in its own ticks. Ticks that it has missed are not made up for, so a
-//! process that did not run concludes nothing from its own absence. A stall counts only as long as
-//! it has lasted by the clock too, because 11 ms may contain three ticks of 5 ms.
+//! process that was paused does not blame the leader for the pause. A stall is also capped by the
+//! elapsed clock time, because 11 ms may contain three ticks of 5 ms.
 
 use std::time::Duration;
 
 use crate::config::Timing;
 
-/// Minimum of the usual limit, in ticks: six heartbeats.
+/// Lower bound on the usual timeout for a leader's silence, in ticks: six heartbeats.
 const TICKS_MIN: u32 = 12;
 /// Maximum number of ticks without a heartbeat or an Append until a leader is suspected.
 pub(super) const TICKS_MAX: u32 = 80;
-/// Factor between the longest silence so far and the usual limit.
+/// The usual timeout for a leader's silence is this multiple of the longest recent silence.
 const FACTOR: u32 = 4;
-/// Minimum of the short limit, in ticks. It outlasts three heartbeats, and with the default tick a
-/// queue of 30 ms that appears in front of a link.
+/// Lower bound in ticks on a follower's short timeout for a silent leader, which applies while a
+/// request waits for its log entry. It outlasts three heartbeats and, with the default tick, a
+/// sudden queueing delay of 30 ms on a link.
 const SHORT_TICKS_MIN: u32 = 7;
-/// Factor between the longest stall so far and the short limit.
+/// The short timeout, which applies while a request waits to be ordered, is this multiple of the
+/// leader's longest recent stall.
 const SHORT_FACTOR: u32 = 3;
 /// Maximum number of a follower's ticks between two punctual heartbeats. The ticks of two nodes
 /// drift against each other.
 const HEARTBEAT_GAP: u32 = Timing::HEARTBEAT_TICKS as u32 + 1;
-/// Number of ticks after a late tick in which only the usual limit applies. A machine that keeps
-/// this node waiting may keep the leader waiting too, for longer than any stall so far.
+/// Number of ticks for which the short failure timeout is disabled after this node has missed a
+/// tick. A machine that delays this node may delay the leader too, for longer than any stall so
+/// far.
 const SHAKY_TICKS: u32 = 40;
-/// Number of ticks for which the longest silence is remembered at least. At most it is remembered
-/// for twice as long.
+/// Minimum number of ticks for which the leader's longest silence is remembered. The maximum is
+/// twice as many.
 const MEMORY: u32 = 2000;
 
-/// The silence of a leader, and how much of it is tolerated.
+/// Measures for how long no packet has arrived from the leader, and adapts the timeouts after which
+/// the leader is suspected.
 #[derive(Debug)]
 pub(super) struct FailureDetector {
-    /// Length of a tick.
+    /// Length of one tick of Raft's clock, the unit in which the leader's silence is counted.
     tick: Duration,
     /// Ticks since the last packet of the leader.
     silent: u32,
-    /// Ticks since the leader has last shown that it leads.
+    /// Ticks since the last heartbeat or Append of the leader.
     unconfirmed: u32,
-    /// Ticks since the first request of the present silence, if one has come.
+    /// Ticks since the first client request that arrived after the leader's last packet; `None` if
+    /// no request has arrived since.
     awaited: Option<u32>,
-    /// Number of further ticks in which the short limit does not apply.
+    /// Number of further ticks in which the short failure timeout is disabled, because this node
+    /// has missed a tick.
     shaky: u32,
-    /// The records of the last `age` ticks, and of the `MEMORY` ticks before those.
+    /// The leader's longest silence, and its longest stall (the part of a silence in which a
+    /// message was overdue). The first element covers the last `age` ticks, and the second the
+    /// `MEMORY` ticks before them.
     longest: [Longest; 2],
     /// Ticks since the present period of `MEMORY` ticks began.
     age: u32,
 }
 
-/// The longest silence of a period in ticks, and its longest stall.
+/// The leader's longest silence in one period, in ticks, and its longest stall (time for which an
+/// Append or a heartbeat was overdue).
 #[derive(Clone, Copy, Debug, Default)]
 struct Longest {
     silence: u32,
@@ -81,15 +90,16 @@ impl FailureDetector {
         (self.silent, self.unconfirmed, self.awaited) = (0, 0, None);
     }
 
-    /// Notes that the same leader shows again that it leads, by a heartbeat or an Append. By the
-    /// clock, its silence has `lasted` so long.
+    /// Records a heartbeat or an Append from the known leader, which confirms that it still leads.
+    /// `lasted` is the clock time since its previous packet.
     pub(super) fn confirmed(&mut self, lasted: Duration) {
         self.heard(lasted);
         self.unconfirmed = 0;
     }
 
-    /// Notes any other packet of the leader. It ends the silence, but such packets keep a leader in
-    /// office for at most [`TICKS_MAX`] ticks. A node that has stopped leading sends them too.
+    /// Records a packet from the leader that is neither a heartbeat nor an Append; `lasted` is the
+    /// clock time since its previous packet. Such packets end a silence, but delay a suspicion by
+    /// at most [`TICKS_MAX`] ticks, because a former leader sends them too.
     pub(super) fn heard(&mut self, lasted: Duration) {
         let awaited = self.awaited.take().unwrap_or(0);
         if self.silent > 0 {
@@ -101,9 +111,10 @@ impl FailureDetector {
         }
     }
 
-    /// Notes that this node has `stalled` for so long while it led, for example during a long read.
-    /// If it was replaced meanwhile, its successor may stall as long, and no other node has learnt
-    /// that. A stall that no limit would tolerate is a failure, and teaches nothing.
+    /// Records that this node stalled for the time `stalled` while it was the leader, for example
+    /// during a long read. If it was replaced meanwhile, its successor may stall equally long, and
+    /// no other node has learnt that. A stall that no timeout would tolerate is a failure, and is
+    /// ignored.
     pub(super) fn stalled_as_leader(&mut self, stalled: Duration) {
         if stalled < self.tick * TICKS_MAX {
             let Longest { silence, stall } = &mut self.longest[0];
@@ -121,17 +132,19 @@ impl FailureDetector {
         self.shaky = SHAKY_TICKS;
     }
 
-    /// Number of ticks since the last sign of life.
+    /// Number of ticks since the last packet of the leader.
     pub(super) fn silent(&self) -> u32 {
         self.silent
     }
 
-    /// Whether other packets can no longer make up for the missing heartbeats and Appends.
+    /// Whether the leader has sent no heartbeat or Append for `TICKS_MAX` ticks. Its other packets
+    /// then no longer prevent a suspicion.
     pub(super) fn is_exhausted(&self) -> bool {
         self.unconfirmed >= TICKS_MAX || self.silent >= TICKS_MAX
     }
 
-    /// Counts a tick. Returns whether the silence has reached the usual limit.
+    /// Counts a tick. Returns whether the leader's silence has reached the usual timeout (the one
+    /// that applies even if no request waits).
     pub(super) fn tick(&mut self) -> bool {
         self.silent = self.silent.saturating_add(1);
         self.unconfirmed = self.unconfirmed.saturating_add(1);
@@ -145,7 +158,8 @@ impl FailureDetector {
         self.silent >= longest.saturating_mul(FACTOR).max(TICKS_MIN) || self.is_exhausted()
     }
 
-    /// Returns the short limit, if it applies and the silence has as many whole ticks.
+    /// Returns the short timeout, which applies while a request waits to be ordered, if the
+    /// leader's silence will exceed it by the next tick. `None` otherwise.
     pub(super) fn reached_short_limit(&self) -> Option<Duration> {
         let longest = self.longest[0].stall.max(self.longest[1].stall);
         let limit = longest.saturating_mul(SHORT_FACTOR).max(self.tick * SHORT_TICKS_MIN);

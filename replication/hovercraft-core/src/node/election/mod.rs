@@ -1,9 +1,9 @@
 //! Elections: when a node suspects its leader, and when it campaigns (protocol.md §7.3).
 //!
-//! A suspicion does no harm: the node only becomes willing to vote, and asks the others whether
-//! they would vote for it. Nodes that could campaign take turns. If two nodes ask each
-//! other, the one with the shorter log gives way, or else the one with the higher id. A node that
-//! is asked by one with a shorter log than its own campaigns at once.
+//! A suspicion does no harm: the node only becomes willing to vote, and asks the other voters for
+//! pre-votes. Nodes campaign at staggered times, in the order of their ids. If two nodes ask each
+//! other, the one with the shorter log yields, or else the one with the higher id. A node that is
+//! asked by a candidate with a shorter log than its own campaigns at once.
 
 mod failure_detector;
 mod transfer_pause;
@@ -48,16 +48,17 @@ impl SuspicionReason {
     }
 }
 
-/// The reaction to a request for a vote, if this node may be collecting pre-votes itself.
+/// How a node treats another candidate's request for a vote, given that it may be collecting
+/// pre-votes for itself at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Rivalry {
-    /// Raft answers the request as it is.
+    /// Raft answers the vote request as usual, without special treatment of a rival candidate.
     Answer,
     /// The other node has a longer log, or an equal log and a lower id. So this node stops
     /// collecting pre-votes before it answers.
     GiveWay,
-    /// This node has the better claim and has only just asked for pre-votes. The other node gets no
-    /// reply, and gives way when that request arrives.
+    /// This node has the longer log, or an equal log and the lower id, and has only just asked for
+    /// pre-votes. The other node gets no reply, and yields when this node's request arrives.
     Withhold,
 }
 
@@ -70,13 +71,14 @@ pub(super) struct Election {
     failure_detector: FailureDetector,
     /// When the last packet of the leader came.
     heard_at: Instant,
-    /// When the silence reaches the short limit, once this node has counted enough ticks. Ticks
+    /// When the leader will have been silent for the shorter timeout that applies while a client
+    /// request waits for a log entry. It is set once this node has counted enough Raft ticks. Ticks
     /// alone would end the wait up to one tick early.
     overdue_at: Option<Instant>,
-    /// As the leader: the followers that have sent other packets than acknowledgements since a
+    /// On the leader: the followers that have sent packets other than acknowledgements since a
     /// quorum was last heard.
     alive: BTreeSet<MemberId>,
-    /// When and why a leader was last suspected.
+    /// When and why this node last suspected that its leader had failed.
     suspected: Option<(Instant, SuspicionReason)>,
     /// Whether the suspected leader has not been heard again.
     is_suspected: bool,
@@ -88,7 +90,7 @@ pub(super) struct Election {
     campaign: Option<Campaign>,
     /// When this node was elected, if it leads the current term.
     elected: Option<Instant>,
-    /// When this leader had committed the first entry of its term.
+    /// When this node, as the leader, committed the first entry of its term.
     committed: Option<Instant>,
     transfer_pause: TransferPause,
 }
@@ -99,9 +101,9 @@ struct Campaign {
     since: Instant,
     /// When to retransmit the requests for votes.
     again_at: Instant,
-    /// The wait that ends at `again_at`.
+    /// The current retransmission timeout of the vote requests, which ends at `again_at`.
     wait: Duration,
-    /// Whether the last leader has asked for the election.
+    /// Whether the previous leader has asked for this election (a leader transfer).
     is_transfer: bool,
 }
 
@@ -127,9 +129,9 @@ impl Election {
         }
     }
 
-    /// Whether the sender of a leader's message may still be alive. A message that arrives within a
-    /// tick after the end of its process was sent before that end. It is counted, and must not
-    /// withdraw the suspicion.
+    /// Whether the leader `from` may still be alive, so that its message should be handled. A
+    /// message that arrives within a tick after its process was reported dead was sent before that.
+    /// Such a message is only counted, and must not withdraw the suspicion.
     pub(super) fn may_be_alive(&self, now: Instant, from: MemberId, term: Term, out: &mut Outbox) -> bool {
         let Self { leader, suspected, is_suspected, .. } = self;
         let has_just_ended = |(at, reason): (Instant, SuspicionReason)| {
@@ -157,8 +159,8 @@ impl Election {
         (self.heard_at, self.overdue_at, self.campaign_at) = (now, None, None);
     }
 
-    /// Notes a packet of `from` that shows only that this member lives. A full link may drop or
-    /// delay all heartbeats, or all acknowledgements, while such packets arrive.
+    /// Records a packet that shows only that the member `from` is alive. A congested link may drop
+    /// or delay all heartbeats, or all acknowledgements, while such packets arrive.
     pub(super) fn note_packet(&mut self, now: Instant, from: MemberId, replica: &mut Replica) {
         if replica.raft().is_leader() {
             self.alive.insert(from);
@@ -179,13 +181,13 @@ impl Election {
         self.failure_detector.missed_tick();
     }
 
-    /// Notes that the tick of this node is overdue by the time `stalled`, while it led.
+    /// Records that this node's tick was late by `stalled` while it was the leader.
     pub(super) fn note_stall_as_leader(&mut self, stalled: Duration) {
         self.failure_detector.stalled_as_leader(stalled);
     }
 
-    /// Counts the silence of the leader, at every tick of a follower. Returns whether it has
-    /// reached the usual limit.
+    /// Advances a follower's failure detector by one tick. Returns whether the leader has been
+    /// silent for the usual timeout (the one that applies even if no request waits).
     pub(super) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
         let is_too_long = self.failure_detector.tick();
         let may_suspect = raft.leader().is_some() && raft.is_voter();
@@ -194,7 +196,8 @@ impl Election {
         is_too_long && may_suspect
     }
 
-    /// Whether the silence of the leader has reached the short limit. That is reported once.
+    /// Whether the leader's silence has reached the short timeout, which applies while a request
+    /// waits to be ordered. Returns true only once.
     pub(super) fn take_overdue(&mut self, now: Instant) -> bool {
         self.overdue_at.take_if(|at| now >= *at).is_some()
     }
@@ -241,8 +244,9 @@ impl Election {
         self.suspected = Some((now, reason));
     }
 
-    /// Suspects that the leader has failed, and waits for this node's turn to campaign.
-    /// Returns the recent requests for pre-votes that this node has refused because of that leader.
+    /// Marks the leader as suspected, and schedules this node's campaign, staggered by node id.
+    /// Returns the recent pre-vote requests that this node refused because it still had a leader,
+    /// as (candidate, term, request).
     #[must_use]
     pub(super) fn suspect(
         &mut self,
@@ -269,21 +273,23 @@ impl Election {
         self.leader.filter(|_| self.is_suspected).map(|(_, leader)| leader)
     }
 
-    /// Notes that another leader has handed over because it did not hear its clients. `count` is
-    /// the number of such transfers in a row.
+    /// Records that another leader has transferred leadership because it did not receive the
+    /// clients' requests. `count` is the number of such transfers in a row.
     pub(super) fn note_deaf_leader(&mut self, now: Instant, count: u8) {
         self.transfer_pause.note(now, self.config.timing.deaf_window, count);
     }
 
-    /// The pause between the transfers of leaders that did not hear their clients.
+    /// The backoff between leader transfers that happen because the leader does not receive the
+    /// clients' requests.
     pub(super) fn transfer_pause(&mut self) -> &mut TransferPause {
         &mut self.transfer_pause
     }
 }
 
-/// Votes and turns.
+/// Vote requests, and the scheduling of this node's campaign.
 impl Election {
-    /// Decides between this node and `from`, if both collect pre-votes for the same term.
+    /// Decides whether this node gives way to the candidate `from`, if both collect pre-votes for
+    /// the same term. The more up-to-date log wins, and then the lower id.
     pub(super) fn rivalry(&self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) -> Rivalry {
         if !is_question(term, vote, raft) || !raft.is_asking() {
             Rivalry::Answer
@@ -296,7 +302,7 @@ impl Election {
         }
     }
 
-    /// Adjusts this node's turn after Raft has answered a request for a vote.
+    /// Reschedules this node's campaign after Raft has answered a request for a vote.
     ///
     /// While this node still follows a leader, it keeps a request for a pre-vote. If it suspects
     /// that leader a moment later, [`Self::suspect`] returns the request, and the candidate need
@@ -320,15 +326,17 @@ impl Election {
         }
     }
 
-    /// Whether a vote is for this very process. Any other vote is counted and must be ignored: an
-    /// earlier process with this identity may have led the same term with it (§7.5).
+    /// Whether a vote reply is addressed to this very process. Any other reply is recorded in a
+    /// counter and must be ignored: an earlier process with this identity may have led the same
+    /// term with that vote (§7.5).
     pub(super) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
         let is_mine = (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process());
         out.counters_mut().peer_messages_ignored_process_ended += u64::from(!is_mine);
         is_mine
     }
 
-    /// Whether it is this node's turn to campaign. Each turn is reported once.
+    /// Whether this node should campaign now: its scheduled time has come, and it knows no leader.
+    /// Returns true only once for each scheduled time.
     pub(super) fn take_turn(&mut self, now: Instant, raft: &Consensus) -> bool {
         self.campaign_at.take_if(|at| now >= *at).is_some() && raft.role() == Role::Follower && raft.leader().is_none()
     }
@@ -360,7 +368,8 @@ impl Election {
         self.campaign_at.into_iter().chain(again).chain(self.overdue_at).min()
     }
 
-    /// Begins the new term or role of this node. `before` are the former ones.
+    /// Updates the election state after this node's term or role has changed. `before` is the
+    /// former term and role.
     pub(super) fn follow_role(&mut self, before: (Term, Role), cx: &mut Context<'_>) {
         let now = cx.now;
         let (term, role) = (cx.raft.term(), cx.raft.role());
@@ -400,7 +409,7 @@ impl Election {
         }
     }
 
-    /// Checks that the state fits the role.
+    /// Checks that the election state is consistent with the node's Raft role.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let role = raft.role();
         invariant!(
@@ -415,12 +424,12 @@ impl Election {
     }
 }
 
-/// Whether a request is the pre-vote for the term that follows this node's.
+/// Whether `vote` is a pre-vote request, and its `term` is this node's term plus one.
 fn is_question(term: Term, vote: &Vote, raft: &Consensus) -> bool {
     vote.pre && term == raft.term() + 1
 }
 
-/// Time between the turns of two nodes that could campaign.
+/// Delay between the staggered campaign times of two consecutive voters.
 fn turn(timing: &Timing) -> Duration {
     timing.tick / 8
 }

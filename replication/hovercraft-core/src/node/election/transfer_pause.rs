@@ -1,53 +1,63 @@
-//! The rising pause between leader transfers for deafness (protocol.md §7.1).
+//! Exponential backoff between the transfers of *deaf* leaders, which do not receive the clients'
+//! requests (protocol.md §7.1).
 //!
 //! Clients that send only to followers make every leader seem deaf, and no node can tell that from
-//! a real fault. A real fault needs one transfer, because the successor has heard the clients. So
-//! the first transfer begins at once, and each further one waits twice as long as the one before.
+//! a real fault. A real fault needs one transfer, because the successor has received the requests.
+//! So the first transfer begins at once, and each further one waits twice as long as the one
+//! before.
 
 use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Length of the first pause, in windows in which a leader judges whether it is deaf.
+/// Length of the first pause between leader transfers, as a multiple of `deaf_window`: the interval
+/// over which a leader checks whether it misses the clients' requests.
 const FIRST_WINDOWS: u32 = 16;
-/// Number of transfers from which the pause does not rise any more.
+/// Number of leader transfers after which the pause between them stops doubling.
 const COUNT_MAX: u8 = 7;
 
-/// The recent transfers for deafness of all leaders, as far as this node knows them.
+/// Backoff state: the recent transfers of leaders that did not receive the clients' requests, as
+/// far as this node knows them.
 #[derive(Debug, Default)]
 pub(crate) struct TransferPause {
-    /// Number of transfers, at most [`COUNT_MAX`].
+    /// Number of recent leader transfers, at most [`COUNT_MAX`].
     count: u8,
-    /// When this node began the last transfer, or heard of it.
+    /// Time at which this node began or heard of the last leader transfer caused by a leader that
+    /// missed the clients' requests.
     last: Instant,
 }
 
 impl TransferPause {
-    /// Returns the time until the next transfer may begin. `window` is the time after which a
-    /// leader judges whether it is deaf.
+    /// Returns the time until the next leader transfer may begin. `window` is the interval over
+    /// which a leader checks whether it misses the clients' requests.
     pub(crate) fn remaining(&self, now: Instant, window: Duration) -> Duration {
         pause(self.count, window).saturating_sub(now.since(self.last))
     }
 
-    /// Counts a transfer that this node begins. Returns the count for the other members.
+    /// Counts a leader transfer that this node begins. Returns the number of recent transfers, to
+    /// be sent to the other members.
     pub(crate) fn begin(&mut self, now: Instant, window: Duration) -> u8 {
         self.note(now, window, self.recent(now, window) + 1);
         self.count
     }
 
-    /// Notes that a leader has begun the transfer with the number `count`.
+    /// Records that a leader which missed the clients' requests has begun a leader transfer.
+    /// `count` is the number of such recent transfers, including this one, and determines the
+    /// backoff.
     pub(crate) fn note(&mut self, now: Instant, window: Duration, count: u8) {
         *self = Self { count: count.max(self.recent(now, window)).min(COUNT_MAX), last: now };
     }
 
-    /// Returns the number of transfers that still count. They are forgotten only after twice the
-    /// longest pause, so that clients gain nothing by waiting for that.
+    /// Returns the number of leader transfers that still count for the backoff. They are forgotten
+    /// only after twice the longest pause, so that clients cannot cause more transfers by waiting
+    /// for the reset.
     fn recent(&self, now: Instant, window: Duration) -> u8 {
         if now.since(self.last) < pause(COUNT_MAX, window).saturating_mul(2) { self.count } else { 0 }
     }
 }
 
-/// Returns the pause that follows `count` transfers.
+/// Returns the backoff before the next leader transfer, after `count` transfers by leaders that
+/// missed the clients' requests. It is a multiple of `window`, and doubles with each transfer.
 fn pause(count: u8, window: Duration) -> Duration {
     count.checked_sub(1).map_or(Duration::ZERO, |doublings| window.saturating_mul(FIRST_WINDOWS << doublings))
 }

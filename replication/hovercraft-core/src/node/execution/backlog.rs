@@ -18,59 +18,70 @@ use crate::config::NodeConfig;
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 
-/// Number of requests that the applier needs in order to stay busy, in addition to two for each
-/// worker. Fewer are no queue, however long each of them takes.
+/// Number of requests that the applier (which executes entries) needs in order to stay busy, plus
+/// two for each worker. Fewer requests do not count as a queue, however long each takes.
 const BUSY: u64 = 8;
-/// The further requests that an applier with cold tables needs. It reads the keys of many requests at
-/// once, and a queue of 8 would halve its rate.
+/// Number of additional queued requests that the applier (which executes log entries) needs to stay
+/// busy while table lookups wait for the disk. It looks up the keys of many requests at once, so
+/// the usual queue of 8 would halve its throughput.
 const BUSY_WHILE_COLD: u64 = 256;
 
-/// Number of requests in a standing queue after which the counts of their keys are halved.
+/// The node counts, per client key (credential), the operations that have met a standing queue.
+/// When their total reaches this number, all counts are halved, so that old traffic counts less.
 const SHARES_OVER: u32 = 512;
 
-/// Number of requests that the applier may always be given, in addition to two for each worker.
+/// Number of requests that may always be handed over for execution at a time, however slow the
+/// service is. Each worker thread adds two to this minimum.
 const CAPACITY_MIN: u64 = 4;
 
-/// Number of requests over which the pace is averaged.
+/// Number of requests over which the applier's execution time per request is averaged.
 const PACE_OVER: u64 = 32;
 
-/// Pace in nanoseconds to which one round can raise that of a fast service. Beyond it, a round
-/// quadruples the pace at most, so that one pause of the process does not look like a slow service.
+/// One batch raises the estimated execution time per request to at most four times its value plus
+/// this many nanoseconds. The limit keeps one pause of the process from looking like a slow
+/// service.
 const PACE_STEP: u64 = 50_000;
 
 /// The work that the applier has not finished, and whether the node has a standing queue.
 #[derive(Debug)]
 pub(crate) struct Backlog {
-    /// The rounds in which the applier got requests that this node answers, oldest first.
+    /// The unfinished batches (rounds) given to the applier that contain requests which this node
+    /// answers, oldest first.
     rounds: VecDeque<Round>,
     /// Number of all requests that the applier was given to execute.
     requests: u64,
-    /// The value of `requests` before the present round.
+    /// Total number of requests that had been handed over for execution before the current batch:
+    /// an earlier value of `requests`.
     before: u64,
     busy: u64,
-    /// See [`ApplyReport::is_cold`](crate::applier::ApplyReport::is_cold).
+    /// Whether recent reads of the service's tables have waited for the disk; see
+    /// [`ApplyReport::is_cold`](crate::applier::ApplyReport::is_cold).
     is_cold: bool,
     capacity_min: u64,
-    /// The end of the last round that is executed, and the number of requests up to it.
+    /// When the applier last finished a batch of requests, and the total number of requests up to
+    /// the end of that batch.
     executed: (Instant, u64),
     /// Time that the applier needs for one request, in nanoseconds. It is too low while the applier
     /// is often idle.
     pace: u64,
     queue: StandingQueue,
-    /// Whether the applier has finished all rounds at some time since the latest mark was decided.
+    /// Whether the applier has been out of unfinished batches at some time since the last request
+    /// was checked for a congestion mark.
     has_caught_up: bool,
-    /// Number of the latest requests that have met the queue, by client key and in all.
+    /// Number of recent operations that have met a persistent queue on this node: for each client
+    /// credential (key number), and in total.
     shares: (BTreeMap<u32, u32>, u32),
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Round {
     at: Instant,
-    /// The entry whose execution ends the round.
+    /// Index of the entry whose execution completes this batch.
     last: LogIndex,
-    /// Number of the requests before the round.
+    /// Total number of requests that were handed over for execution before this batch of requests.
     before: u64,
-    /// Number of the requests up to the entry `last`. The direct reads of the round come behind it.
+    /// Total number of requests given to the applier up to the entry `last`. The batch's direct
+    /// reads (reads without an entry) come after it, and are not included.
     until: u64,
 }
 
@@ -103,9 +114,9 @@ impl Backlog {
         self.requests += requests;
     }
 
-    /// Ends a round. `answered` is its last entry behind which this node owes a reply. The applier
-    /// may defer other rounds, so their age says nothing. The round ends with so many direct
-    /// `reads`.
+    /// Ends a round: one batch of work for the applier, followed by `reads` direct reads (reads
+    /// without a log entry). `answered` is the last entry after which this node must send a reply.
+    /// Rounds without one are not timed, because the applier may defer them.
     #[inline]
     pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>, reads: u64) {
         let until = self.requests;
@@ -116,7 +127,8 @@ impl Backlog {
         }
     }
 
-    /// Forgets the rounds up to the entry `index`, which is executed.
+    /// Removes the batches that are complete now that the entry `index` is executed, and updates
+    /// the estimated execution time per request.
     #[inline]
     pub(super) fn applied(&mut self, now: Instant, index: LogIndex) {
         let Some(first) = self.rounds.front().filter(|round| round.last <= index) else { return };
@@ -133,15 +145,17 @@ impl Backlog {
         }
     }
 
-    /// Number of requests that the applier executes in this time, and at least a few.
+    /// Estimated number of requests that the applier executes within `time`; at least
+    /// `capacity_min`.
     #[inline]
     pub(crate) fn capacity(&self, time: Duration) -> usize {
         let time = time.as_nanos() as u64;
         usize::try_from((time / self.pace.max(1)).max(self.capacity_min)).unwrap_or(usize::MAX)
     }
 
-    /// Time that a client must have left for a request behind so many others. It is twice their
-    /// duration, because the pace varies. A few requests are no queue, and need no time.
+    /// Time that must remain until a client's deadline if its request is queued after `requests`
+    /// others. It is twice their estimated duration, because execution times vary. Zero if there
+    /// are only a few requests.
     #[inline]
     pub(crate) fn time_needed(&self, requests: u64) -> Duration {
         if requests < self.capacity_min {
@@ -158,10 +172,10 @@ impl Backlog {
         self.rounds.front().filter(is_queue).map_or(Duration::ZERO, |round| now.since(round.at))
     }
 
-    /// Returns the mark of a request that has been `queued` in this node until now.
+    /// Returns the congestion mark for a request that has waited in this node since `queued`.
     ///
-    /// `has_passed`: the request may have passed others that wait longer, so that a short wait does
-    /// not show that the queue has drained.
+    /// `has_passed` says that the request may have overtaken others that have waited longer. A
+    /// short wait then does not show that the queue has drained.
     #[inline]
     pub(crate) fn mark(&mut self, now: Instant, request: &RequestHead, queued: Instant, has_passed: bool) -> Mark {
         // As in CoDel, a queue that has been empty does not stand, even if no request has met it so.
@@ -175,8 +189,10 @@ impl Backlog {
         Mark::of(self.queue.observe(now, wait).filter(|_| self.has_its_share(request.key, request.operations().into())))
     }
 
-    /// Counts operations in the standing queue, and returns whether their key has had at least half of
-    /// an equal share. [One key ignores its marks, and the others slow down until they send nothing.]
+    /// Adds `operations` that met a standing queue to the count of the client credential `key`.
+    /// Returns whether that count is at least half the mean of all credentials, so that its
+    /// requests get congestion marks. Without this rule, one client could ignore its marks while
+    /// the others slow down until they send nothing.
     fn has_its_share(&mut self, key: u32, operations: u32) -> bool {
         let (counts, total) = &mut self.shares;
         if *total >= SHARES_OVER {
@@ -189,7 +205,8 @@ impl Backlog {
         2 * count * counts.len() as u32 >= *total
     }
 
-    /// Number of the rounds, of which each has an entry of its own with the applier.
+    /// Number of batches of committed entries that this node has handed over for execution and that
+    /// are not finished. Each ends with a different entry that has not been executed yet.
     pub(super) fn len(&self) -> usize {
         self.rounds.len()
     }

@@ -1,31 +1,37 @@
-//! Counts the operations that the applier has in bundles (protocol.md §3.8).
+//! Counts the operations in the bundles (entries with several operations) that the applier has yet
+//! to execute (protocol.md §3.8).
 
 use std::collections::VecDeque;
 
 use crate::id::LogIndex;
 
-/// The bundles that the applier has not executed yet. Its window limits their number.
+/// The bundles (entries with several operations) that the applier has received and not executed
+/// yet. The applier's window of unapplied operations limits their number.
 #[derive(Debug, Default)]
 pub(super) struct Bundles {
-    /// Index of each bundle, and its operations beyond the first.
+    /// For each unapplied entry with several operations: its log index, and its number of
+    /// operations minus one.
     unapplied: VecDeque<(LogIndex, u8)>,
     surplus: u64,
 }
 
 impl Bundles {
-    /// Notes that the applier was given a bundle of so many `operations`.
+    /// Records that the applier was given the entry at `index`, a bundle with the given number of
+    /// `operations`.
     pub(super) fn add(&mut self, index: LogIndex, operations: u8) {
         self.unapplied.push_back((index, operations - 1));
         self.surplus += u64::from(operations - 1);
     }
 
-    /// By how many the operations outnumber their entries.
+    /// Number of operations in the unapplied bundles (log entries with several operations), not
+    /// counting the first operation of each.
     #[inline]
     pub(super) const fn surplus(&self) -> u64 {
         self.surplus
     }
 
-    /// Forgets the bundles up to `index`.
+    /// Stops counting the bundles (log entries with several operations) up to `index`, because they
+    /// have been applied.
     #[inline]
     pub(super) fn applied(&mut self, index: LogIndex) {
         while let Some(&(_, surplus)) = self.unapplied.front().filter(|(at, _)| *at <= index) {

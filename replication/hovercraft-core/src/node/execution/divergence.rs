@@ -30,103 +30,126 @@ use crate::node::output::{ChangedReplies, Outbox, StopReason};
 use crate::node::status::Difference;
 use crate::storage::hashes::Outcome;
 
-/// Log time between two hashes. It is no setting, because it must be equal on all nodes.
+/// Log time between two hashes of the replicated state. It is not configurable, because it must be
+/// equal on all nodes.
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// Time for which a node waits for further hashes before it reports that none has a quorum.
+/// Time for which a node waits for further state hashes before it reports that no quorum of
+/// replicas agrees.
 const DISPUTE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Minimum time between two repairs. A replica that diverges again and again must not keep the
-/// others busy with snapshots.
+/// Minimum time between two repairs, each of which replaces this replica's diverged state with
+/// another member's snapshot. A replica that diverges again and again must not keep the others busy
+/// with snapshots.
 const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 
-/// Time between two reports that no member has tables for this node.
+/// Time between two error logs saying that no member can supply the tables that this node has lost.
 const LOST_REPORT_PAUSE: Duration = Duration::from_secs(60);
 
-/// The comparison of this replica with the others.
+/// Compares this replica's state hashes with those of the other replicas, and tracks whether its
+/// state has diverged.
 #[derive(Debug)]
 pub(crate) struct Divergence {
     config: Arc<NodeConfig>,
     digests: StateDigests,
-    /// Log time at which the next period begins.
+    /// End of the current hashing period. The first log entry with at least this timestamp triggers
+    /// a hash of the replicated state, which replicas compare.
     period_end: Instant,
     /// The last index at which the applier was asked for a hash of the replicated state.
     requested: LogIndex,
-    /// The lowest index that is still to be judged.
+    /// The lowest index whose state hashes are still to be compared.
     open_from: LogIndex,
-    /// When to send the newest hash again, and the dispatched index when that was done last.
+    /// When to resend the newest state hash, and the highest index that the applier had been given
+    /// when the hash was last sent.
     round: (Instant, LogIndex),
-    /// The last index at which a quorum had the hash of this replica.
+    /// The last index at which a quorum had the same state hash as this replica.
     confirmed: LogIndex,
-    /// The index at which a quorum had another hash, until the state is replaced.
+    /// The index at which a quorum had a different state hash than this replica. Cleared when the
+    /// state is replaced.
     diverged_at: Option<LogIndex>,
-    /// If there is no state at all, the time from which on a search in vain is reported.
+    /// Set if this node has lost the service's on-disk tables. It is the earliest time at which the
+    /// node logs again that no member can supply a copy.
     lost: Option<Instant>,
-    /// Whether the diverged state stays, because the quorum that differs runs another program.
+    /// Whether the diverged state is kept instead of repaired. The quorum that disagrees runs
+    /// another program, so this state may be the right one.
     is_repair_held: bool,
-    /// Whether a quorum has confirmed a hash since this process started.
+    /// Whether a quorum of replicas has confirmed a hash of this replica's state since this process
+    /// started.
     is_compared: bool,
-    /// The time and the index from which on the hashes differ although none has a quorum.
+    /// When, and at which index, the replicas' state hashes began to differ with no quorum for any
+    /// of them.
     dispute: Option<(Instant, LogIndex)>,
-    /// The index of a dispute that has lasted for [`DISPUTE_TIMEOUT`].
+    /// The index at which the replicas' state hashes differ, once no quorum has agreed for
+    /// [`DISPUTE_TIMEOUT`].
     disputed_at: Option<LogIndex>,
-    /// Whether the leader's state counts as right in a dispute, until a quorum agrees again.
+    /// Whether the leader's state counts as right while no quorum agrees on a state hash. Cleared
+    /// when a quorum agrees again.
     defers: bool,
-    /// The last difference to other replicas, also after its repair.
+    /// The last detected difference between this replica's state and that of other replicas. It is
+    /// kept after the state is repaired.
     difference: Option<Difference>,
-    /// The index of the snapshot from which the applier has continued last.
+    /// The index of the snapshot that the applier installed last.
     installed: LogIndex,
-    /// The difference that the replay has found, and when to stop if no member has a state to
-    /// fetch.
+    /// Set if replaying the log after a restart has produced other hashes than the stored ones.
+    /// Holds that difference, and the time at which the node stops unless it can fetch another
+    /// member's state.
     changed: Option<(ChangedReplies, Instant)>,
     /// Snapshots below this index may contain a diverged state.
     trusted_from: LogIndex,
-    /// Earliest start of the next repair.
+    /// Earliest time at which this replica may next start to replace its diverged state with a
+    /// snapshot.
     repair_at: Instant,
 }
 
 impl Divergence {
-    /// The index at which a quorum had another hash than this replica, until its state is replaced.
+    /// The index at which a quorum had a different state hash than this replica. `None` again once
+    /// the state is replaced.
     pub(crate) fn diverged_at(&self) -> Option<LogIndex> {
         self.diverged_at
     }
 
-    /// Like [`Self::diverged_at`], if the state is not wrong but lost.
+    /// Returns [`Self::diverged_at`] if this node has lost the tables that store the service's
+    /// state. `None` if its state is intact, or merely differs from that of the other replicas.
     pub(crate) fn lost_at(&self) -> Option<LogIndex> {
         self.lost.and(self.diverged_at)
     }
 
-    /// Like [`Self::diverged_at`], unless the state is lost.
+    /// Returns the log index at which this replica's state hash differed from a quorum's; see
+    /// [`Self::diverged_at`]. `None` if the state is intact, or if it is lost rather than wrong.
     pub(crate) fn differs_at(&self) -> Option<LogIndex> {
         self.diverged_at.filter(|_| self.lost.is_none())
     }
 
-    /// Whether no snapshot may replace the diverged state.
+    /// Whether the diverged state must be kept and not replaced by a snapshot, because it may be
+    /// the right one.
     pub(crate) fn is_repair_held(&self) -> bool {
         self.is_repair_held
     }
 
-    /// Whether a quorum has confirmed a hash since this process started.
+    /// Whether a quorum has confirmed a hash of this replica's state since this process started.
     pub(crate) fn is_compared(&self) -> bool {
         self.is_compared
     }
 
-    /// The index from which on the replicas differ, if no quorum has agreed for a while.
+    /// The index from which the replicas' states differ, if no quorum has agreed on a state hash
+    /// for a while.
     pub(crate) fn disputed_at(&self) -> Option<LogIndex> {
         self.disputed_at
     }
 
-    /// The last index at which a quorum had the hash of this replica.
+    /// The last index at which a quorum had the same state hash as this replica.
     pub(crate) fn confirmed(&self) -> LogIndex {
         self.confirmed
     }
 
-    /// The last difference to other replicas since the start, also if it was repaired.
+    /// The last difference between this replica and others since the process started, even if it
+    /// was repaired.
     pub(crate) fn difference(&self) -> Option<&Difference> {
         self.difference.as_ref()
     }
 
-    /// Whether only the leader's state may replace that of this replica.
+    /// Whether the leader's state counts as right because no quorum agrees on a state hash. Only
+    /// the leader's state may then replace that of this replica.
     pub(crate) fn defers(&self) -> bool {
         self.defers
     }
@@ -136,7 +159,8 @@ impl Divergence {
         self.trusted_from
     }
 
-    /// Creates the state of a replica that has no hashes yet.
+    /// Creates the detector of divergence between this replica's state and that of the others. It
+    /// has no state hashes to compare yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -161,7 +185,8 @@ impl Divergence {
         }
     }
 
-    /// Whether the next entry, with this log time, is the first of its period.
+    /// Whether the next entry, whose log time is `time`, begins a new hashing period. The state is
+    /// hashed once in each period.
     pub(super) fn begins_period(&mut self, time: Instant) -> bool {
         let begins = time >= self.period_end;
         if begins {
@@ -171,21 +196,23 @@ impl Divergence {
         begins
     }
 
-    /// Asks the applier for a hash after the entries up to `dispatched`.
+    /// Asks the applier to hash the replicated state once it has executed the entries up to index
+    /// `dispatched`.
     pub(super) fn request_digest(&mut self, dispatched: LogIndex, out: &mut Outbox) {
         self.requested = dispatched;
         out.apply(Work::Digest);
     }
 
-    /// Asks the applier for a hash after the entries up to `dispatched`, unless it was asked for
-    /// one from `index` on.
+    /// Asks the applier for a state hash after the entries up to `dispatched`, if they include
+    /// `index` and no hash was requested at or after `index`.
     pub(super) fn request_digest_from(&mut self, index: LogIndex, dispatched: LogIndex, out: &mut Outbox) {
         if self.requested < index && index <= dispatched {
             self.request_digest(dispatched, out);
         }
     }
 
-    /// Notes a hash of this replica. Returns false if a snapshot has replaced the state since.
+    /// Records a hash of this replica's state, for comparison with the other replicas. Ignores it
+    /// and returns false if a snapshot has replaced the state since it was computed.
     pub(super) fn add_own(&mut self, hash: StateHash) -> bool {
         let is_open = hash.index >= self.open_from;
         if is_open {
@@ -194,7 +221,8 @@ impl Divergence {
         is_open
     }
 
-    /// Notes the hash of another member. Returns false if the member has none yet.
+    /// Records the state hash of the member `from`. Returns false, and ignores it, if its index is
+    /// 0: the member has no hash yet.
     pub(super) fn add_other(&mut self, from: MemberId, hash: StateHash) -> bool {
         let counts = hash.index > 0;
         if counts {
@@ -203,7 +231,8 @@ impl Divergence {
         counts
     }
 
-    /// Sends the newest hash to the other `members` again, if a period has passed.
+    /// Sends this replica's newest state hash to the other `members` again, if the periodic
+    /// retransmission is due.
     pub(super) fn repeat_hash(
         &mut self,
         now: Instant,
@@ -231,7 +260,8 @@ impl Divergence {
         self.digests.retain(|member| member == self.config.me || members.contains(&member));
     }
 
-    /// Sends the newest hash to each member by unicast, which also works without multicast.
+    /// Sends this replica's newest state hash to each of `members`, so that they can detect
+    /// diverged replicas. It uses unicast, so this also works without multicast.
     pub(super) fn send_hash(
         &mut self,
         now: Instant,
@@ -247,9 +277,9 @@ impl Divergence {
         }
     }
 
-    /// Compares the hashes, and stops all use of the state if it differs from that of a quorum.
-    /// Snapshots are trusted again from the index `untouched` on. Returns a hash with which
-    /// the next replay is to be compared.
+    /// Compares the replicas' state hashes, and stops all use of this replica's state if it differs
+    /// from that of a quorum. Only snapshots from the index `untouched` on are trusted then.
+    /// Returns a hash to store, for comparison with the replay after the next restart.
     pub(super) fn judge(&mut self, untouched: LogIndex, cx: &mut Context<'_>) -> Option<(StateHash, Outcome)> {
         let (me, members) = (self.config.me, cx.raft.membership());
         if self.is_repair_held {
@@ -304,7 +334,8 @@ impl Divergence {
         None
     }
 
-    /// Describes the difference to the other replicas, of which one may have an `other` program.
+    /// Describes how this replica differs from the others. `other` is a member that runs a
+    /// different program, if there is one.
     fn explain(&self, other: Option<(MemberId, Program)>) -> Difference {
         let (me, own) = (self.config.me, self.config.program());
         match other {
@@ -317,17 +348,20 @@ impl Divergence {
         }
     }
 
-    /// Lets the leader's state count as right in a dispute, because an operator has decided so.
+    /// Makes the leader's state count as right while no quorum agrees on a state hash, because an
+    /// operator has decided so.
     pub(super) fn defer(&mut self) {
         self.defers = true;
     }
 
-    /// Lets the repair begin, because an operator has decided against the state of this replica.
+    /// Allows a snapshot to replace the diverged state that was being kept, because an operator has
+    /// decided against that state.
     pub(super) fn release_repair(&mut self) {
         self.is_repair_held = false;
     }
 
-    /// Gives up the state of this replica, if it defers to the leader and differs from it.
+    /// Gives up this replica's state in order to fetch the leader's, if their state hashes differ.
+    /// Does so only if an operator has declared the leader's state to be the right one.
     fn follow_leader(&mut self, untouched: LogIndex, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let Some(leader) = raft.other_leader().filter(|_| self.defers) else { return };
@@ -344,12 +378,15 @@ impl Divergence {
         }
     }
 
-    /// Notes that the replay has given a hash that a quorum confirmed before the restart.
+    /// Records that replaying the log up to `index` has reproduced a state hash that a quorum
+    /// confirmed before the restart.
     pub(super) fn note_replayed(&mut self, index: LogIndex) {
         self.confirmed = self.confirmed.max(index);
     }
 
-    /// Holds the state again that the replay has given at `index`, as before the restart.
+    /// Marks this replica's state as diverged from a quorum, but keeps it instead of replacing it,
+    /// because it may be the right one. Called when the log replay after a restart reproduces, at
+    /// `index`, a state that was kept for this reason before.
     pub(super) fn note_held(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
         let difference = Difference::before_restart(self.confirmed.max(self.installed) + 1);
         tracing::error!(
@@ -360,7 +397,9 @@ impl Divergence {
         self.quarantine(index, untouched, out);
     }
 
-    /// Stops all use of a state that the same program has computed differently before the restart.
+    /// Stops using this replica's state, because replaying the log after a restart gave other
+    /// replies than before, although the program is the same. The node then tries to fetch a fresh
+    /// state.
     pub(super) fn note_changed(
         &mut self,
         now: Instant,
@@ -374,8 +413,9 @@ impl Divergence {
         self.quarantine(changed.index(), untouched, out);
     }
 
-    /// Stops the node if its replay has differed and none of the other `members` has a state to
-    /// fetch. Only a member with a verified state sends hashes.
+    /// Stops the node if replaying its log gave different hashes than before the restart, and none
+    /// of the other `members` has a state to fetch. Only a member with a verified state sends
+    /// hashes.
     pub(super) fn stop_without_source(&self, now: Instant, members: &[MemberId], out: &mut Outbox) {
         if let Some((changed, at)) = self.changed
             && (now >= at || members.is_empty())
@@ -385,7 +425,8 @@ impl Divergence {
         }
     }
 
-    /// Notes that the node starts without the tables of its checkpoint at `index`.
+    /// Notes that the node has restarted without the service's on-disk tables, which it had saved
+    /// at log index `index`. It executes nothing until it has fetched them from another member.
     pub(super) fn note_lost(&mut self, index: LogIndex, out: &mut Outbox) {
         tracing::warn!(
             node = %self.config.me.node(), index,
@@ -397,7 +438,8 @@ impl Divergence {
         out.withhold_work(true);
     }
 
-    /// Tells the operator now and then that the search for tables `is_in_vain`.
+    /// Periodically logs an error while this node has lost the service's on-disk tables and no
+    /// member can supply a copy. `is_in_vain` says whether that is the case.
     pub(super) fn report_lost(&mut self, now: Instant, is_in_vain: bool) {
         if let Some(due) = self.lost.as_mut().filter(|due| is_in_vain && now >= **due) {
             *due = now + LOST_REPORT_PAUSE;
@@ -409,7 +451,8 @@ impl Divergence {
         }
     }
 
-    /// Stops all use of the state, which is wrong at `index`.
+    /// Stops all use of this replica's state, which has diverged at log index `index`. Snapshots
+    /// below the index `untouched` are no longer trusted either.
     fn quarantine(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
         verify!(untouched >= index, "a snapshot from before the difference repairs nothing");
         out.counters_mut().states_diverged += 1;
@@ -418,17 +461,20 @@ impl Divergence {
         out.withhold_work(true);
     }
 
-    /// Whether the pause after the last repair has ended.
+    /// Whether enough time has passed since the last repair for a snapshot to replace this
+    /// replica's diverged state again.
     pub(super) fn may_repair(&self, now: Instant) -> bool {
         now >= self.repair_at
     }
 
-    /// Notes that a repair installs a snapshot now.
+    /// Records that a snapshot now replaces the diverged state, which starts the pause before the
+    /// next repair.
     pub(super) fn begin_repair(&mut self, now: Instant) {
         self.repair_at = now + REPAIR_PAUSE;
     }
 
-    /// Notes that a snapshot of this index replaces the state. Earlier hashes say nothing about it.
+    /// Notes that the snapshot at log index `index` replaces this replica's state. The replica's
+    /// earlier state hashes are dropped, because they say nothing about the new state.
     pub(super) fn note_state_replaced(&mut self, index: LogIndex, out: &mut Outbox) {
         let me = self.config.me;
         self.digests.retain(|member| member != me);
@@ -442,7 +488,8 @@ impl Divergence {
         }
     }
 
-    /// Uses a diverged state again, because an operator lets this node continue alone.
+    /// Resumes using this replica's state although it has differed from that of the majority. An
+    /// administrator has told this node to continue as the only member.
     pub(super) fn accept(&mut self, out: &mut Outbox) {
         let fresh = Self::new(&self.config);
         if let Some(index) = std::mem::replace(self, fresh).diverged_at {

@@ -1,18 +1,21 @@
-//! How far the execution of a node is behind its group. Operators and load balancers wait for a
-//! node by this ([`StatusReport::unready`](crate::node::StatusReport::unready)).
+//! How far the execution of a node lags behind its group. Operators and load balancers use this to
+//! wait until a node is ready ([`StatusReport::unready`](crate::node::StatusReport::unready)).
 //!
-//! Indexes alone do not show it. A node that has just restarted does not know yet what is
-//! committed, and under load the commit index is always ahead. So the node notes a commit index of
-//! the leader, and when it has executed that entry, it knows for which time it was up to date.
+//! Indexes alone do not show the lag. A node that has just restarted does not know yet what is
+//! committed, and under load the commit index is always ahead. So the node records the leader's
+//! commit index together with the time. Once it has executed that entry, it is up to date as of
+//! that time.
 
 use r2p2::Instant;
 
 use crate::id::LogIndex;
 
-/// The last time for which this node has executed everything that was committed.
+/// Tracks the latest time as of which this node is up to date: it has executed everything that was
+/// committed then.
 #[derive(Debug, Default)]
 pub(super) struct Lag {
-    /// The leader's commit index at some time, which this node has not executed yet.
+    /// A commit index of the leader that this node has yet to reach, and when the node learned of
+    /// it.
     awaited: Option<(LogIndex, Instant)>,
     reached: Option<Instant>,
 }
@@ -27,8 +30,8 @@ impl Lag {
         }
     }
 
-    /// The last time for which this node has executed everything, given its applied index. `None`
-    /// if there is none since its start.
+    /// Returns the latest time as of which this node is up to date, given its applied index. `None`
+    /// if it has not caught up since its start.
     pub(super) fn reached(&self, applied: LogIndex) -> Option<Instant> {
         let awaited = self.awaited.filter(|(index, _)| *index <= applied);
         awaited.map(|(_, at)| at).or(self.reached)

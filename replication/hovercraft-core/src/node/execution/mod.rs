@@ -48,30 +48,33 @@ use crate::storage::hashes::{ConfirmedHashes, Outcome};
 /// How far this node has executed its log.
 pub(super) struct Execution {
     config: Arc<NodeConfig>,
-    /// Highest index that the applier was given.
+    /// Highest index given to the applier, the component that executes committed entries.
     dispatched: LogIndex,
     /// Highest index that the applier has executed.
     applied: LogIndex,
     /// Highest index that was in the log before this process started and has not been replaced.
     /// Such an entry is executed without a reply.
     restored: LogIndex,
-    /// Highest index that the applier was ever given.
+    /// Highest index that the applier was ever given. Unlike `dispatched`, it does not go back when
+    /// the state is restored.
     reached: LogIndex,
-    /// The place at which the service has panicked here.
+    /// The log position at which the service has panicked on this node, if it has.
     halt: Option<Halt>,
-    /// The entry on which the service had panicked before its state was restored, and the parts of
-    /// it that were skipped then.
+    /// The index of the entry on which the service had panicked before its state was restored. With
+    /// it, the operations and callbacks of that entry that an operator had chosen to skip by then.
     revived: Option<(LogIndex, Skip)>,
-    /// The parts of entries that the applier was told to skip.
+    /// By log index, the operations and callbacks of that entry that the applier (which executes
+    /// entries) was told to skip. Skipping gets a group past an entry on which the service panics.
     skipped: BTreeMap<LogIndex, Skip>,
 
     bundles: Bundles,
     /// Index of the snapshot that the applier is installing.
     installing: Option<LogIndex>,
-    /// Indexes of the snapshots that the applier was given since it last had none to install.
+    /// Range of the indexes of the snapshots that the applier was told to install since it last had
+    /// none pending.
     installs: RangeInclusive<LogIndex>,
-    /// Entries given to the applier and not reported applied yet, of which this node is the
-    /// replier, each with its number of operations.
+    /// The entries that this node must reply to, and that the applier has not reported as applied
+    /// yet. Each is (index, number of operations).
     owed: VecDeque<(LogIndex, u8)>,
     /// Index and body length of the unapplied entries that were read from the journal, and the sum
     /// of these lengths. The limits of the log do not cover them.
@@ -81,13 +84,14 @@ pub(super) struct Execution {
     lag: Lag,
     divergence: Divergence,
     replay: Replay,
-    /// The end of the log when the node was asked to stop.
+    /// The last index of the log at the time when the node was asked to stop.
     stops_at: Option<LogIndex>,
 }
 
-/// Progress of the applier.
+/// Methods that track how far the applier has executed the committed entries.
 impl Execution {
-    /// Creates the part for an applier with an empty service, and the `log` that was restored, if any.
+    /// Creates the execution state for an applier with an empty service. `log` is the log restored
+    /// from disk, if any.
     pub(super) fn new(config: &Arc<NodeConfig>, log: Option<&Log>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -122,8 +126,8 @@ impl Execution {
         self.applied
     }
 
-    /// Number of operations in the entries up to `last` that the applier has not executed yet. A
-    /// bundle counts as one until the applier has it.
+    /// Number of operations in the entries up to `last` that the applier has not executed yet. An
+    /// entry with several operations (a bundle) counts as one until it is given to the applier.
     pub(super) fn operations_until(&self, last: LogIndex) -> u64 {
         last.saturating_sub(self.applied) + self.bundles.surplus()
     }
@@ -133,27 +137,29 @@ impl Execution {
         self.owed.iter().map(|(_, operations)| usize::from(*operations))
     }
 
-    /// Whether the applier has a whole window of operations that it has not executed yet.
+    /// Whether the applier has reached its limit of unexecuted operations (`window_entries_max`).
     pub(super) fn is_window_full(&self) -> bool {
         self.operations_until(self.dispatched) >= self.config.limits.window_entries_max as u64
     }
 
-    /// Whether the applier probably reaches a further request before the `deadline` of its client.
+    /// Whether the applier would probably execute one more request before its client's `deadline`.
     pub(super) fn is_in_time(&self, now: Instant, deadline: Instant) -> bool {
         now + self.backlog.time_needed(self.operations_until(self.dispatched)) < deadline
     }
 
-    /// Whether the applier of an unreplicated node has another copy of this read.
+    /// Whether a duplicate of this read already waits for the applier. Used only in mode
+    /// `unreplicated`.
     pub(super) fn has_read(&self, head: &RequestHead) -> bool {
         self.reads_alone.contains(head)
     }
 
-    /// The work that the applier has not finished, which decides the marks of requests.
+    /// The applier's unfinished work, which decides the congestion marks of requests.
     pub(super) fn backlog_mut(&mut self) -> &mut Backlog {
         &mut self.backlog
     }
 
-    /// Ends a round of work for the applier, which has included this number of direct reads.
+    /// Ends one batch of work for the applier. `reads` is the number of direct reads (reads without
+    /// a log entry) in the batch.
     pub(super) fn end_round(&mut self, now: Instant, reads: usize) {
         // The applier reports no reads. It executes them behind the entries that it has.
         let answered = if reads > 0 { Some(self.dispatched) } else { self.owed.back().map(|(index, _)| *index) };
@@ -165,27 +171,29 @@ impl Execution {
         self.installing
     }
 
-    /// Indexes of the snapshots that the applier may have yet to open.
+    /// Range of the indexes of the snapshots that the applier may still have to open; `None` if it
+    /// is installing none.
     pub(super) fn installs(&self) -> Option<RangeInclusive<LogIndex>> {
         self.installing.map(|_| self.installs.clone())
     }
 
-    /// The index behind which this node may have yet to execute entries.
+    /// Returns the index after which this node may still have to execute entries.
     pub(super) fn needs_after(&self) -> LogIndex {
         self.applied.max(self.installing.or(self.tables_lost_at()).unwrap_or(0))
     }
 
-    /// Index of the checkpoint whose tables are lost, until a snapshot has replaced them.
+    /// If the service's on-disk tables are lost: the log index at which they were last saved.
+    /// `None` once a snapshot has replaced them.
     pub(super) fn tables_lost_at(&self) -> Option<LogIndex> {
         self.divergence.lost_at()
     }
 
-    /// The entry on which the service has panicked here.
+    /// Index of the entry on which the service has panicked on this node, if any.
     pub(super) fn halted(&self) -> Option<LogIndex> {
         self.halt.map(|halt| halt.index)
     }
 
-    /// The place at which the service has panicked here.
+    /// The log position at which the service has panicked on this node, if it has.
     pub(super) const fn halt(&self) -> Option<Halt> {
         self.halt
     }
@@ -195,21 +203,21 @@ impl Execution {
         &self.divergence
     }
 
-    /// Whether the replay after a restart has passed all stored hashes. Until then, nothing that
-    /// depends on the state may leave the node.
+    /// Whether replaying the log after a restart has passed all state hashes stored before it.
+    /// Until then, nothing that depends on the state may leave the node.
     pub(super) fn is_verified(&self) -> bool {
         self.replay.next().is_none()
     }
 
     /// Whether a quorum had executed the entry at `index` before this node restarted, and the
-    /// replay has not passed it yet.
+    /// node's replay of its log has not passed that entry yet.
     pub(super) fn was_executed_before(&self, index: LogIndex) -> bool {
         self.replay.covers(index)
     }
 
-    /// Whether this node agrees to put the version of its program in force. It does not while its
-    /// state is unverified, halted or diverged, so that the operator can still go back to the
-    /// previous program.
+    /// Whether this node agrees to upgrade the cluster to its program's service version. It refuses
+    /// while its state is unverified or diverged, or its service has panicked. The operator can
+    /// then still go back to the previous program.
     pub(super) fn agrees_to_upgrade(&self) -> bool {
         let is_sound = self.halt.is_none() && self.divergence.diverged_at().is_none();
         is_sound && self.is_verified()
@@ -242,8 +250,8 @@ impl Execution {
         self.installing.take_if(|installing| *installing <= index);
     }
 
-    /// Notes that the service has panicked on an entry, or that its state was restored since.
-    /// Returns whether that is new.
+    /// Records where the service has panicked, or with `None` that its state was restored since.
+    /// Returns whether this changes the recorded value.
     pub(super) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
         let is_new = !out.is_stopped() && halt != self.halt;
         if is_new {
@@ -263,19 +271,21 @@ impl Execution {
         }
     }
 
-    /// The last time for which this node has executed everything that was committed then.
+    /// The latest time as of which this node is up to date: it has executed everything that was
+    /// committed then. `None` if there is none, or while the state is unverified after a restart.
     pub(super) fn up_to_date_at(&self) -> Option<Instant> {
         self.lag.reached(self.applied).filter(|_| self.is_verified())
     }
 
-    /// Notes that another leader's entries replace the log from `first` on. They are new on this
-    /// node, so their replier answers them.
+    /// Records that another leader's entries replace the log from `first` on. They no longer count
+    /// as restored from disk, so this node sends the replies assigned to it.
     pub(super) fn replace_from(&mut self, first: LogIndex) {
         assert!(first > self.dispatched, "a committed entry is never replaced");
         self.restored = self.restored.min(first - 1);
     }
 
-    /// The entries that the applier has and the replies that it owes, with their limits.
+    /// Returns the length and the limit of two queues: the unapplied entries given to the applier,
+    /// and the replies that this node has yet to send.
     pub(super) fn queues(&self) -> [Queue; 2] {
         let window = self.config.limits.window_entries_max;
         // A snapshot that waits for the applier is no entry, however many it covers.
@@ -286,8 +296,8 @@ impl Execution {
         ]
     }
 
-    /// Checks that the applier has only committed entries, and owes replies only for unapplied
-    /// ones.
+    /// Checks that the applier has only committed entries, and that replies are pending only for
+    /// unapplied entries.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let Self { applied, dispatched, .. } = *self;
         invariant!(applied <= dispatched, "entry {applied} is applied, but the applier has only {dispatched}");
@@ -302,10 +312,12 @@ impl Execution {
     }
 }
 
-/// Work for the applier.
+/// Methods that hand work, such as committed entries, to the applier, which executes it on the
+/// service.
 impl Execution {
-    /// Gives the applier the entries that are committed and persisted, in order. At most a window
-    /// of them may be unapplied, so that a slow service does not accumulate work without bound.
+    /// Hands the committed and persisted entries, in order, to the applier, which executes them. At
+    /// most `window_entries_max` of them may be unapplied, so that a slow service does not
+    /// accumulate work without bound.
     pub(super) fn dispatch(
         &mut self,
         kept: impl Iterator<Item = SnapshotInfo>,
@@ -400,7 +412,8 @@ impl Execution {
         }
     }
 
-    /// Gives the applier an entry.
+    /// Passes a committed entry to the applier, which executes it, and counts its operations as
+    /// pending work.
     #[inline]
     fn hand_over(&mut self, committed: Committed, out: &mut Outbox) {
         // An entry that is executed again after a panic is never reported as applied again.
@@ -444,8 +457,9 @@ impl Execution {
         true
     }
 
-    /// Whether this node has executed no entry that the settings at `index` begin to skip. If it
-    /// has, it stops, because its state differs from that of the others.
+    /// Whether this node has executed none of the entries that the settings at `index` newly mark
+    /// as skipped. If it has executed one, the node stops, because its state differs from that of
+    /// the other replicas.
     fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let before = log.settings_at(index - 1);
         let was_skipped = |at: &LogIndex| before.skip(*at).and(self.skipped.get(at).copied().unwrap_or_default());
@@ -459,7 +473,8 @@ impl Execution {
         false
     }
 
-    /// Whether this program fits a version of the service. If not, the node stops.
+    /// Whether this program is compatible with the service version `in_force`. If not, the node
+    /// stops.
     pub(super) fn can_execute(&self, in_force: &Descriptor, out: &mut Outbox) -> bool {
         stop_unless(self.config.service.check(in_force), out)
     }
@@ -470,7 +485,7 @@ impl Execution {
         stop_unless(self.config.service.check_change(from, &log.settings_at(index).service), out)
     }
 
-    /// Lets the applier continue from a snapshot.
+    /// Tells the applier to replace its state with the snapshot `info`, and to continue from there.
     pub(super) fn install(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
         verify!(info.index >= self.divergence.trusted_from(), "no snapshot of a diverged state is installed");
         verify!(!self.divergence.is_repair_held(), "no snapshot replaces a state whose repair is held");
@@ -487,14 +502,14 @@ impl Execution {
         out.apply(Work::Epoch(epoch));
     }
 
-    /// Whether this program fits all versions of the service in a restored `log`, committed or not.
-    /// If not, the node stops.
+    /// Whether this program is compatible with all versions of the service in a restored `log`,
+    /// committed or not. If not, the node stops.
     pub(super) fn can_execute_all(&self, log: &Log, out: &mut Outbox) -> bool {
         stop_unless(self.config.service.check_log(&log.services()), out)
     }
 
-    /// Notes that a received snapshot of `index` replaces the log. Returns the highest index that
-    /// the old log had before this process started.
+    /// Records that a received snapshot at `index` replaces the log. Returns the highest index
+    /// among the old log's entries that were already stored when this process started.
     pub(super) fn replace_log(&mut self, index: LogIndex) -> LogIndex {
         let restored = self.restored;
         self.restored = restored.min(index);
@@ -502,7 +517,8 @@ impl Execution {
     }
 }
 
-/// Comparison of the state with the other `members`, and its repair.
+/// Comparison of this replica's state hashes with those of the other `members`, and repair of a
+/// state that has diverged.
 impl Execution {
     /// Returns those of the `kept` snapshots that cannot contain a diverged state.
     pub(super) fn trusted<I: Iterator<Item = SnapshotInfo>>(
@@ -513,27 +529,32 @@ impl Execution {
         kept.filter(move |info| info.index >= trusted_from)
     }
 
-    /// Executes nothing until a snapshot has come, because the tables of the checkpoint at `index` are lost.
+    /// Records that the service's on-disk tables, last saved at log index `index`, are lost. The
+    /// node executes nothing until it has received a snapshot.
     pub(super) fn lose_tables(&mut self, index: LogIndex, out: &mut Outbox) {
         self.dispatched = index;
         self.divergence.note_lost(index, out);
     }
 
-    /// Tells the operator now and then that the search for tables `is_in_vain`.
+    /// Periodically logs an error while this node has lost the service's on-disk tables and no
+    /// member can supply a copy. `is_in_vain` says whether that is the case.
     pub(super) fn report_lost_tables(&mut self, now: Instant, is_in_vain: bool) {
         self.divergence.report_lost(now, is_in_vain);
     }
 
-    /// Begins to compare the replay of `log` with the `stored` hashes.
+    /// Begins to verify the replay of `log` against the state hashes that were `stored` before the
+    /// restart.
     pub(super) fn expect_hashes(&mut self, mut stored: ConfirmedHashes, log: &Log, out: &mut Outbox) {
         stored.remove_from(log.last() + 1);
         self.replay.expect(stored, out);
     }
 
-    /// Compares a hash of this replica with the stored one, if the state is unverified.
+    /// Compares a state hash of this replica with the hash stored before the restart, if the state
+    /// is still unverified.
     ///
-    /// If an operator accepts a difference, this returns the index from which on a snapshot must
-    /// replace the stored hashes. Otherwise the next start would find the difference again.
+    /// If an operator accepts a difference, returns the index that a new snapshot must reach in
+    /// order to replace the stored hashes. Otherwise the next start would find the difference
+    /// again.
     pub(super) fn check_replay(
         &mut self,
         now: Instant,
@@ -559,8 +580,9 @@ impl Execution {
         None
     }
 
-    /// Asks for a hash of the whole log, because the node stops. Returns whether there is nothing
-    /// left to wait for: a quorum has confirmed that hash, or this replica cannot compute it.
+    /// Asks for a hash of the state at the end of the log, because the node is about to stop.
+    /// Returns whether the node may stop now: a quorum has confirmed that hash, or this replica
+    /// cannot compute it.
     pub(super) fn confirm_before_stop(&mut self, cx: &mut Context<'_>) -> bool {
         let last = *self.stops_at.get_or_insert(cx.raft.log().last());
         let is_sound = self.is_verified() && self.halt.is_none() && self.divergence.diverged_at().is_none();
@@ -571,8 +593,8 @@ impl Execution {
         false
     }
 
-    /// Sends a hash of this replica to the other members. Returns whether it counts, so that
-    /// [`Self::judge_state`] is due.
+    /// Records a state hash of this replica, and sends it to the other members. Returns whether the
+    /// hash is usable, in which case the caller should run [`Self::judge_state`].
     pub(super) fn share_digest(&mut self, digest: StateDigest, members: &[MemberId], cx: &mut Context<'_>) -> bool {
         let counts = self.is_verified() && self.divergence.add_own(digest.comparable(self.config.program()));
         if counts {
@@ -581,15 +603,16 @@ impl Execution {
         counts
     }
 
-    /// Notes the hash of another member. Returns whether it counts, so that [`Self::judge_state`]
-    /// is due.
+    /// Records the state hash of another member. Returns whether the hash is usable, in which case
+    /// the caller should run [`Self::judge_state`].
     pub(super) fn note_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
         self.divergence.add_other(from, state)
     }
 
-    /// Compares the state hashes of all members, and stops the use of a diverged state.
-    /// `newest_snapshot` is the index of the newest snapshot that this node has begun. Returns a
-    /// hash to store.
+    /// Compares the state hashes of all members, and stops using this replica's state if it has
+    /// diverged. `newest_snapshot` is the index of the newest snapshot that this node has begun.
+    /// Returns a state hash that the caller must persist, if any, with the outcome of its
+    /// comparison.
     pub(super) fn judge_state(
         &mut self,
         newest_snapshot: LogIndex,
@@ -599,12 +622,14 @@ impl Execution {
     }
 
     /// The lowest index of a snapshot that can replace the present state. A restart loads the
-    /// newest snapshot, so a fresh one must be newer than all that this node has taken.
+    /// newest snapshot, so the replacement must be newer than every snapshot that this node has
+    /// taken.
     fn untouched(&self, newest_snapshot: LogIndex) -> LogIndex {
         self.dispatched.max(self.applied).max(newest_snapshot + 1)
     }
 
-    /// Sends the newest hash again, if that is due. The node calls this at every tick.
+    /// Sends the newest hash of this replica's state to the other `members` again, if that is due.
+    /// The node calls this at every tick.
     pub(super) fn repeat_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
         if self.is_verified() {
             self.divergence.repeat_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
@@ -613,14 +638,18 @@ impl Execution {
         }
     }
 
-    /// Whether no snapshot may replace the state. The repair is held, or the replay has yet to show
-    /// whether this program computes what another one did.
+    /// Whether this replica's state must not be replaced by a snapshot. Either it differs from that
+    /// of other replicas but may be the correct one, or a check is still pending. That check
+    /// replays the log after a restart, to show whether this executable computes the same as the
+    /// previous one.
     pub(super) fn keeps_state(&self) -> bool {
         let is_replaying = self.halt.is_none() && self.divergence.diverged_at().is_none();
         self.divergence.is_repair_held() || is_replaying && self.replay.expects_other_program()
     }
 
-    /// Lets the leader's state end a dispute or a hold, because an operator has chosen it.
+    /// Accepts the leader's state as the right one, because an operator has chosen it. This settles
+    /// a dispute in which no state hash has a quorum. It also allows this node's diverged state to
+    /// be replaced, if it was being kept.
     pub(super) fn defer_to_leader(&mut self) {
         self.divergence.release_repair();
         if self.divergence.disputed_at().is_some() {
@@ -628,8 +657,9 @@ impl Execution {
         }
     }
 
-    /// Replaces a diverged state by a trusted snapshot. If there is none, returns the lowest index
-    /// of one to fetch. The log stays, because its entries were acknowledged.
+    /// Replaces a diverged state with a trusted snapshot from `kept`. If there is none, returns the
+    /// minimum index of a snapshot to fetch from another member. The log stays, because its entries
+    /// were acknowledged.
     pub(super) fn repair_state(
         &mut self,
         kept: impl Iterator<Item = SnapshotInfo>,
@@ -653,8 +683,8 @@ impl Execution {
         None
     }
 
-    /// Uses a diverged state again, because an operator lets this node continue alone. Returns
-    /// whether the state had diverged.
+    /// Puts this replica's state back into use although it has diverged from the other replicas,
+    /// because an operator lets this node continue alone. Returns whether the state had diverged.
     pub(super) fn accept_state(&mut self, out: &mut Outbox) -> bool {
         // This node may never reach the commit indices of the leader that it has lost.
         self.lag = Lag::default();
@@ -664,13 +694,14 @@ impl Execution {
     }
 }
 
-/// Returns the index of a skipped entry, and the parts that the committed settings skip.
-/// [`Execution::revived`] stores this pair.
+/// Returns the log index `at`, together with the parts of that entry that an operator has excluded
+/// from execution, according to the committed cluster settings. [`Execution::revived`] stores this
+/// pair.
 fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, Skip) {
     (at, raft.committed_settings().skip(at))
 }
 
-/// Stops the node if its program does not fit, and returns whether it does.
+/// Stops the node if `fits` is an incompatibility error. Returns whether the program is compatible.
 fn stop_unless(fits: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
     fits.map_err(|incompatibility| out.stop(StopReason::Incompatible(incompatibility))).is_ok()
 }

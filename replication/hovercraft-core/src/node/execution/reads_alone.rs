@@ -1,7 +1,8 @@
-//! The reads of sessions that wait for the applier of an unreplicated node (protocol.md §7.8).
+//! Deduplicates the reads of sessions that wait for the applier of an unreplicated node
+//! (protocol.md §7.8).
 //!
 //! A session remembers only writes, and the node has no log in which it could find a read. Without
-//! this table it would execute every copy, and a queue of reads would multiply itself.
+//! this table it would execute every retransmission, and a queue of reads would keep multiplying.
 
 use std::collections::VecDeque;
 
@@ -11,7 +12,8 @@ use crate::collections::digest_map::DigestMap;
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
 
-/// The identities of the waiting reads. The window of the applier limits their number.
+/// The identities of the reads that wait for execution on an unreplicated node, for deduplication.
+/// The applier's limit on unexecuted operations bounds their number.
 #[derive(Default)]
 pub(super) struct ReadsAlone {
     by_index: VecDeque<(LogIndex, Digest)>,
@@ -19,7 +21,8 @@ pub(super) struct ReadsAlone {
 }
 
 impl ReadsAlone {
-    /// Notes a request that the applier was given, if it is the read of a session.
+    /// Records a request that was handed over for execution, if it is a read within a client
+    /// session. Its retransmissions can then be recognised while it waits.
     #[inline]
     pub(super) fn add(&mut self, index: LogIndex, entry: &Entry) {
         if entry.read_only && entry.request.session.is_some() {
@@ -28,13 +31,15 @@ impl ReadsAlone {
         }
     }
 
-    /// Whether a copy of this request waits.
+    /// Whether a read with the same identity as `head` already waits for execution.
     #[inline]
     pub(super) fn contains(&self, head: &RequestHead) -> bool {
         !self.by_index.is_empty() && self.identities.contains_key(&head.identity)
     }
 
-    /// Forgets the reads up to `index`. A later copy shows that their reply was lost.
+    /// Removes the reads up to `index`, which have been executed, from the set that filters
+    /// duplicate reads. A later retransmission shows that the reply was lost, so the read must be
+    /// executed again.
     #[inline]
     pub(super) fn applied(&mut self, index: LogIndex) {
         while let Some((_, identity)) = self.by_index.front().filter(|(read, _)| *read <= index) {

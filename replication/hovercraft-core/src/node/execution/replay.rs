@@ -13,64 +13,78 @@ use crate::message::StateHash;
 use crate::node::output::{ChangedReplies, Outbox};
 use crate::storage::hashes::{ConfirmedHashes, Outcome};
 
-/// The stored hashes that the applier has not reached yet.
+/// Verifies the replay of the log after a restart. Holds the stored state hashes that the applier
+/// has not reached yet.
 #[derive(Debug)]
 pub(super) struct Replay {
     config: Arc<NodeConfig>,
     expected: ConfirmedHashes,
-    /// The last index at which the replay is known to be right: that of a hash or of a snapshot.
+    /// The last log index at which the replay after a restart is known to have the right state. It
+    /// is the index of a matching stored state hash, or of a snapshot.
     equal_at: LogIndex,
-    /// Whether an operator has accepted a difference. All later hashes then differ too.
+    /// Whether an operator has accepted that replaying the log after a restart gives a state hash
+    /// other than the stored one. All later hashes then differ too.
     is_accepted: bool,
 }
 
-/// Result of comparing a hash of the applier with the stored one.
+/// Result of comparing a state hash from the replay of the log with the hash that was stored for
+/// that index before the restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Comparison {
-    /// No stored hash is due at this index, or an earlier difference was accepted.
+    /// No state hash from before the restart is to be compared at this log index, or an operator
+    /// has accepted an earlier mismatch.
     None,
-    /// The hashes are equal.
+    /// The state hash after replaying the log equals the one that was stored before the restart.
     Equal,
-    /// The hashes are equal, but a quorum with another program has had another one.
+    /// The state hash after replaying the log equals the one that this node stored before its
+    /// restart. But at that time a quorum had a different hash, and this node kept its state
+    /// because that quorum ran another program.
     Held,
     /// The hashes differ, and an operator has accepted that. The stored hashes up to this index are
     /// obsolete.
     Accepted(LogIndex),
-    /// The hashes differ. The state stays unverified.
+    /// The state hash after replaying the log differs from the one that a quorum confirmed before
+    /// the restart. The replayed state stays unverified.
     Changed(ChangedReplies),
 }
 
 impl Replay {
-    /// Creates the state of a node that has nothing to compare.
+    /// Creates the check of the log replay after a restart, with no stored state hashes to compare
+    /// against yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self { config: Arc::clone(config), expected: ConfirmedHashes::default(), equal_at: 0, is_accepted: false }
     }
 
-    /// Begins the comparison with the hashes from the storage.
+    /// Starts to verify the replay of the log after a restart against `stored`, the state hashes
+    /// that a quorum confirmed earlier.
     pub(super) fn expect(&mut self, stored: ConfirmedHashes, out: &mut Outbox) {
         self.expected = stored;
         self.withhold(out);
     }
 
-    /// Index of the next hash to compare; `None` if the state is verified.
+    /// Log index of the next stored hash that the replay must reproduce; `None` if none is left, so
+    /// the state is verified.
     pub(super) fn next(&self) -> Option<LogIndex> {
         self.expected.iter().next().map(|(hash, _)| hash.index)
     }
 
-    /// Whether another program has computed or contradicted one of the hashes that are still to compare.
+    /// Whether the replay of the log has yet to check a stored state hash that involves another
+    /// build of the program. Either another build computed the hash, or a quorum running another
+    /// build contradicted it.
     pub(super) fn expects_other_program(&self) -> bool {
         self.expected.iter().any(|(hash, outcome)| hash.program != self.config.program() || outcome == Outcome::Held)
     }
 
-    /// Whether a stored hash proves that a quorum has executed the entry at `index`, which the
-    /// replay has yet to pass. An operator who accepts other results from that entry on gives the
-    /// proof up.
+    /// Whether a state hash stored before the restart proves that a quorum has executed the entry
+    /// at `index`. The replay of the log has yet to pass that entry. False if an operator accepts
+    /// different results from that entry on.
     pub(super) fn covers(&self, index: LogIndex) -> bool {
         let is_given_up = self.is_accepted || self.config.accept_changed_replies == Some(index);
         !is_given_up && self.expected.iter().next_back().is_some_and(|(last, _)| last.index >= index)
     }
 
-    /// Compares a hash of the applier with the stored one of the same index.
+    /// Compares the state hash `own`, computed while replaying the log, with the hash that was
+    /// stored for the same log index before the restart.
     pub(super) fn compare(&mut self, own: StateHash, out: &mut Outbox) -> Comparison {
         let Some((stored, outcome)) = self.expected.iter().next().filter(|(stored, _)| stored.index == own.index)
         else {
@@ -100,13 +114,15 @@ impl Replay {
         comparison
     }
 
-    /// Accepts the difference that was found at `index`, and all later ones.
+    /// Accepts that replaying the log after a restart gives other state hashes than those stored
+    /// before it, at `index` and at all later indices.
     pub(super) fn accept(&mut self, index: LogIndex, out: &mut Outbox) {
         self.is_accepted = true;
         self.pass(index, out);
     }
 
-    /// Notes that the state is right up to `index`: it was compared, or a snapshot has replaced it.
+    /// Notes that the state replayed after a restart is correct up to the log index `index`. Either
+    /// it has matched the stored hashes, or a snapshot has replaced it.
     pub(super) fn pass(&mut self, index: LogIndex, out: &mut Outbox) {
         self.equal_at = index;
         self.expected.remove_up_to(index);

@@ -56,7 +56,7 @@ pub(super) fn try_change(parts: &mut Parts, decide: impl FnOnce(Changes<'_>) -> 
 }
 
 /// As the leader, proposes the entries that no client has asked for: the first settings, the next
-/// step of a change of the members, and tick entries.
+/// step of a membership change, and tick entries (which advance log time).
 pub(super) fn propose_own_changes(parts: &mut Parts) {
     if let Some(change) = parts.changes().founding_settings(&parts.time) {
         _ = carry_out(parts, change);
@@ -87,15 +87,16 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
     }
 }
 
-/// Asks for a snapshot, unless the last one has everything or reaches the index `enough`. Returns
-/// whether one will be taken.
+/// Asks this node to take a snapshot, unless its newest one covers all entries handed over for
+/// execution, or reaches the index `enough`. Returns whether one will be taken.
 pub(crate) fn want_snapshot(parts: &mut Parts, enough: LogIndex) -> bool {
     let is_new = parts.snapshots.want(parts.execution.dispatched().min(enough));
     parts.unsettle();
     is_new
 }
 
-/// Appends a membership without other members, and begins a new cluster with the present state.
+/// Appends a membership that contains only this node, and begins a new cluster with the present
+/// state. An operator commands this after the majority is lost.
 fn continue_alone(parts: &mut Parts, membership: LogRecord) {
     let raft = parts.raft();
     tracing::warn!(

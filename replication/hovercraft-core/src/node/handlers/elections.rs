@@ -6,7 +6,8 @@ use crate::message::Vote;
 use crate::node::election::{Rivalry, SuspicionReason};
 use crate::node::parts::Parts;
 
-/// Handles the end of the process that this node has heard as `member`.
+/// Handles the report that the process of `member` has exited. A leader takes over that member's
+/// pending replies; a follower of that member suspects it.
 pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
@@ -18,8 +19,8 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     }
 }
 
-/// Gives up the leader, answers the pre-votes that were refused because of it, and waits for the
-/// turn to campaign.
+/// Stops following the leader, answers the pre-votes that were refused because of it, and schedules
+/// this node's campaign.
 pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
     for (from, term, vote) in parts.election.suspect(parts.now, reason, &mut parts.replica, &mut parts.out) {
         handle_vote(parts, from, term, &vote);
@@ -27,7 +28,7 @@ pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
     campaign_in_turn(parts);
 }
 
-/// Handles a request for this node's vote, or the question whether it would vote for the sender.
+/// Handles a request for this node's vote or pre-vote.
 pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &Vote) {
     match parts.election.rivalry(parts.now, from, term, vote, parts.raft()) {
         Rivalry::Answer => {}
@@ -38,8 +39,8 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
     parts.election.note_vote(parts.now, from, term, vote, parts.replica.raft());
 }
 
-/// Campaigns if it is this node's turn, and retransmits requests for votes that may have been
-/// lost.
+/// Campaigns if this node's scheduled time has come, and retransmits vote requests that may have
+/// been lost.
 pub(super) fn campaign_in_turn(parts: &mut Parts) {
     if parts.election.take_turn(parts.now, parts.replica.raft()) && parts.peers.may_campaign(parts.now) {
         parts.step(Consensus::campaign);

@@ -23,7 +23,7 @@ pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Mes
     }
 }
 
-/// Handles a message that no write needs.
+/// Handles all messages other than Append and AppendAck, which are the hot path of a write.
 #[inline(never)]
 fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
     parts.unsettle();
@@ -81,7 +81,8 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
     }
 }
 
-/// Handles a message about the transfer of a snapshot, and counts any other.
+/// Handles a message about the transfer of a snapshot. Any other message is ignored, and counted as
+/// unexpected.
 pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Message) {
     let (execution, cx) = (&parts.execution, context!(parts));
     match message {
@@ -154,11 +155,11 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
     parts.bodies.fetch(parts.peers.sources(), context!(parts));
 }
 
-/// Takes a body that this node has asked for.
+/// Handles a request body that this node has fetched from another member.
 ///
 /// On the leader it may belong to a request that only a follower has received, and is then treated
-/// like any other request. On a follower an entry waits for it, so it is taken even if the unordered
-/// set is full. The number of bodies asked for is limited anyway.
+/// like any other request. On a follower an entry waits for it, so it is stored even if the
+/// unordered set is full. The number of fetched bodies is limited anyway.
 fn take_fetched(parts: &mut Parts, head: RequestHead, body: Bytes) {
     let (now, is_known) = (parts.now, parts.bodies.has(&head.identity, parts.raft().log()));
     match parts.leader {
@@ -172,7 +173,8 @@ fn take_fetched(parts: &mut Parts, head: RequestHead, body: Bytes) {
     }
 }
 
-/// Answers a member that repairs its storage, and is in `term`.
+/// Answers a request for log entries from the member `from`, which is repairing its storage. `term`
+/// is that member's term.
 fn handle_repair_fetch(parts: &mut Parts, from: MemberId, term: Term, fetch: RepairFetch) {
     let raft = parts.raft();
     let has_entry = raft.log().term_at(fetch.index) == Some(fetch.term);

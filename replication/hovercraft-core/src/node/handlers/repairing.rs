@@ -11,7 +11,8 @@ use crate::node::parts::Parts;
 use crate::node::repair::Repair;
 use crate::snapshot::{Sealed, SnapshotStoreEvent};
 
-/// Drops the complete messages of clients. Those of operators go to the driver.
+/// Drops all client requests, because the node is repairing its storage. Requests of operators
+/// still go to the driver.
 pub(crate) fn take_requests(parts: &mut Parts) {
     while parts.intake.poll(&parts.bodies, context!(parts)).is_some() {}
 }
@@ -57,7 +58,7 @@ pub(crate) fn next_timeout(parts: &Parts, repair: &Repair) -> Deadline {
         .or(parts.transfer.next_due(), "ask again for a snapshot")
 }
 
-/// Handles all timers that are due.
+/// Handles the due timers of a node that is repairing the damaged data which it found at startup.
 pub(crate) fn handle_timeout(parts: &mut Parts) {
     if parts.now >= parts.next_tick {
         parts.next_tick = parts.now + parts.config.timing.tick;
@@ -69,7 +70,8 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
     parts.transfer.advance(&parts.execution, context!(parts));
 }
 
-/// Carries out the one command that ends a repair, and refuses all others.
+/// Carries out an operator's recovery command, which abandons the repair of the storage. Refuses
+/// all other changes.
 pub(crate) fn carry_out(parts: &mut Parts, repair: &mut Repair, change: &Change) -> Result<(), CommandError> {
     parts.unsettle();
     match change {
@@ -89,7 +91,7 @@ pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
     false
 }
 
-/// Lets the node run with the log of a complete repair.
+/// Resumes normal operation with the repaired log, once the repair of the storage has ended.
 pub(crate) fn finish(parts: &mut Parts, repair: Repair) {
     let continues_alone = repair.is_given_up();
     let (restored, stored) = repair.finish();

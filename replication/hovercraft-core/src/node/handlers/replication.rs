@@ -30,8 +30,8 @@ use crate::node::parts::Parts;
 use crate::node::reads::{self, PlaceNeed};
 use crate::node::snapshots::Snapshots;
 
-/// Hands each complete message of a client to the part that handles it. Returns whether one was for
-/// the log, and no copy of a known one.
+/// Dispatches each fully received client message to its handler. Returns whether at least one was a
+/// request for the log, and none was a duplicate.
 pub(crate) fn take_requests(parts: &mut Parts) -> bool {
     let (mut is_for_log, copies) = (false, parts.out.counters().requests_duplicate);
     while let Some(incoming) = parts.intake.poll(&parts.bodies, context!(parts)) {
@@ -56,8 +56,8 @@ pub(crate) fn take_requests(parts: &mut Parts) -> bool {
     is_for_log && parts.out.counters().requests_duplicate == copies
 }
 
-/// Handles a request for the log. A follower answers a retransmission to itself alone, if it has
-/// applied the request.
+/// Handles a request that needs a log entry. If it is a unicast retransmission that this follower
+/// has already applied, the follower answers it itself.
 fn handle_request(parts: &mut Parts, via: Via, request: ClientRequest) {
     if via == Via::Unicast
         && let Some(index) = Intake::applied_as_follower(&request.head, parts.raft(), parts.execution.applied())
@@ -71,7 +71,8 @@ fn handle_request(parts: &mut Parts, via: Via, request: ClientRequest) {
     }
 }
 
-/// Takes a request into the unordered set, unless it is a copy of one that this node knows.
+/// Adds a request to the unordered set (the requests without a log entry), unless it is a
+/// duplicate.
 pub(super) fn take_request(parts: &mut Parts, request: ClientRequest) {
     let identity = request.head.identity;
     let queued = parts.intake.take(request, parts.execution.applied(), &mut parts.bodies, context!(parts));
@@ -81,8 +82,9 @@ pub(super) fn take_request(parts: &mut Parts, request: ClientRequest) {
     enqueue(parts, queued, false);
 }
 
-/// Queues a request that the unordered set has taken, if this node leads. A follower retries the
-/// Appends that have waited for its body.
+/// On the leader, queues a newly received request for ordering. On a follower, retries the Appends
+/// that were waiting for its body. `is_by_forward_ids` says that the leader learned of the request
+/// from a follower.
 pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, is_by_forward_ids: bool) {
     let Some(queued) = queued else { return };
     if let Some(leader) = &mut parts.leader {
@@ -93,7 +95,8 @@ pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, is_by_forward_i
     }
 }
 
-/// Takes a read that this node answers without an entry, and marks it by this node's queue.
+/// Accepts a read that this node answers without a log entry. Computes the congestion signal for
+/// its reply from this node's backlog of requests to execute.
 fn take_direct_read(parts: &mut Parts, request: ClientRequest) {
     let has_passed = parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0);
     let mark = parts.execution.backlog_mut().mark(parts.now, &request.head, request.arrival.queued, has_passed);
@@ -102,7 +105,9 @@ fn take_direct_read(parts: &mut Parts, request: ClientRequest) {
     parts.reads.take(request, mark, parts.execution.applied(), capacity, &mut parts.out);
 }
 
-/// Acts on all inputs since the last call, as one batch. Returns whether the node has become steady.
+/// Acts on all inputs that the node has received since the last call, as one batch. Returns whether
+/// the node has reached a steady state, in which later calls may skip the checks for infrequent
+/// work.
 pub(crate) fn settle(parts: &mut Parts) -> bool {
     let (is_checked, before) = (parts.steady.is_none(), parts.raft().log().last());
     if is_checked {
@@ -129,7 +134,8 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     is_checked && is_steady(parts)
 }
 
-/// Does the work of a batch that no operation causes.
+/// Does the work that ordinary client operations never cause, such as proposing configuration
+/// changes and setting up the aggregator.
 #[inline(never)]
 fn do_rare_work(parts: &mut Parts) {
     parts.advance();
@@ -149,7 +155,9 @@ fn do_rare_work(parts: &mut Parts) {
     }
 }
 
-/// Whether no operation can cause [rare work](do_rare_work), or set a rare timer, without a sign.
+/// Whether the node is in a steady state, in which it may skip the checks for [rare
+/// work](do_rare_work) such as configuration changes. Client operations then cannot cause such
+/// work, or set a timer for it, unless their handler signals that.
 #[inline(never)]
 fn is_steady(parts: &Parts) -> bool {
     let (raft, log) = (parts.raft(), parts.raft().log());
@@ -164,8 +172,8 @@ fn is_steady(parts: &Parts) -> bool {
     is_unchanged && is_replayed && is_role_steady && parts.bodies.missing() == 0
 }
 
-/// Proposes and sends everything that has become possible. The log ended at `before` when the last
-/// input came.
+/// Does the leader's work for a batch of inputs: proposes the waiting requests and sends Appends.
+/// `before` is the last index of the log when the last input arrived.
 fn lead(parts: &mut Parts, before: LogIndex) {
     order(parts);
     let need = parts.reads.need(before, parts.raft());
@@ -208,8 +216,9 @@ fn order(parts: &mut Parts) {
     }
 }
 
-/// Proposes an entry without contents, behind which reads or a snapshot can take place. Returns
-/// whether Raft has taken it.
+/// Proposes an empty log entry, only to obtain a new log index. That index serves as the read index
+/// of reads that bypass the log, or as the index of a snapshot. Returns whether Raft has accepted
+/// the entry.
 pub(super) fn propose_place(parts: &mut Parts) -> bool {
     let may_propose = |leader: &&Leader| leader.may_propose_entry(parts.now, &parts.replica, parts.execution.applied());
     let Some(leader) = parts.leader.as_ref().filter(may_propose) else { return false };
@@ -238,8 +247,8 @@ pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, mut a
 
 /// Follows `from` as the leader of `term`, and returns whether its message may be handled.
 ///
-/// The message of an earlier term may not. Raft answers it with the present term, so that its sender
-/// steps down.
+/// A message of an earlier term is not handled. Raft answers it with the current term, so that its
+/// sender steps down.
 pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> bool {
     let ours = parts.raft().term();
     if !parts.election.may_be_alive(parts.now, from, term, &mut parts.out) {
@@ -260,7 +269,8 @@ pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> b
     is_accepted
 }
 
-/// Takes the pending Appends that fit now, because an earlier Append or a body has come.
+/// Appends the buffered Appends that have become acceptable, because an earlier Append or a missing
+/// body has arrived.
 pub(super) fn retry_pending_appends(parts: &mut Parts) {
     let Some(leader) = parts.raft().leader() else { return };
     while let Some(append) = parts.follower.take_ready(parts.replica.raft()) {
@@ -289,8 +299,8 @@ fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     true
 }
 
-/// Sends the acknowledgement that is due to the leader: one for all datagrams since the last. A
-/// question for a read index makes one due.
+/// Sends the leader the acknowledgement that is due, which covers all datagrams since the previous
+/// one. A pending request for a read index also makes an acknowledgement due.
 fn acknowledge(parts: &mut Parts) {
     let cx = context!(parts);
     let read_question = parts.reads.ask(cx);
@@ -306,7 +316,7 @@ fn acknowledge(parts: &mut Parts) {
     parts.follower.acknowledge(ack, gaps, &parts.peers, cx);
 }
 
-/// Handles the report that the batches up to this number are persisted.
+/// Handles the disk's report that the journal batches up to `number` are persisted.
 pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
     let (was_term_safe, before) = (parts.replica.is_term_safe(), parts.raft().persisted());
     let reached = parts.replica.persisted_up_to(number, &mut parts.out);
@@ -357,12 +367,14 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     parts.is_unsettled |= parts.raft().commit() > commit || waits_for_room(parts) || !parts.replica.are_starts_safe();
 }
 
-/// Whether requests or reads wait, perhaps for room in the window or in the queue of a replier.
+/// Whether this leader has requests or reads that wait for a log entry. They may be held up by the
+/// limit on unapplied entries, or by the limit on the replies that one node may owe.
 fn waits_for_room(parts: &Parts) -> bool {
     parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0 || parts.reads.need_entry())
 }
 
-/// Counts the figures in an AggCommit as acknowledgements, or as a follower takes it for a notice.
+/// Handles an AggCommit from the aggregator. The leader counts the members' indexes in it as
+/// acknowledgements; a follower treats it as a commit notice.
 pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommit) {
     parts.is_unsettled = true;
     let Some(leader) = &mut parts.leader else {
@@ -385,7 +397,7 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
     }
 }
 
-/// Whether the progress of the applier would cause any output now.
+/// Whether the node would have something to do now if the applier reported progress.
 pub(crate) fn awaits_applied(parts: &Parts) -> bool {
     let is_behind = parts.execution.dispatched() < parts.raft().applicable();
     is_behind || waits_for_room(parts) || parts.leader.is_none() && parts.follower.would_report(parts.execution.owed())

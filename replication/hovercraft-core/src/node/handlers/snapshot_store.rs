@@ -71,7 +71,8 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
     }
 }
 
-/// Ends the transfer of a snapshot that is whole, and keeps it. The node stops if it cannot `use_it`.
+/// Ends the transfer of a completely received snapshot, keeps the snapshot, and calls `use_it`. The
+/// node stops if that call fails.
 pub(super) fn take_snapshot(
     parts: &mut Parts,
     info: SnapshotInfo,
@@ -83,7 +84,8 @@ pub(super) fn take_snapshot(
     parts.snapshots.remove_unused(parts.now, &parts.execution, &mut parts.out);
 }
 
-/// Replaces all that a damaged journal has so far by a snapshot.
+/// Handles damage in the journal: starts the journal afresh, and arranges for a snapshot to replace
+/// its contents so far.
 fn replace_journal(parts: &mut Parts, error: &StorageError) {
     if parts.snapshots.handle_damaged_journal(parts.replica.raft().log().last(), error, &mut parts.out) {
         parts.replica.start_journal_afresh();
@@ -140,14 +142,16 @@ pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
     }
 }
 
-/// Compares the hashes of all members, and stores one that a quorum has confirmed.
+/// Compares the members' hashes of the replicated state, and stores a hash that a quorum has
+/// confirmed.
 pub(super) fn judge_state(parts: &mut Parts) {
     if let Some(hash) = parts.execution.judge_state(parts.snapshots.newest_begun(), context!(parts)) {
         parts.replica.store_hash(hash, &parts.peers.take_storage_news());
     }
 }
 
-/// Hands over leadership and fetches a fresh state, because this replica's has diverged or is lost.
+/// Transfers leadership if this node leads, and fetches a fresh state, because this replica's state
+/// has diverged or is lost.
 pub(super) fn repair_state(parts: &mut Parts) {
     let (now, is_lost) = (parts.now, parts.execution.tables_lost_at().is_some());
     let own = if is_lost { 0 } else { parts.execution.applied() };
@@ -159,7 +163,8 @@ pub(super) fn repair_state(parts: &mut Parts) {
     parts.execution.report_lost_tables(now, parts.transfer.is_in_vain(now));
 }
 
-/// Tells the members what this node needs of their disks, and finds room for a snapshot, at every tick.
+/// Sends the members a disk report, which says what log this node needs them to keep, and frees
+/// disk space for a snapshot if necessary. Called at every tick.
 pub(super) fn report_disk(parts: &mut Parts) {
     let cx = context!(parts);
     parts.snapshots.await_tables(parts.execution.tables_lost_at().map(|_| parts.transfer.received_bytes()));

@@ -10,7 +10,8 @@ use crate::node::election::SuspicionReason;
 use crate::node::leader::Leader;
 use crate::node::parts::Parts;
 
-/// Returns the earliest of the timers that no operation sets.
+/// Returns the earliest of the timers that ordinary client operations never set, such as the tick
+/// and the election timers.
 pub(crate) fn next_rare(parts: &Parts) -> Deadline {
     Deadline::NEVER
         .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")
@@ -22,7 +23,8 @@ pub(crate) fn next_rare(parts: &Parts) -> Deadline {
         .or(parts.transfer.next_due(), "ask again for a snapshot")
 }
 
-/// Adds the timers that operations set and clear to `deadline`.
+/// Returns the earlier of `deadline` and the timers that client operations set and clear, such as
+/// the retransmission of Appends.
 pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline {
     let Some(leader) = &parts.leader else {
         return deadline
@@ -35,7 +37,7 @@ pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline 
         .or(aggregator_due, "arm the aggregator, or continue without it")
 }
 
-/// Tells gateways and routers the members, if that is due.
+/// Sends the current membership to gateways and routers, if that report is due.
 pub(super) fn announce(parts: &mut Parts) {
     let members = || parts.peers.located(parts.peers.shareable_membership(parts.replica.raft()));
     parts.intake.forwarders_mut().announce(parts.now, parts.peers.cluster(), members, &mut parts.out);
@@ -78,7 +80,7 @@ pub(crate) fn handle(parts: &mut Parts) {
     parts.transfer.advance(&parts.execution, cx);
 }
 
-/// Advances Raft's clock by one tick, and lets each part do its periodic work.
+/// Advances Raft's clock by one tick, and lets each component of the node do its periodic work.
 fn tick(parts: &mut Parts) {
     let now = parts.now;
     if let Some(leader) = &mut parts.leader {

@@ -38,14 +38,15 @@ fn execute(parts: &mut Parts, request: ClientRequest) {
     intake.execute_alone(*now, request, execution, out);
 }
 
-/// Confirms that the clock is right, although it has jumped.
+/// Accepts a jump of the machine's clock, which an operator has confirmed.
 pub(crate) fn accept_time(parts: &mut Parts) {
     parts.time.accept_time(parts.now);
     parts.time.set_time_alone(parts.now, &mut parts.execution, &mut parts.out);
     parts.unsettle();
 }
 
-/// Acts on all inputs since the last call. Returns whether the node has become steady.
+/// Acts on all inputs since the last call. Returns whether the node has found no change in
+/// progress, so that later calls may do only the work of ordinary client operations.
 pub(crate) fn settle(parts: &mut Parts) -> bool {
     let is_checked = parts.steady.is_none();
     if is_checked {
@@ -55,7 +56,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     is_checked && parts.time.is_steady()
 }
 
-/// Returns the earliest timer. No operation sets one.
+/// Returns the earliest timer of an unreplicated node. Client operations never set one.
 pub(crate) fn next_timeout(parts: &Parts) -> Deadline {
     Deadline::NEVER
         .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")

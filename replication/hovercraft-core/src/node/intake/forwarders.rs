@@ -15,26 +15,32 @@ use crate::log::entry::RequestHead;
 use crate::membership::Membership;
 use crate::node::output::Outbox;
 
-/// Interval of the reports about members and workers. A router takes a worker for dead after four
-/// of them.
+/// Interval between a node's reports to gateways and routers, about the membership or about itself
+/// as a worker. A router considers a worker dead after four intervals without a report.
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
 
-/// The gateways and routers in front of this node, and the reports for them.
+/// The gateways and routers that forward clients' requests to this node. It also tracks the reports
+/// that the node owes them about finished requests and the group's members.
 #[derive(Debug)]
 pub(crate) struct Forwarders {
     addresses: Vec<Address>,
-    /// Finished requests that were not reported yet.
+    /// The requests that this node has refused or answered without executing them, and has not yet
+    /// reported to the gateways and routers.
     finished: feedback::Outbox,
-    /// When to report the members, or this node as a worker, the next time.
+    /// When to next report the membership to gateways and routers, or to register this node with
+    /// the routers as a server for their requests.
     announce_at: Instant,
-    /// Whether this node is a worker behind routers.
+    /// Whether this node registers with routers, as one of the unreplicated servers among which
+    /// they distribute requests.
     registers: bool,
-    /// Number of packets of gateways and routers that have arrived at the address for all nodes.
+    /// Number of packets from gateways and routers that this node has received at the group's
+    /// multicast address. The node reports this number back to them.
     shared: u64,
 }
 
 impl Forwarders {
-    /// Creates the state with the configured addresses. The first report is due at once.
+    /// Creates the state for this node's reports to the gateways and routers in `config`. The first
+    /// announcement of the cluster's members is due at once.
     pub(crate) fn new(now: Instant, config: &NodeConfig) -> Self {
         Self {
             addresses: config.forwarders.clone(),
@@ -52,19 +58,22 @@ impl Forwarders {
         has_changed
     }
 
-    /// Notes a packet that has arrived at the address for all nodes.
+    /// Counts a packet that has arrived at the address on which all nodes receive client requests,
+    /// if a gateway or router sent it.
     pub(crate) fn received_shared(&mut self, from: Address) {
         self.shared += u64::from(self.addresses.contains(&from));
     }
 
-    /// Notes that the group no longer works on a request.
+    /// Notes that the group has finished with a request, so that the next report tells the gateways
+    /// and routers that it is no longer in flight.
     pub(crate) fn finished(&mut self, request: &RequestHead) {
         if !self.addresses.is_empty() {
             self.finished.answered(Feedback { rid: request.rid, client: request.client });
         }
     }
 
-    /// Reports the requests that have finished since the last call.
+    /// Tells the gateways and routers which requests this node has refused or answered without
+    /// execution since the last call.
     pub(crate) fn flush(&mut self, outbox: &mut Outbox) {
         if self.finished.is_fresh() {
             let addresses = &self.addresses;
@@ -72,18 +81,21 @@ impl Forwarders {
         }
     }
 
-    /// Time of the next report about the members or this worker; `None` without gateways and
-    /// routers.
+    /// When this node next sends the membership to gateways and routers, or registers with its
+    /// routers as an unreplicated server. `None` if it has no gateways or routers.
     pub(crate) fn next_announcement(&self) -> Option<Instant> {
         (!self.addresses.is_empty()).then_some(self.announce_at)
     }
 
-    /// Makes the next report due now, because the members have changed.
+    /// Makes this node's next membership report to gateways and routers due now, because the
+    /// members have changed.
     pub(crate) fn announce_now(&mut self, now: Instant) {
         self.announce_at = now;
     }
 
-    /// Reports at regular intervals the `cluster` and its `members`, or that this node is a worker.
+    /// Periodically sends the `cluster` id and its `members` to the gateways and routers in front
+    /// of this node; does nothing until that is due. An unreplicated server behind routers
+    /// registers with them instead.
     pub(crate) fn announce(
         &mut self,
         now: Instant,
@@ -110,14 +122,16 @@ impl Forwarders {
         send_to_all(&self.addresses, &packet, out);
     }
 
-    /// Reports to routers that this node is no longer a worker, if it was one.
+    /// Deregisters this node from the routers, if it has registered with them as a server for their
+    /// requests.
     pub(crate) fn leave_routers(&self, out: &mut Outbox) {
         if self.registers {
             self.register(true, out);
         }
     }
 
-    /// Reports that this node is a worker, or with `leaves` that it is one no longer.
+    /// Tells the routers (load balancers) that they may forward requests to this node, or with
+    /// `leaves` that they must stop.
     fn register(&self, leaves: bool, outbox: &mut Outbox) {
         send_to_all(&self.addresses, &self.finished.registration(leaves), outbox);
     }

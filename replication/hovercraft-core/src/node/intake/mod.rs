@@ -33,7 +33,8 @@ use crate::panics::catch;
 use crate::requests::unordered::Arrival;
 use crate::service::{Class, DESCRIPTOR_LEN_MAX};
 
-/// The endpoint for clients.
+/// A node's endpoint for clients: it reassembles and checks their requests, and sends the replies
+/// that need no execution.
 pub(super) struct Intake {
     config: Arc<NodeConfig>,
     server: Server,
@@ -43,33 +44,37 @@ pub(super) struct Intake {
     version: u32,
     /// Maximum length of a request in bytes, by the latest settings in the log.
     request_max: usize,
-    /// The cluster whose requests the node takes. Before the first settings are committed, it is
-    /// the one that they name.
+    /// Id of the cluster whose requests the node accepts. Until the log's first entry with cluster
+    /// settings is committed, it is the id in that entry.
     serves: ClusterId,
     forwarders: Forwarders,
-    /// Time at which the latest datagram has arrived in its socket.
+    /// Time at which the latest datagram arrived in its socket.
     arrived: Instant,
-    /// Time since which that datagram has waited in a queue.
+    /// Time from which the queueing delay of the last received client datagram is measured. That
+    /// delay helps decide whether its request gets a congestion mark, as in ECN.
     queued: Instant,
-    /// The socket for all nodes, and that of this node alone.
+    /// Queueing delay state of the socket that receives the requests that clients address to all
+    /// nodes. The field `own` has that of the socket for requests to this node alone.
     shared: SocketQueue,
     own: SocketQueue,
 }
 
-/// Tells a queue in a socket from the wait of its reader for a processor (§9).
+/// Distinguishes real queueing in a socket from a delay that arose because the reading thread
+/// waited for a processor (§9).
 #[derive(Clone, Copy, Debug)]
 struct SocketQueue {
     /// Time at which the latest datagram was read.
     read: Instant,
-    /// Time since which that datagram has waited in a queue.
+    /// Time since which the latest datagram counts as queued in the socket. It excludes delay that
+    /// arose only because the reading thread waited for a processor.
     queued: Instant,
 }
 
 impl SocketQueue {
-    /// Records that a datagram is read, and returns since when it has waited in a queue.
+    /// Records that a datagram is read, and returns the time since which it counts as queued.
     ///
-    /// If it has `arrived` after the previous one was read, the node had caught up. The waits of this
-    /// datagram and of those behind it then count from `now`.
+    /// If it `arrived` after the previous datagram was read, the node had caught up. The waits of
+    /// this datagram and of the following ones then count from `now`.
     fn read(&mut self, now: Instant, arrived: Instant) -> Instant {
         self.queued = if arrived > self.read { now } else { self.queued.max(arrived) };
         self.read = now;
@@ -77,7 +82,7 @@ impl SocketQueue {
     }
 }
 
-/// The operation of a client, or its bundle of operations.
+/// A client's request: one operation, or a bundle of several.
 #[derive(Debug)]
 pub(super) struct ClientRequest {
     pub(super) arrival: Arrival,
@@ -86,7 +91,8 @@ pub(super) struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// A request that has not come from its client, and counts as arrived `now`.
+    /// Creates a request that did not come directly from its client (for example a fetched one),
+    /// and counts as arrived `now`.
     pub(super) fn at(now: Instant, head: RequestHead, body: Bytes) -> Self {
         Self { arrival: Arrival::at(now), head, body }
     }
@@ -95,21 +101,22 @@ impl ClientRequest {
 /// A message of a client that has passed all checks.
 #[derive(Debug)]
 pub(super) enum Incoming {
-    /// A request for the log.
+    /// A request that needs a log entry, and whether it was sent to the group or to this node
+    /// alone.
     Request(Via, ClientRequest),
     /// A read that this node answers without an entry of its own (§5.8).
     DirectRead(ClientRequest),
     /// A keep-alive or the end of a session (§5.9).
     SessionUpdate { via: Via, head: RequestHead, body: Bytes },
-    /// The first packet of a sessionless request of several packets. Its client waits for an
-    /// acknowledgement.
+    /// The first packet of a multi-packet request from a client without a session. The client waits
+    /// for an acknowledgement before it sends the other packets.
     Handshake { from: Address, rid: u16, extensions: Extensions },
 }
 
-/// Datagrams of clients.
+/// Handling of the datagrams that clients send to this node.
 impl Intake {
-    /// Creates the endpoint. It takes requests that name a cluster only after
-    /// [`Self::follow_settings`].
+    /// Creates the node's endpoint for client requests. It accepts requests that carry a cluster id
+    /// only after a call of [`Self::follow_settings`].
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, classify: fn(u32, &[u8]) -> Class) -> Self {
         Self {
             config: Arc::clone(config),
@@ -131,8 +138,9 @@ impl Intake {
         &self.server
     }
 
-    /// Adopts the cluster of this node and the length limit in the latest `settings`. All nodes
-    /// need the same limit, or some would lack the bodies of entries.
+    /// Updates the cluster id that this node accepts in requests, and takes the maximum request
+    /// length from the latest `settings`. All nodes need the same maximum, or some would refuse
+    /// requests that the log orders.
     pub(super) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         self.version = settings.service_version();
         let serves = if cluster.is_complete() { cluster } else { settings.cluster };
@@ -161,7 +169,7 @@ impl Intake {
         self.server.handle_datagram(arrived, via, from, packet);
     }
 
-    /// Whether `packet` is one of several packets of a request that asks for a log entry.
+    /// Whether `packet` belongs to a multi-packet request that asks for a log entry.
     pub(super) fn is_part_for_log(packet: &[u8]) -> bool {
         Packet::new_checked(packet).is_ok_and(|packet| {
             let is_whole = packet.is_first() && packet.is_last();
@@ -174,8 +182,9 @@ impl Intake {
         self.server.handle_timeout(now);
     }
 
-    /// Returns the next message of a client. Requests that fail a check are counted and
-    /// skipped. Those of operators go to the driver, and pulls to the applier.
+    /// Returns the next message of a client. Requests that fail a check are counted and skipped.
+    /// Requests of operators go to the driver, and pulls (requests for more of a long reply) go to
+    /// the applier.
     #[inline]
     pub(super) fn poll(&mut self, bodies: &Bodies, cx: &mut Context<'_>) -> Option<Incoming> {
         loop {
@@ -193,7 +202,8 @@ impl Intake {
         }
     }
 
-    /// Checks a request, and finds out of which kind it is.
+    /// Validates a client's request, and determines its kind, such as a read or a session update.
+    /// Returns `None` if the request is refused, or needs no further handling by the caller.
     #[inline]
     fn screen(&mut self, request: IncomingRequest, bodies: &Bodies, cx: &mut Context<'_>) -> Option<Incoming> {
         let IncomingRequest { from, via, began, message } = request;
@@ -262,13 +272,14 @@ impl Intake {
             && (self.is_read(head, &message.body) || mutated!(PolicyBelieved))
     }
 
-    /// Whether the service takes this request for a read, or all operations of this bundle.
+    /// Whether the service classifies the request as a read. For a bundle, all its operations must
+    /// be reads.
     pub(super) fn is_read(&self, head: &RequestHead, body: &[u8]) -> bool {
         self.classify(head, body).0.count_ones() == u32::from(head.operations())
     }
 
-    /// One bit for each operation of a request that the service takes for a read, from the lowest,
-    /// and one for each on which it panics.
+    /// Classifies the operations of a request. Returns two bit masks, lowest bit first: the
+    /// operations that are reads, and those on which the service's classifier panics.
     #[inline]
     fn classify(&self, head: &RequestHead, body: &[u8]) -> (u32, u32) {
         let bits = |body, position: u32| match catch(|| (self.classify)(self.version, body)) {
@@ -299,8 +310,9 @@ impl Intake {
         Entry { kind, read_only, mark: Mark::NONE, replier, request, time }
     }
 
-    /// Refuses the requests that were too long, and sends what the R2P2 server has written. Returns
-    /// a request that was ignored because it names another cluster or none.
+    /// Refuses the client requests that were too long, and sends the packets that the RPC layer
+    /// (the R2P2 server) has queued. Returns a request that was ignored because its cluster id is
+    /// wrong or missing.
     pub(super) fn flush(&mut self, cx: &mut Context<'_>) -> Option<Misdirected> {
         while let Some(request) = self.server.poll_too_long() {
             cx.counters().requests_refused_too_long += 1;
@@ -321,7 +333,8 @@ impl Intake {
         self.server.take_misdirected()
     }
 
-    /// Sets whether the R2P2 server asks this node to acknowledge handshakes.
+    /// Sets whether this node acknowledges handshakes: the first packets of long sessionless
+    /// requests, whose clients wait before sending the rest.
     pub(super) fn set_acknowledging(&mut self, acknowledges: bool) {
         self.server.set_acknowledging(acknowledges);
     }
@@ -351,7 +364,7 @@ impl Intake {
         })
     }
 
-    /// The incomplete requests, with their limits.
+    /// Returns the number and the bytes of partly received requests, each with its limit.
     pub(super) fn queues(&self) -> [Queue; 2] {
         let requests = self.server.reassembler();
         [
@@ -370,11 +383,14 @@ impl Intake {
     }
 }
 
-/// Requests for the log, their copies, and refusals.
+/// Requests that need a log entry, their duplicates, and refusals.
 impl Intake {
-    /// Takes a request into the unordered set, unless it is a copy. Only the leader reacts to the
-    /// copy of a request that is in the log (§7.8), and only once it has `applied` the entry. Until
-    /// then the replier's reply is still to come. A copy whose client has given up gets none (§9).
+    /// Adds a request to the unordered set (the requests without a log entry), unless it is a
+    /// duplicate.
+    ///
+    /// Only the leader reacts to a duplicate of a request that is in the log (§7.8), and only once
+    /// it has `applied` the entry. Until then the original reply is still to come. A duplicate
+    /// whose client has given up gets no reply (§9).
     #[inline]
     pub(super) fn take(
         &mut self,
@@ -402,7 +418,8 @@ impl Intake {
         self.insert(request, bodies, cx)
     }
 
-    /// Adds a request to the unordered set. If that is full, the leader refuses the request.
+    /// Adds a request to the unordered set (the requests without a log entry). If the set is full,
+    /// returns `None`, and a leader also sends the client a refusal.
     pub(super) fn insert(
         &mut self,
         ClientRequest { arrival, ref head, body }: ClientRequest,
@@ -419,17 +436,19 @@ impl Intake {
         queued
     }
 
-    /// Returns the index at which this follower has `applied` a request that was sent to it alone.
+    /// Returns the log index of a request that was unicast to this follower, if the follower has
+    /// already `applied` it.
     ///
-    /// A client sends copies to single nodes only after two timeouts. The leader may be deaf to
-    /// clients, so that it would never react. So the follower answers such a copy itself.
+    /// A client retransmits to single nodes only after two timeouts. The leader may not be
+    /// receiving client requests, and would then never react. So the follower answers such a
+    /// retransmission itself.
     pub(super) fn applied_as_follower(head: &RequestHead, raft: &Consensus, applied: LogIndex) -> Option<LogIndex> {
         let may_answer = head.session.is_some() && !raft.is_leader();
         may_answer.then(|| raft.log().find(&head.identity))?.filter(|index| *index <= applied)
     }
 
-    /// Answers a request whose entry is applied here. Returns whether it must be executed again
-    /// instead, because it is a read.
+    /// Answers the retransmission of a request whose entry this node has applied. Returns true if
+    /// it is a read, which must be executed again instead.
     pub(super) fn answer_again(
         &mut self,
         ClientRequest { head, body, .. }: &ClientRequest,
@@ -477,11 +496,11 @@ impl Intake {
         execution.dispatch_alone(now, arrival, self.entry_for(head, &body, self.config.me.node(), now), body, out);
     }
 
-    /// Refuses a request by DROP, which means "not accepted now".
+    /// Refuses a request with a DROP message, which means "not accepted now".
     ///
-    /// A sessionless client takes a DROP of its only copy for "certainly not executed". In a group
-    /// that is not true: a follower may have the request, and the next leader may order it. So such
-    /// a client gets no reply, and waits for its timeout.
+    /// A sessionless client interprets a DROP of its only copy as "certainly not executed". In a
+    /// group that is not true: a follower may have the request, and the next leader may order it.
+    /// So such a client gets no reply, and waits for its timeout.
     pub(super) fn refuse(&mut self, head: &RequestHead, out: &mut Outbox) {
         self.forwarders.finished(head);
         if head.session.is_some() || self.config.mode == Mode::Unreplicated {
@@ -512,19 +531,21 @@ impl Intake {
         }
     }
 
-    /// The reports to gateways and routers.
+    /// Returns the gateways and routers that forward clients' requests to this node, with the state
+    /// of the node's reports to them.
     pub(super) fn forwarders(&self) -> &Forwarders {
         &self.forwarders
     }
 
-    /// The reports to gateways and routers, to send or schedule them.
+    /// Returns the state of this node's reports to gateways and routers, so that the caller can
+    /// send or schedule them. The reports name the group's members and the finished requests.
     pub(super) fn forwarders_mut(&mut self) -> &mut Forwarders {
         &mut self.forwarders
     }
 }
 
-/// Whether a request that calls itself a bundle is one (§3.8). A gateway or router gives a request
-/// one credit, so none may come through them.
+/// Whether a request that claims to be a bundle of operations is a valid one (§3.8). Bundles must
+/// not come through a gateway or router, whose flow control counts each request as one operation.
 fn is_valid_bundle(head: &RequestHead, message: &Message) -> bool {
     let is_operation = |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
     // A window of seqs keeps this distance lower.

@@ -38,15 +38,17 @@ use crate::message::{AggCommit, AppendAck, Arm, ArmMember, Armed, Figures, Messa
 use crate::node::context::Context;
 use crate::node::peers::Peers;
 
-/// Time without a late AggCommit after which the leader is less lenient.
+/// Time without a late commit message (AggCommit) from the aggregator after which the leader halves
+/// `leniency`, its minimum timeout for these messages.
 const LENIENT_FOR: Duration = Duration::from_secs(1);
 
-/// Number of armings without any commit index after which the leader suspects that multicast is
-/// broken.
+/// Number of times that the leader sets up (arms) the aggregator without getting any commit index
+/// from it, before it suspects that multicast is broken.
 const FRUITLESS_MAX: u32 = 3;
 
-/// Number of waits in a row that unarmed Appends may end. The leader then arms again, because among
-/// many reads it would never notice that the aggregator has failed.
+/// Number of consecutive waits for an AggCommit that may be cancelled by Appends which bypass the
+/// aggregator. The leader then sets up (arms) the aggregator again, because among many reads it
+/// would never notice that the aggregator has failed.
 const EXEMPT_MAX: u32 = 4;
 
 /// Time after which the leader tries multicast to the aggregator again. A failed attempt delays one
@@ -60,70 +62,86 @@ pub(crate) struct Aggregation {
     /// Index of the first entry of the term.
     first: LogIndex,
     state: State,
-    /// Number of the last Arm message.
+    /// Sequence number of the last Arm message, with which the leader sets up the aggregator.
     request: u64,
-    /// Epoch of the membership in the last Arm message.
+    /// Membership epoch (the count of membership changes) in the last Arm message, with which the
+    /// leader sets up the aggregator.
     epoch: u64,
-    /// Number of members whose boot ids were known at the last Arm message.
+    /// Number of members whose boot id (random id of a process or its store) the leader knew when
+    /// it last sent the aggregator its setup message, Arm.
     heard: usize,
-    /// Wait before the next Arm message.
+    /// Time to wait before the next attempt to set up (arm) the aggregator.
     backoff: Duration,
-    /// The first armed index that no AggCommit has covered yet, and when it was sent.
+    /// Last index and send time of the oldest Append that is acknowledged through the aggregator,
+    /// and that no AggCommit has covered yet.
     awaited: Option<(LogIndex, Instant)>,
     lateness: Lateness,
-    /// Minimum time for which the leader waits for an AggCommit. It doubles with every late one,
-    /// and halves after a time without any.
+    /// Minimum time for which the leader waits for an AggCommit, the aggregator's summary of the
+    /// followers' acknowledgements. It doubles whenever an AggCommit is late, and halves after a
+    /// period in which none was late.
     leniency: Duration,
-    /// When `leniency` last changed.
+    /// When the minimum wait for the aggregator's commit message (`leniency`) last changed.
     lenient_since: Instant,
-    /// Time from an armed Append to its AggCommit.
+    /// Estimate of the time from sending an Append until the aggregator reports it as acknowledged,
+    /// in an AggCommit message.
     rtt: RttEstimator,
-    /// Last index that was sent with this arm id.
+    /// Last index that was sent for acknowledgement through the aggregator since it was last set up
+    /// (armed).
     sent: LogIndex,
-    /// Highest persisted index of this node that the aggregator was told.
+    /// Highest persisted index of this leader that it has reported to the aggregator.
     persisted_told: LogIndex,
-    /// Highest commit index that the aggregator has announced under this arm id.
+    /// Highest commit index that the aggregator has announced since it was last set up (armed).
     announced: LogIndex,
-    /// Matched and applied index of each member in the AggCommits so far.
+    /// Match index and applied index of each member, as the aggregator has reported them in its
+    /// AggCommit messages so far.
     figures: BTreeMap<MemberId, (LogIndex, LogIndex)>,
-    /// Whether the last Arm message has asked for copies instead of multicast.
+    /// Whether the leader, when it last set up the aggregator, asked it to reach the members by
+    /// unicast instead of multicast.
     unicast: bool,
-    /// Consecutive armings with multicast that have ended without any commit index.
+    /// Number of consecutive times that the aggregator was set up (armed) with multicast and
+    /// announced no commit index.
     fruitless: u32,
-    /// Until when multicast to or from the aggregator counts as broken.
+    /// Time until which the leader asks the aggregator (which merges the followers'
+    /// acknowledgements) to use unicast, because multicast to or from it seems broken.
     unicast_until: Option<Instant>,
-    /// Until when the group counts as busy, so that single entries pass the aggregator too.
+    /// Until when the group counts as busy. During that time even single entries are acknowledged
+    /// through the aggregator.
     busy_until: Instant,
-    /// Number of waits for an AggCommit that an unarmed Append has ended, since the last AggCommit.
+    /// Number of times since the aggregator's last commit message (AggCommit) that the leader has
+    /// stopped waiting for one, because an Append bypassed the aggregator.
     exempt: u32,
 }
 
-/// How late the awaited AggCommit is.
+/// How late the AggCommit is that the leader waits for. An AggCommit is the message in which the
+/// aggregator merges the followers' acknowledgements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Lateness {
     InTime,
-    /// The deadline has passed, but the AggCommit may wait in a socket because this node has not
-    /// run.
+    /// The aggregator's commit notice (AggCommit) is overdue. It may still be waiting in a socket,
+    /// because this node's thread has not run.
     Due,
-    /// The AggCommit was not in the sockets either.
+    /// The aggregator's commit announcement (AggCommit) was still missing after its deadline, even
+    /// after the leader had read its sockets.
     Missed,
 }
 
-/// Whether the aggregator is armed.
+/// Whether the aggregator is armed: set up by this leader to merge the followers' acknowledgements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// Followers acknowledge to the leader. The leader arms at `ask_at`.
+    /// Followers acknowledge to the leader. The leader tries to set up (arm) the aggregator at
+    /// `ask_at`.
     Off { ask_at: Instant },
     /// The leader has sent an Arm message, and retransmits it at `again_at`.
     Asked { again_at: Instant },
-    /// Followers acknowledge to the aggregator under this arm id.
+    /// The aggregator is set up for this leader, and followers send their acknowledgements to it.
+    /// `id` is the id that it gave this setup.
     Armed { id: u64 },
 }
 
-/// Arming.
+/// Arming: setting up the aggregator for this leader's term and membership.
 impl Aggregation {
-    /// State after an election: the leader arms at once. `first` is the index of the first entry of
-    /// its term.
+    /// Creates the state after an election, in which the leader sets up (arms) the aggregator at
+    /// once. `first` is the index of the first entry of its term.
     pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, first: LogIndex) -> Self {
         let (timing, min) = (&config.timing, config.timing.aggregate_min);
         Self {
@@ -151,7 +169,8 @@ impl Aggregation {
         }
     }
 
-    /// The arm id, if the aggregator is armed.
+    /// The id under which the aggregator is currently set up (armed) for this leader; `None` if it
+    /// is not.
     pub(crate) fn arm(&self) -> Option<u64> {
         match self.state {
             State::Armed { id } => Some(id),
@@ -159,14 +178,15 @@ impl Aggregation {
         }
     }
 
-    /// Whether the aggregator copies armed Appends to the followers, because multicast does not
-    /// work.
+    /// Whether the aggregator forwards the leader's Appends to the followers by unicast, because
+    /// multicast does not work.
     pub(crate) fn makes_copies(&self) -> bool {
         self.unicast
     }
 
-    /// Arms the aggregator, or continues without it if it does not answer. Returns whether
-    /// unacknowledged entries must be retransmitted now, without an arm id.
+    /// Sets up (arms) the aggregator, or continues without it if it does not answer. Returns
+    /// whether unacknowledged entries must be retransmitted now, for direct acknowledgement to the
+    /// leader.
     pub(crate) fn maintain(&mut self, has_deaf_follower: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let now = cx.now;
         let may_arm = may_arm(cx.raft);
@@ -242,8 +262,8 @@ impl Aggregation {
         cx.out.send_to_aggregator(cx.raft.term(), &Message::Arm(arm));
     }
 
-    /// Handles the aggregator's reply to an Arm message. Only the reply to the last one of this
-    /// term counts.
+    /// Handles the aggregator's reply to an Arm message, which asks it to combine the followers'
+    /// acknowledgements. Only the reply to the last Arm of this term counts.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
         let is_asked = matches!(self.state, State::Asked { .. });
         let is_answer = is_asked && armed.request == self.request;
@@ -266,14 +286,18 @@ impl Aggregation {
         self.figures.clear();
     }
 
-    /// Returns the current wait, and doubles the next one.
+    /// Returns the time to wait before the leader again asks the aggregator to merge its followers'
+    /// acknowledgements (with an Arm message). Doubles that time for the following attempt, up to a
+    /// limit.
     fn back_off(&mut self, timing: &Timing) -> Duration {
         let wait = self.backoff;
         self.backoff = (wait * 2).min(timing.arm_retry_max);
         wait
     }
 
-    /// Checks that nothing is awaited of an aggregator that is not armed.
+    /// Checks that the leader awaits an AggCommit only while the aggregator is set up (armed), and
+    /// only for an entry that was sent. An AggCommit is the message in which the aggregator merges
+    /// the followers' acknowledgements.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_idle = self.awaited.is_none() && self.lateness == Lateness::InTime;
         invariant!(self.arm().is_some() || is_idle, "an AggCommit is awaited in the state {:?}", self.state);
@@ -282,13 +306,14 @@ impl Aggregation {
     }
 }
 
-/// Armed Appends and their AggCommits.
+/// Appends that followers acknowledge to the aggregator instead of the leader, and the aggregator's
+/// resulting commit notices (AggCommits).
 impl Aggregation {
-    /// Returns the arm id with which the new entries up to `last` are sent now, or 0. With `is_direct` the
-    /// followers must acknowledge them to the leader.
+    /// Returns the arm id for the Append of the new entries up to `last`: nonzero if followers
+    /// acknowledge to the aggregator, 0 if to the leader. `is_direct` forces 0.
     ///
-    /// The aggregator adds a hop, so an idle group does without it. That is one whose entries have
-    /// each been committed before the next, for as long as a follower counts as fresh.
+    /// The aggregator adds a hop, so an idle group does without it. A group is idle if, for the
+    /// time `Timing::fresh`, each entry was committed before the next was sent.
     pub(crate) fn arm_for(&mut self, last: LogIndex, is_direct: bool, now: Instant, raft: &Consensus) -> u64 {
         let Some(arm) = self.arm() else { return 0 };
         if raft.commit() + 1 < last {
@@ -307,15 +332,16 @@ impl Aggregation {
         arm
     }
 
-    /// Notes that new entries up to `last` were sent with the arm id, and with them the persisted
-    /// index of this node.
+    /// Records that new entries up to `last` were sent for acknowledgement through the aggregator,
+    /// together with this leader's `persisted` index.
     fn sent(&mut self, now: Instant, last: LogIndex, persisted: LogIndex) {
         self.sent = last;
         self.persisted_told = persisted;
         self.awaited.get_or_insert((last, now));
     }
 
-    /// The commit index that the aggregator has announced to all nodes under this arm id.
+    /// The highest commit index that the aggregator has announced to all nodes since it was last
+    /// set up (armed).
     pub(crate) fn announced(&self) -> LogIndex {
         self.announced
     }
@@ -338,7 +364,9 @@ impl Aggregation {
         cx.out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
     }
 
-    /// Whether an AggCommit has this leader's term, epoch and arm id, so that its figures count.
+    /// Whether the members' indexes in an AggCommit (the aggregator's summary of acknowledgements)
+    /// count. It must have this leader's term and membership epoch, and the id of the aggregator's
+    /// current setup.
     pub(crate) fn accepts(&mut self, term: Term, commit: &AggCommit, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let counters = cx.counters();
@@ -358,8 +386,9 @@ impl Aggregation {
         true
     }
 
-    /// Whether the figures of a follower in an AggCommit are new, within the log, and proved by its
-    /// tag.
+    /// Checks a follower's match index and applied index from an AggCommit (the aggregator's
+    /// summary of acknowledgements). Records them and returns true if they are new, lie within the
+    /// leader's log, and are authenticated by the follower's tag.
     pub(crate) fn takes_figures(&mut self, arm: u64, member: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let last = cx.raft.log().last();
         if member.matched > last || member.applied > last {
@@ -374,16 +403,18 @@ impl Aggregation {
         self.raise_figures(member.id, member.matched, member.applied)
     }
 
-    /// Notes the commit index of an AggCommit after Raft has counted its figures. With keys, an
-    /// aggregator that announces more than it proves counts as late, so the leader does without it.
+    /// Records the commit index of an AggCommit, after Raft has counted the acknowledgements in it.
+    /// If the cluster has keys, only the part that Raft has committed counts. An aggregator that
+    /// announces more than it proves thus appears late, and the leader does without it.
     pub(crate) fn counted(&mut self, now: Instant, commit: &AggCommit, raft: &Consensus) {
         if self.config.has_keys() {
             self.announce(now, commit.commit.min(raft.commit()));
         }
     }
 
-    /// Judges the awaited AggCommit. The driver has just read all datagrams that were there when
-    /// the last timeout was due, so a second call after the deadline proves that it is missing.
+    /// Checks whether the AggCommit that the leader awaits, the aggregator's summary of the
+    /// followers' acknowledgements, is late. Only the second call after the deadline counts it as
+    /// missing. By then, the I/O loop has read all datagrams that had arrived by the deadline.
     pub(crate) fn check_deadline(&mut self, now: Instant) {
         self.lateness = match self.lateness {
             _ if self.deadline().is_none_or(|at| now < at) => Lateness::InTime,
@@ -392,17 +423,20 @@ impl Aggregation {
         };
     }
 
-    /// When the awaited AggCommit is overdue.
+    /// Time at which the commit announcement (AggCommit) that the leader awaits from the aggregator
+    /// is overdue. `None` if it awaits none.
     fn deadline(&self) -> Option<Instant> {
         self.awaited.map(|(_, since)| since + self.timeout())
     }
 
-    /// Time for which the leader waits for an AggCommit.
+    /// Time for which the leader waits for an AggCommit, the message in which the aggregator merges
+    /// the followers' acknowledgements.
     fn timeout(&self) -> Duration {
         self.rtt.timeout().max(self.leniency)
     }
 
-    /// Notes that an AggCommit was missed, and returns the time until the next arming.
+    /// Records that the aggregator's commit message (AggCommit) did not arrive in time. Returns how
+    /// long the leader waits before it sets up the aggregator again.
     fn missed(&mut self, now: Instant, timing: &Timing) -> Duration {
         let timeout = self.timeout();
         self.rtt.timed_out(timeout);
@@ -420,7 +454,8 @@ impl Aggregation {
         self.back_off(timing)
     }
 
-    /// Notes the commit index of an AggCommit.
+    /// Records the commit index that the aggregator has announced in an AggCommit message. If it
+    /// covers the awaited Append, also updates the round-trip estimate.
     fn announce(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
         let Some((index, since)) = self.awaited.filter(|(index, _)| *index <= commit) else { return };
@@ -439,7 +474,8 @@ impl Aggregation {
         self.awaited = (self.sent > commit).then_some((self.sent, now));
     }
 
-    /// Notes the numbers of a member. Returns whether one of them has risen.
+    /// Records a member's match index and applied index, as the aggregator has reported them.
+    /// Returns whether either has risen.
     fn raise_figures(&mut self, id: MemberId, matched: LogIndex, applied: LogIndex) -> bool {
         let known = self.figures.entry(id).or_default();
         let is_new = matched > known.0 || applied > known.1;

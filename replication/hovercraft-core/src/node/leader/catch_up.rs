@@ -18,11 +18,12 @@ use crate::message::Append;
 /// several milliseconds.
 const WAIT_MIN: Duration = Duration::from_millis(10);
 
-/// Time before the first Appends count as lost. A false alarm would stop the doubling of the window
-/// for a second.
+/// Timeout for catch-up Appends before any round trip is measured. A spurious timeout would stop
+/// the doubling of the congestion window for a second.
 const WAIT_FIRST: Duration = Duration::from_millis(250);
 
-/// The Appends that the leader has sent to one follower to bring it into step.
+/// Flow control for the Appends that the leader unicasts to one lagging follower until it has
+/// caught up.
 #[derive(Debug)]
 pub(super) struct CatchUp {
     flow: Flow,
@@ -31,21 +32,22 @@ pub(super) struct CatchUp {
     flying: VecDeque<Sent>,
     /// Last index and length of each Append that the follower has not acknowledged.
     unacknowledged: VecDeque<(LogIndex, usize)>,
-    /// Sum of these lengths. The follower may have to keep that much behind a gap.
+    /// Sum of the lengths in `unacknowledged`, in bytes. The follower may have to buffer that much
+    /// after a gap.
     unacknowledged_len: usize,
     /// Highest index that was ever sent.
     highest: LogIndex,
-    /// When the latest Append that has arrived was sent.
+    /// Send time of the latest Append that has reached the follower.
     arrived_sent: Instant,
-    /// Round trip of that Append.
+    /// Round trip of the latest Append that has reached the follower.
     round_trip: Option<Duration>,
-    /// When an Append has last met a standing queue, or was missing in a gap.
+    /// When an Append last met a standing queue, or was reported lost by the follower.
     congested_at: Option<Instant>,
-    /// When each gap was last repaired, by its last index.
+    /// When each gap in the follower's log was last retransmitted, by the last index of the gap.
     repairs: BTreeMap<LogIndex, Instant>,
-    /// When the latest repair that the follower has acknowledged was sent.
+    /// Send time of the latest retransmission of a gap that the follower has acknowledged.
     acknowledged_repair: Instant,
-    /// When a gap has last made the leader send everything behind it again.
+    /// When a gap last made the leader retransmit all entries from that gap on.
     restarted_at: Option<Instant>,
 }
 
@@ -55,14 +57,18 @@ struct Sent {
     last: LogIndex,
     len: usize,
     at: Instant,
-    /// Whether the entries were sent before, so that a report may be about the earlier copy.
+    /// Whether this Append's entries were sent before, so that the follower's report of their
+    /// arrival may refer to the earlier copy.
     is_retransmitted: bool,
-    /// Whether the follower reports the arrival. It cannot tell some Appends from shared ones.
+    /// Whether the follower will report the arrival of this catch-up Append. It does not report
+    /// Appends that look like the regular one, which the leader sends to all up-to-date followers
+    /// together.
     is_reported: bool,
 }
 
 impl CatchUp {
-    /// Creates the state of a follower that was sent nothing.
+    /// Creates the leader's flow control for a follower that catches up on the log, with no Append
+    /// sent yet.
     pub(super) fn new() -> Self {
         Self {
             flow: Flow::new(FLOW_BYTES_MAX),
@@ -80,12 +86,13 @@ impl CatchUp {
         }
     }
 
-    /// Size of the window in bytes.
+    /// Size of the congestion window: the bytes of Appends that may be in flight to this follower
+    /// while it catches up.
     pub(super) fn window(&self) -> usize {
         self.flow.size()
     }
 
-    /// Number of bytes that may be sent now to a follower that can keep `held_max` bytes.
+    /// Number of bytes that may be sent now to a follower that can buffer `held_max` bytes.
     pub(super) fn room(&self, held_max: usize) -> usize {
         self.flow.room().min(held_max.saturating_sub(self.unacknowledged_len))
     }
@@ -95,7 +102,8 @@ impl CatchUp {
         self.round_trip.map_or(WAIT_FIRST, |round_trip| WAIT_MIN.max(round_trip * 2))
     }
 
-    /// Whether the follower has yet to acknowledge one of the Appends.
+    /// Whether a lagging follower has yet to acknowledge at least one of the Appends that the
+    /// leader sent to let it catch up.
     pub(super) fn is_under_way(&self) -> bool {
         !self.unacknowledged.is_empty()
     }
@@ -105,7 +113,8 @@ impl CatchUp {
         self.round_trip.unwrap_or_default()
     }
 
-    /// When an Append has last met a standing queue, or was missing in a gap.
+    /// Time of the last sign of congestion on the path to this lagging follower: an Append met
+    /// persistent queueing delay, or the follower reported one as lost.
     pub(super) fn congested_at(&self) -> Option<Instant> {
         self.congested_at
     }
@@ -126,8 +135,9 @@ impl CatchUp {
         self.flow.sent(now, len);
     }
 
-    /// Notes that the follower has persisted the entries up to `matched`, and has received an
-    /// Append that ends at `arrived`. Returns whether the flight of an Append has ended.
+    /// Records that the follower has persisted the entries up to `matched`, and has received an
+    /// Append that ends at `arrived`. Returns whether any Append is no longer in flight as a
+    /// result.
     pub(super) fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) -> bool {
         while let Some(repair) = self.repairs.first_entry().filter(|repair| *repair.key() <= matched) {
             self.acknowledged_repair = self.acknowledged_repair.max(repair.remove());
@@ -157,9 +167,10 @@ impl CatchUp {
         count > 0
     }
 
-    /// Notes that the follower has an Append that begins behind `index`. If such an Append is in
-    /// flight and its arrival is not reported otherwise, it has overtaken all earlier ones. Their
-    /// flight ends, so that their gaps can be repaired.
+    /// Records that the follower has received an Append out of order: the one whose previous log
+    /// index is `index`. If that Append is in flight and no other report covers its arrival, it has
+    /// overtaken all earlier Appends. Those no longer count as in flight, so that they can be
+    /// retransmitted.
     pub(super) fn note_gap(&mut self, index: LogIndex) {
         let found = self.flying.binary_search_by_key(&index, |sent| sent.prev).ok();
         let Some(at) = found.filter(|at| !self.flying[*at].is_reported) else { return };
@@ -167,9 +178,10 @@ impl CatchUp {
         self.flow.forget(self.flying.drain(..at).map(|sent| sent.len).sum());
     }
 
-    /// Returns whether to repair the gap that ends at `last`. The follower reports a gap again and
-    /// again, so the last repair or [restart](Self::note_restart) gets the time `wait` to arrive.
-    /// A repair is lost at once if a later one was acknowledged, as in RACK (RFC 8985).
+    /// Returns whether to retransmit the gap that ends at `last`. The follower reports a gap
+    /// repeatedly, so the last retransmission or [restart](Self::note_restart) gets the time `wait`
+    /// to arrive. A retransmission counts as lost at once if a later one was acknowledged, as in
+    /// RACK (RFC 8985).
     pub(super) fn begin_repair(&mut self, now: Instant, last: LogIndex, wait: Duration) -> bool {
         let repaired_at = self.repairs.get(&last).copied().filter(|at| *at >= self.acknowledged_repair);
         let is_due = repaired_at.max(self.restarted_at).is_none_or(|at| now.since(at) >= wait);
@@ -184,13 +196,13 @@ impl CatchUp {
         self.restarted_at = Some(now);
     }
 
-    /// Shrinks the window for an Append in a gap.
+    /// Shrinks the congestion window, because the follower has reported `append` as missing.
     pub(super) fn lost(&mut self, now: Instant, append: &Append) {
         self.congested_at = Some(now);
         self.flow.lost(now, self.arrived_sent, append.encoded_len());
     }
 
-    /// Takes all Appends in flight for lost. Returns the index before their first entry; `None` if
+    /// Treats all Appends in flight as lost. Returns the index before their first entry; `None` if
     /// there are none.
     pub(super) fn timed_out(&mut self, now: Instant) -> Option<LogIndex> {
         let prev = self.flying_after()?;
@@ -201,7 +213,8 @@ impl CatchUp {
         Some(prev)
     }
 
-    /// Forgets the Appends in flight and all others behind `index`, because they are sent again.
+    /// Forgets the Appends in flight and all unacknowledged Appends after `index`, because they
+    /// will be retransmitted.
     pub(super) fn go_back(&mut self, index: LogIndex) {
         self.flow.forget(self.flying.drain(..).map(|sent| sent.len).sum());
         while let Some(&(_, len)) = self.unacknowledged.back().filter(|(last, _)| *last > index) {

@@ -1,6 +1,6 @@
-//! Signs that a leader should hand over: it does not hear its clients, or its disk or service hangs
-//! (protocol.md §7.1, §7.7). Its heartbeats go on, so no follower would start an election by
-//! itself.
+//! Signs that a leader should transfer leadership: it does not receive the clients' requests, or
+//! its disk or service hangs (protocol.md §7.1, §7.7). It still sends heartbeats, so no follower
+//! would start an election by itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,51 +15,60 @@ use crate::message::Message;
 use crate::node::context::Context;
 use crate::node::election::Election;
 
-/// Minimum number of requests ordered by ForwardIds that makes a leader deaf. A few lost datagrams
-/// must not cause a leader transfer.
+/// Minimum number of requests per measurement period that the leader learns of only from followers,
+/// before it counts as cut off from the clients' multicast. A few lost datagrams must not cause a
+/// leader transfer.
 const DEAF_MIN: u64 = 16;
-/// Time for which the longest wait of a follower for its disk counts at least. It counts twice as
-/// long at most.
+/// Minimum time for which the leader remembers a follower's longest wait for its disk. The maximum
+/// is twice as long.
 const DISK_WAITS_KEPT: Duration = Duration::from_secs(10);
 
 /// Signs that a leader should hand over leadership.
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    /// Start of the window in which ordered requests are counted.
+    /// Start of the time window in which ordered requests are counted, to detect that the leader
+    /// misses the clients' multicast.
     since: Option<Instant>,
-    /// Number of requests ordered in the window.
+    /// Number of requests ordered in the current time window.
     ordered: u64,
-    /// Ordered requests that the leader knew only because a follower had sent a ForwardIds message,
-    /// by client key.
+    /// Number of requests appended to the log that the leader did not receive itself, but learned
+    /// of from a follower's ForwardIds message. They are counted by the number of the client's
+    /// authentication key.
     by_forward_ids: BTreeMap<u32, u64>,
     losses: Losses,
-    /// Windows in which only one client made this leader seem deaf.
+    /// Limits the warnings that the requests of a single client reach only followers.
     doubted: Recurring,
-    /// Windows in which this leader was deaf, but had to wait for the pause between transfers.
+    /// Limits the warnings that this leader misses the clients' multicast, but must wait for the
+    /// pause between leader transfers.
     postponed: Recurring,
     /// The last follower that has forwarded the id of a request or retransmission that this leader
     /// missed.
     id_sender: Option<MemberId>,
-    /// The applied index, and the time from which committed entries have waited behind it.
+    /// The applied index, and the time since which committed entries after it have waited for
+    /// execution.
     executed: Option<(LogIndex, Instant)>,
-    /// An entry that is committed and not persisted here, and the time at which that began.
+    /// The index of an entry that is committed but not persisted on this leader, and since when
+    /// that holds.
     unpersisted: Option<(LogIndex, Instant)>,
     /// Total time that committed entries have waited for this disk. One short wait resets it.
     lagged: Duration,
-    /// The commit index at the last tick, if it was persisted here.
+    /// The commit index at the last Raft tick, if the leader's own disk had persisted the log up to
+    /// it by then.
     in_time: Option<LogIndex>,
     /// The last commit index, and the time that its entry needed to commit.
     committed: (LogIndex, Duration),
-    /// The longest waits for their disks that the followers have stated, in the present interval
-    /// and in the one before it.
+    /// The longest disk wait that each follower has reported, in the current interval and in the
+    /// previous one.
     disk_waits: [BTreeMap<MemberId, Duration>; 2],
-    /// End of the present interval of `disk_waits`.
+    /// Time at which the current interval ends, over which `disk_waits` collects each follower's
+    /// longest reported disk latency.
     disk_waits_end: Instant,
-    /// Transfers that have begun because of a standstill.
+    /// Limits the log messages about leader transfers that a hanging or slow disk or service
+    /// causes.
     stood_still: Recurring,
 }
 
-/// The reason why a leader executes less than its followers.
+/// The reason why a leader has fallen behind its followers in executing the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standstill {
     /// Committed entries wait for the disk or the service, and none is executed.
@@ -68,26 +77,32 @@ pub(super) enum Standstill {
     SlowDisk,
 }
 
-/// Tells an overloaded leader from a deaf one. Both miss requests, but the overloaded one keeps
-/// receiving packets of requests for the log meanwhile.
+/// Distinguishes an overloaded leader from a deaf one, which the clients' multicast does not reach.
+/// Both miss requests, but the overloaded leader keeps receiving request packets meanwhile.
 ///
 /// The comparison is in packets, because one dropped packet spoils a long request. A link that
 /// drops a third of the packets may spoil all requests, and still delivers most packets.
 #[derive(Debug, Default)]
 struct Losses {
-    /// Number of forwarded ids in the window of requests that this leader had missed.
+    /// Number of client requests that this leader did not receive itself, but that followers have
+    /// reported to it in the current measurement interval.
     missed: u64,
-    /// Number of packets that the requests need which were ordered by ForwardIds in the window.
+    /// Total packet count of the client requests that the leader missed, and added to the log only
+    /// because followers reported them. It covers the current measuring interval.
     packets_by_forward_ids: u64,
-    /// The node's count of packets for all nodes, at the first miss of the window.
+    /// Value of the node's counter of client packets addressed to all nodes, when the leader first
+    /// missed a request in the current measurement period.
     packets_before: u64,
-    /// Time until which followers may forward the ids of requests that were dropped under overload.
+    /// Time until which the leader blames overload, and not broken multicast, for requests that it
+    /// has missed and that followers report to it.
     exempt_until: Instant,
 }
 
 impl Losses {
-    /// Ends a window. `packets` is the node's count of packets for all nodes, and followers keep
-    /// requests for `kept_for`. Returns whether overload explains the missed requests.
+    /// Ends a period of counting the requests that reached followers but not this leader. Returns
+    /// whether overload, rather than broken multicast, explains these misses. `packets` is the
+    /// node's count of client packets addressed to all nodes. Followers keep requests without a log
+    /// entry for `kept_for`.
     fn end_window(&mut self, now: Instant, packets: u64, kept_for: Duration) -> bool {
         let arrived = packets - self.packets_before;
         if self.missed.min(arrived) >= DEAF_MIN && arrived * 2 > self.packets_by_forward_ids {
@@ -99,7 +114,8 @@ impl Losses {
 }
 
 impl Health {
-    /// Counts an ordered request. `forwarded` is its head, if it came by ForwardIds.
+    /// Counts an ordered request. `forwarded` is its head if the leader learned of it only from a
+    /// follower (by a ForwardIds message).
     pub(super) fn ordered(&mut self, forwarded: Option<&RequestHead>) {
         self.ordered += 1;
         if let Some(head) = forwarded {
@@ -108,8 +124,8 @@ impl Health {
         }
     }
 
-    /// Notes that a follower has received a request that this leader has not. `packets` is the
-    /// node's count of packets for all nodes.
+    /// Records that a follower has received a client request that this leader has missed. `packets`
+    /// is the running count of packets that the leader has received from the clients' multicast.
     pub(super) fn note_forward_ids(&mut self, follower: MemberId, packets: u64) {
         self.id_sender = Some(follower);
         if self.losses.missed == 0 {
@@ -118,8 +134,8 @@ impl Health {
         self.losses.missed += 1;
     }
 
-    /// Returns a follower that hears the clients and shall lead, if this leader learns of most
-    /// requests from followers, and the pause after the last such transfer has ended.
+    /// Returns a follower to transfer leadership to, if this leader learns of most requests only
+    /// from followers. Returns `None` during the pause after the last such transfer.
     pub(super) fn watch_for_deafness(
         &mut self,
         config: &NodeConfig,
@@ -163,7 +179,7 @@ impl Health {
         Some(id_sender)
     }
 
-    /// Notes the wait for its disk that a follower has stated.
+    /// Records the disk latency `wait` that a follower has reported.
     pub(super) fn note_disk_wait(&mut self, now: Instant, follower: MemberId, wait: Duration) {
         if now >= self.disk_waits_end {
             self.disk_waits = [BTreeMap::new(), std::mem::take(&mut self.disk_waits[0])];
@@ -210,15 +226,16 @@ impl Health {
         found.filter(|_| !raft.is_transferring())
     }
 
-    /// Begins anew to count the waits for the disk, because a transfer has begun. Returns whether
-    /// to log this transfer. A leader repeats a failed one after each election timeout.
+    /// Resets the accumulated disk lag, because a leader transfer has begun. Returns whether to log
+    /// this transfer: a leader retries a failed one after each election timeout.
     pub(super) fn begin_transfer(&mut self, now: Instant) -> bool {
         self.lagged = Duration::ZERO;
         self.stood_still.occurs(now)
     }
 
-    /// Ends a window, and decides whether this leader is deaf. Returns the follower that shall lead
-    /// instead. `is_exempt` says that overload explains the ForwardIds messages.
+    /// Ends a time window. If this leader has missed most client requests in it, returns the
+    /// follower that should lead instead. `is_exempt` says that overload explains the missed
+    /// requests.
     fn deaf(&mut self, now: Instant, has_keys: bool, is_exempt: bool) -> Option<MemberId> {
         let by_forward_ids: u64 = self.by_forward_ids.values().sum();
         let is_deaf_without =
@@ -236,10 +253,10 @@ impl Health {
         id_sender.filter(|_| is_deaf)
     }
 
-    /// Number of requests by ForwardIds that prove nothing, because one client may have withheld
-    /// them from the leader. These are all requests without a key, and those of the key that has
-    /// the most. The key of the cluster's owner is believed, because the owner could transfer
-    /// leadership anyway.
+    /// Number of the missed requests that do not prove a multicast failure, because one client may
+    /// have withheld them from the leader. These are all requests without a client key, and those
+    /// of the key with the most misses. The key of the cluster's owner is trusted, because the
+    /// owner could transfer leadership anyway.
     fn of_one_client(&self) -> u64 {
         let limited = self.by_forward_ids.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
         self.by_forward_ids.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)

@@ -53,11 +53,12 @@ use crate::message::{AppendAck, AppendEntry, Figures, ForwardIds, Installed};
 use crate::requests::fetcher::Missing;
 use crate::requests::repliers::QUEUE_MIN;
 
-/// Minimum time between two log lines about a change of the version that waits. It also gives a new
-/// leader the time to hear its followers.
+/// Minimum time between two log lines about a pending upgrade of the service's version. It also
+/// gives a new leader time to hear from its followers.
 const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 
-/// Time for which a leader without tables tries to bring a follower up to date before another member may.
+/// Time for which a leader that has lost the service's on-disk tables tries to bring a follower up
+/// to date. After that it may transfer leadership, so that another member can try.
 const LOST_LEADS_FOR: Duration = Duration::from_secs(2);
 
 /// State of a leader in its term.
@@ -66,22 +67,23 @@ pub(super) struct Leader {
     config: Arc<NodeConfig>,
     /// Time of the election.
     elected: Instant,
-    /// Log time at the election: that of the last heartbeat and the time since then, and at least
-    /// the time of the last entry.
+    /// Log time (the clock written into entries) at the election. It is the time of the last
+    /// heartbeat plus the time since then, and at least the time of the last entry.
     log_time: Instant,
     orderer: Orderer,
     replicator: Replicator,
     aggregation: Aggregation,
     health: Health,
-    /// Entries whose replier has failed. This leader answers them.
+    /// The requests, by log index, whose replies were assigned to a node that has failed. This
+    /// leader answers them instead.
     inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
-    /// The program of this node.
+    /// The service version, format and fingerprint that this node's program offers for an upgrade.
     program: Offer,
-    /// The waiting change of the version that was logged last, and when that was.
+    /// The pending upgrade of the service's version that was logged last, and when it was logged.
     logged_upgrade: (Option<Upgrade>, Instant),
 }
 
-/// The term and its members.
+/// Methods for beginning the leader's term and tracking the group's members during it.
 impl Leader {
     /// Begins to lead at the log time `log_time`. The first entry of the new term is already in the
     /// log.
@@ -109,7 +111,8 @@ impl Leader {
         }
     }
 
-    /// Log time now. It never follows the wall clock and never goes back (§3.3).
+    /// Returns the current log time, which the leader writes into entries. It never follows the
+    /// wall clock and never goes back (§3.3).
     pub(super) fn time(&self, now: Instant) -> Instant {
         self.log_time + now.since(self.elected)
     }
@@ -124,7 +127,7 @@ impl Leader {
         &mut self.replicator
     }
 
-    /// The requests that wait for an entry, and the repliers.
+    /// The queue of requests that wait for an entry, and the assignment of replies to nodes.
     pub(super) fn orderer_mut(&mut self) -> &mut Orderer {
         &mut self.orderer
     }
@@ -141,8 +144,8 @@ impl Leader {
         self.replicator.heard_quorum(now, within, raft)
     }
 
-    /// Returns the test whether a follower has acknowledged nothing for an election timeout. A node
-    /// that is no `leader` finds no member silent.
+    /// Returns a predicate that says whether a follower has acknowledged nothing for an election
+    /// timeout. If `leader` is `None` (this node does not lead), the predicate is always false.
     pub(super) fn silence(leader: Option<&Self>, now: Instant) -> impl Fn(MemberId) -> bool {
         move |member| {
             leader.is_some_and(|leader| {
@@ -160,18 +163,19 @@ impl Leader {
         replica.is_term_safe() && self.has_quorum(now, replica.raft())
     }
 
-    /// Whether the leader may propose an entry that is no request, and the window has room for it.
-    /// The node has executed the log up to `applied`.
+    /// Whether the leader may propose an entry that is not a client request, and the window of
+    /// unapplied entries has room for it. The node has executed the log up to `applied`.
     pub(super) fn may_propose_entry(&self, now: Instant, replica: &Replica, applied: LogIndex) -> bool {
         let has_room = replica.raft().log().last() - applied < self.config.limits.window_entries_max as u64;
         has_room && self.may_propose(now, replica)
     }
 
-    /// Whether the leader may order entries that the service executes.
+    /// Whether the leader may append client requests to the log.
     ///
-    /// The service classifies requests in the version that is in force. Without one, or with a
-    /// later one than this program has, the leader cannot classify them. In the latter case the
-    /// node stops when it executes the version entry. The same holds for a later format.
+    /// It must classify each as a read or a write, by the service version that the log has set. It
+    /// cannot if there is no version yet, or a later one than this program has. In the latter case
+    /// the node stops when it executes the entry that sets the version. The same holds if the log
+    /// has set a later data format.
     pub(super) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
         peers.has_own_settings(replica.raft())
             && replica.raft().settings().service_version() <= self.config.service.version()
@@ -179,19 +183,20 @@ impl Leader {
             && replica.is_term_safe()
     }
 
-    /// Adopts the latest membership: `members` are the followers, and all voters may be repliers.
+    /// Adopts the latest membership: `members` are the followers, and all voters may be chosen to
+    /// send replies.
     pub(super) fn set_members(&mut self, now: Instant, members: &[MemberId], raft: &Consensus) {
         let voters: Vec<NodeId> = raft.membership().incoming().map(MemberId::node).collect();
         self.replicator.set_members(now, members);
         self.orderer.repliers_mut().set_nodes(&voters);
     }
 
-    /// The report about a follower.
+    /// Returns the status report about the follower `member`; `None` if it is not a follower.
     pub(super) fn status_of(&self, now: Instant, member: MemberId) -> Option<PeerStatus> {
         Some(self.replicator.follower(member)?.status(now, self.orderer.repliers().owed(member.node())))
     }
 
-    /// Everything that can accumulate in a leader, with its limit.
+    /// Returns the length and the limit of each queue that can grow in a leader.
     pub(super) fn queues(&self) -> [Queue; 3] {
         self.orderer.queues()
     }
@@ -204,15 +209,17 @@ impl Leader {
     }
 }
 
-/// Ordering.
+/// Methods that put client requests into the order of the log.
 impl Leader {
-    /// Number of requests that wait to be ordered. Some of them may have left the unordered set.
+    /// Number of requests that wait to be ordered. It may include requests whose bodies have been
+    /// removed meanwhile.
     pub(super) fn pending(&self) -> usize {
         self.orderer.pending()
     }
 
-    /// Returns the next entries to propose, as far as repliers and window allow. They are announced
-    /// to their repliers already, so [`Self::ordered`] or [`Self::retract`] must follow.
+    /// Returns the next entries to propose. The limits on each node's outstanding replies and on
+    /// the leader's unapplied entries bound their number. Each entry already names the node that
+    /// will reply, so [`Self::ordered`] or `Orderer::retract` must follow.
     pub(super) fn next_batch(
         &mut self,
         intake: &Intake,
@@ -237,7 +244,8 @@ impl Leader {
         (!entries.is_empty()).then_some(entries)
     }
 
-    /// Notes that the `log` has taken the last batch, from the index `first` on.
+    /// Updates the leader's queue of waiting requests and its counters after its latest batch of
+    /// requests was appended to `log`, from the index `first` on.
     pub(super) fn ordered(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
         out.counters_mut().batches_proposed += 1;
         for index in first..=log.last() {
@@ -251,8 +259,8 @@ impl Leader {
         }
     }
 
-    /// Chooses the replier of the next entry, which is a tick entry. `None` if no node
-    /// has room.
+    /// Chooses the replying node for the next log entry, which carries only the time and session
+    /// updates. `None` if every node already has its maximum of entries to reply to.
     pub(super) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
         let at = Position { last: raft.log().last(), applied, time: self.time(now) };
         self.orderer.announce(now, orderer::Need::TICK_ENTRY, at, &self.replicator)
@@ -320,10 +328,10 @@ impl Leader {
         has_applied && now.since(record.at) >= self.config.timing.order_age_max
     }
 
-    /// Notes the entries whose replies a failed member may have owed. A replier never owes more
-    /// than its queue holds, so only the last of its entries count. Of these, a client has the
-    /// replies that a later request of it acknowledges. Entries from before a recovery are not of
-    /// this node's `cluster`, and get no reply (protocol.md §3.7).
+    /// Takes over the replies that the failed member `gone` may not have sent. A node never has
+    /// more pending replies than its queue holds, so only its last entries count. Replies that a
+    /// later request of the same client acknowledges are left out. Entries from before a recovery
+    /// do not belong to this node's `cluster`, and get no reply (protocol.md §3.7).
     pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log, cluster: ClusterId) {
         if !self.config.mode.is_spread() {
             return;
@@ -352,9 +360,9 @@ impl Leader {
         }
     }
 
-    /// Removes and returns an inherited request that is `applied` by now. The leader answers it as
-    /// if its client had sent it again, which the client would do later. A client that already has
-    /// its reply ignores the second one.
+    /// Removes and returns an `applied` request whose reply this leader has taken over from a
+    /// failed member. The leader answers it like a retransmission, which the client would send
+    /// later anyway. A client that already has its reply ignores the second one.
     pub(super) fn take_inherited(&mut self, applied: LogIndex, out: &mut Outbox) -> Option<(RequestHead, Bytes)> {
         loop {
             let (head, body) = self.inherited.first_entry().filter(|first| *first.key() <= applied)?.remove();
@@ -367,7 +375,7 @@ impl Leader {
     }
 }
 
-/// Replication.
+/// Replication of the leader's log to the followers.
 impl Leader {
     /// Sends the followers and the aggregator everything that is new since the last call.
     pub(super) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &mut Reads, cx: &mut Context<'_>) {
@@ -383,28 +391,31 @@ impl Leader {
         aggregation.report_persisted(applied, peers, cx);
     }
 
-    /// Arms the aggregator, or continues without it.
+    /// Sets up (arms) the aggregator if there is one, or continues without it if it does not
+    /// answer.
     pub(super) fn maintain_aggregator(&mut self, peers: &Peers, cx: &mut Context<'_>) {
         if cx.out.aggregator().is_some() && self.aggregation.maintain(self.replicator.has_deaf_follower(), peers, cx) {
             self.replicator.retransmit_now(&self.aggregation, cx);
         }
     }
 
-    /// Whether this leader has committed an entry of its term, keeps leading, and owes no reply of
-    /// a failed member.
+    /// Whether this leader has committed an entry of its term, is not transferring leadership, and
+    /// has no pending replies taken over from a failed member.
     pub(super) fn is_steady(&self, raft: &Consensus) -> bool {
         raft.commit_is_current() && !raft.is_transferring() && self.inherited.is_empty()
     }
 
-    /// Decides at every tick which node answers a request in an idle group. Entries wait for the
-    /// service of this node for `service_wait`.
+    /// Chooses the node that replies to a request that arrives while the group is idle. It is
+    /// called at every Raft tick. `service_wait` is the time for which entries wait to be executed
+    /// on this node.
     pub(super) fn choose_first_replier(&mut self, now: Instant, service_wait: Duration, raft: &Consensus) {
         let first = self.replicator.first_to_answer(now, self.orderer.repliers().first(), service_wait, raft);
         self.orderer.repliers_mut().set_first(first);
     }
 
-    /// Decides at every tick whether clients must leave room for a follower that catches up, or for a
-    /// transfer whose source `is_pressed` for room.
+    /// Decides at every tick whether to slow clients down, so that a lagging follower can catch up.
+    /// `is_pressed` asks for that too: a member is running out of disk space for the data that it
+    /// keeps for a transfer.
     pub(super) fn watch_catching_up(&mut self, now: Instant, is_pressed: bool, raft: &Consensus) {
         self.orderer.throttle_mut().press(now, is_pressed);
         self.orderer.throttle_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
@@ -433,8 +444,9 @@ impl Leader {
         Some(counted)
     }
 
-    /// Notes that a follower receives the snapshot of `index`, and will need the log behind it. If
-    /// the log begins later, the follower will be told to receive a newer snapshot.
+    /// Records that a follower is receiving the snapshot at `index`, so that the leader keeps the
+    /// log after that index. If the log begins later, the follower will be told to fetch a newer
+    /// snapshot.
     pub(super) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
         if index + 1 >= raft.log().oldest() && raft.peer(from).is_some_and(|(matched, _)| matched < index) {
             self.replicator.hold(from, index);
@@ -462,18 +474,22 @@ impl Leader {
         None
     }
 
-    /// When the aggregator must be armed, or its AggCommit is overdue.
+    /// When the leader must next try to set up (arm) the aggregator, or when the awaited AggCommit
+    /// is overdue.
     pub(super) fn aggregator_due(&self, raft: &Consensus) -> Option<Instant> {
         self.aggregation.next_due(raft)
     }
 
-    /// The state of the aggregator, to hand it its messages and timeouts.
+    /// Returns the leader's state for using the aggregator, the process that merges the followers'
+    /// acknowledgements. The caller passes the aggregator's messages and the related timeouts to
+    /// it.
     pub(super) fn aggregation_mut(&mut self) -> &mut Aggregation {
         &mut self.aggregation
     }
 
-    /// Notes the figures of a member in an AggCommit with this `arm` id. Returns whether Raft must
-    /// count them as an acknowledgement.
+    /// Records a member's matched and applied index from the aggregator's commit announcement
+    /// (AggCommit). `arm` identifies the setup of the aggregator to which the announcement belongs.
+    /// Returns whether Raft must count the indexes as an acknowledgement.
     pub(super) fn note_figures(&mut self, arm: u64, figures: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
         if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, peers, cx) {
             return false;
@@ -486,11 +502,11 @@ impl Leader {
     }
 }
 
-/// The version of the service.
+/// Methods for upgrading the version of the service that the cluster runs.
 impl Leader {
-    /// The change of the version that the programs of the members offer; `None` if no member is
-    /// known to have a newer one than is in force. `agrees` says whether this node agrees to a
-    /// change.
+    /// Returns the upgrade of the service's version that the members' programs offer. `None` if no
+    /// member is known to have a newer version than the one in force. `agrees` says whether this
+    /// node agrees to an upgrade.
     pub(super) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
         let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
         let fingerprint = if agrees { self.program.fingerprint } else { 0 };
@@ -500,8 +516,8 @@ impl Leader {
         Upgrade::find(&settings.service, settings.is_upgrade_held, members)
     }
 
-    /// Returns whether the version can change now. Otherwise logs what the change waits for, if
-    /// that is news. The node calls this at every tick.
+    /// Returns whether the service's version can be upgraded now. Otherwise logs what the upgrade
+    /// waits for, if that has changed. The node calls this at every tick.
     pub(super) fn watch_upgrade(&mut self, now: Instant, agrees: bool, raft: &Consensus) -> bool {
         let Some(upgrade) = self.upgrade(now, agrees, raft) else { return false };
         if upgrade.is_ready() {
@@ -516,15 +532,16 @@ impl Leader {
     }
 }
 
-/// Reasons to hand over. Each method returns the member that shall lead instead.
+/// Reasons for a leader transfer. Each method returns the member that should lead instead.
 impl Leader {
-    /// Returns a follower that hears the clients, if most requests reach this leader only through
-    /// ForwardIds messages of followers.
+    /// Returns a follower to transfer leadership to, if this leader misses the clients' multicast
+    /// and learns of most requests only from followers.
     pub(super) fn watch_for_deafness(&mut self, election: &mut Election, cx: &mut Context<'_>) -> Option<MemberId> {
         self.health.watch_for_deafness(&self.config, election, cx)
     }
 
-    /// Returns a follower that has executed more, if the disk or the service of this leader hangs.
+    /// Returns a follower to transfer leadership to, if the disk or the service of this leader
+    /// hangs and that follower has executed more.
     pub(super) fn watch_for_standstill(&mut self, applied: LogIndex, cx: &mut Context<'_>) -> Option<MemberId> {
         let (now, raft) = (cx.now, cx.raft);
         let followers = raft.membership().voters().filter_map(|id| self.replicator.follower(id));
@@ -564,7 +581,8 @@ impl Leader {
         (!raft.is_transferring() && (was_sound || applied > own || is_stuck())).then_some(to)
     }
 
-    /// Returns a follower that keeps up and `has_room`, for a leader whose disk is full.
+    /// Returns a successor for a leader whose disk is full: a follower that keeps up, and whose
+    /// disk `has_room`.
     pub(super) fn make_way(
         &self,
         now: Instant,

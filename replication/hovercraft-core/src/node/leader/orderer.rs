@@ -1,4 +1,5 @@
-//! The leader puts requests in order and chooses the replier of each (protocol.md §5.3).
+//! The leader puts requests in order, and chooses for each the replier: the node that sends the
+//! reply (protocol.md §5.3).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,49 +22,57 @@ use crate::node::status::Queue;
 use crate::requests::repliers::Repliers;
 use crate::requests::unordered::Waiting;
 
-/// The requests that wait for a leader, and the nodes that owe replies.
+/// The leader's queue of requests that wait for a log entry, and its record of the replies assigned
+/// to each node.
 #[derive(Debug)]
 pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
-    /// Requests to order, in order of arrival. Each has the number of its stay in the unordered
-    /// set. A request that has left the set and returned is queued again under its new number, so
-    /// no request is ordered twice.
+    /// Requests that wait for a log entry, in order of arrival. Each item has the request's
+    /// identifying hash, and the serial number of its insertion into the node's set of unordered
+    /// requests. A request that has left the set and returned is queued again under its new number,
+    /// so no request is ordered twice.
     pending: FairQueue<(Digest, u64)>,
-    /// Requests that this node knows only because a follower has sent a ForwardIds message.
+    /// Requests whose multicast this leader has missed. It knows them only because a follower has
+    /// reported their ids in a ForwardIds message.
     by_forward_ids: BTreeSet<Digest>,
     window: ByteWindow,
     repliers: Repliers,
-    /// Time that a client must have left for a request behind the last batch.
+    /// Time that must remain until a client's deadline for the service to reach its request in
+    /// time. It is estimated for a request that is appended to the log now, behind the entries not
+    /// yet executed.
     time_needed: Duration,
     throttle: CatchUpThrottle,
 }
 
-/// The state of the log when a batch is made.
+/// The leader's position in its log at the moment when it turns waiting requests into a batch of
+/// entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
-    /// Index of the last entry.
+    /// Index of the last entry in the leader's log.
     pub(super) last: LogIndex,
     /// Index of the last entry that the leader has applied.
     pub(super) applied: LogIndex,
-    /// The log time.
+    /// The current log time, which the leader writes into the new entries.
     pub(super) time: Instant,
 }
 
-/// The inputs for the choice of a replier.
+/// The properties of an entry that influence which node is chosen to reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
-    /// The client, if the entry is a write.
+    /// Address of the client that sent the entry's request, if the request is a write; `None` if it
+    /// only reads.
     writer: Option<Address>,
     operations: u8,
     reads: u8,
-    /// Whether the leader knows the request only by a ForwardIds message. It might not hear the
-    /// client pull a long reply either, so it answers only when no follower can.
+    /// Whether the leader learned of the request only from a follower (by a ForwardIds message). It
+    /// might then also miss the client's requests for the rest of a long reply, so it replies only
+    /// if no follower can.
     is_unheard: bool,
     is_link_full: bool,
 }
 
 impl Need {
-    /// That of a tick entry.
+    /// The properties of a tick entry, which carries time and session updates instead of a request.
     pub(super) const TICK_ENTRY: Self =
         Self { writer: None, operations: 1, reads: 0, is_unheard: false, is_link_full: false };
 }
@@ -71,17 +80,19 @@ impl Need {
 /// Reason why the leader must not order a waiting request.
 #[derive(Clone, Copy, Debug)]
 enum Unorderable {
-    /// Its client has given up, or will do so before the service reaches the request (§9).
+    /// The request's client has given up, or will do so before the service reaches the request
+    /// (§9).
     Late,
-    /// Its client key is revoked.
+    /// The key of the request's client is revoked.
     Revoked,
-    /// Followers may have dropped its body (§7.1). Its client still waits, and may send it again.
+    /// The request is so old that followers may have dropped its body (§7.1). Its client still
+    /// waits, and may retransmit it.
     Old,
 }
 
 impl Orderer {
-    /// State after an election: all requests in the unordered set wait, and the repliers of
-    /// unapplied entries owe their replies.
+    /// Creates the state after an election. All requests that have no log entry are queued, and the
+    /// replies of unapplied entries count as pending at their assigned nodes.
     pub(super) fn new(config: &Arc<NodeConfig>, raft: &Consensus, applied: LogIndex, bodies: &Bodies) -> Self {
         let mut repliers = Repliers::new(
             config.me.node(),
@@ -115,36 +126,38 @@ impl Orderer {
         }
     }
 
-    /// Number of requests in the queue. Some of them may have left the unordered set already.
+    /// Number of requests that wait to be ordered. It may include requests whose bodies have been
+    /// removed meanwhile.
     pub(super) fn pending(&self) -> usize {
         self.pending.len()
     }
 
-    /// The replies that each voter owes.
+    /// The pending replies that are assigned to each voter.
     pub(super) fn repliers(&self) -> &Repliers {
         &self.repliers
     }
 
-    /// The replies that each voter owes, to note applied entries and new voters.
+    /// Returns the leader's record of which log entries each voter must answer. The caller updates
+    /// it with applied entries and new voters.
     pub(super) fn repliers_mut(&mut self) -> &mut Repliers {
         &mut self.repliers
     }
 
-    /// The room that clients leave for a follower that catches up.
+    /// The throttle that slows clients down while a lagging follower catches up.
     pub(super) fn throttle_mut(&mut self) -> &mut CatchUpThrottle {
         &mut self.throttle
     }
 
-    /// Adapts the next batch to the speed of the service, which has yet to execute `unapplied`
-    /// operations.
+    /// Adapts the leader's next batch of log entries to the speed at which the service executes
+    /// them. The service has yet to execute `unapplied` operations.
     #[inline]
     pub(super) fn follow_service(&mut self, backlog: &Backlog, unapplied: u64) {
         self.repliers.limit_work(|time| backlog.capacity(time));
         self.time_needed = backlog.time_needed(unapplied);
     }
 
-    /// Queues a request. A ForwardIds message is remembered only with its request, and forgotten
-    /// when that is ordered or dropped.
+    /// Queues a request for ordering. `is_by_forward_ids` says that the leader learned of it only
+    /// from a follower; this is remembered until the request is ordered or dropped.
     pub(crate) fn push(&mut self, Queued { key, identity, stay, size }: Queued, is_by_forward_ids: bool) {
         self.pending.push_sized(key, size, (identity, stay));
         if is_by_forward_ids {
@@ -152,12 +165,12 @@ impl Orderer {
         }
     }
 
-    /// Drops requests from the front of the queue that have left the unordered set, or that are
-    /// [`Unorderable`].
+    /// Drops requests from the front of the leader's queue if they are [`Unorderable`], or no
+    /// longer in the unordered set (the received requests without a log entry).
     ///
-    /// A client that still waits gets a refusal. A late request gets none, and stays in the
-    /// unordered set. [A ForwardIds message that was under way brings the request back, without its
-    /// deadline.]
+    /// A client that still waits gets a refusal. A request whose client has given up gets none, and
+    /// stays in the unordered set. Otherwise a follower's report of that request, a ForwardIds
+    /// message still in flight, could bring it back without its deadline.
     pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
@@ -187,8 +200,9 @@ impl Orderer {
         }
     }
 
-    /// Makes the entries for the requests at the front of the queue, and announces them to their
-    /// repliers. Also returns whether a full window or the lack of a replier has ended the batch.
+    /// Creates the entries for the requests at the front of the queue, and assigns each reply to a
+    /// node. The bool says whether the batch ended because the window of unapplied entries was
+    /// full, or no node had room to reply.
     pub(super) fn next_batch(
         &mut self,
         at: Position,
@@ -237,10 +251,11 @@ impl Orderer {
         (entries, false)
     }
 
-    /// Returns why a request must not be ordered any more, if there is a reason.
+    /// Returns why a request must not be ordered any more; `None` if it may be ordered.
     ///
-    /// A request needs at most four times as long as it has waited. So a wrong estimate of the
-    /// service never drops a request that has just arrived, or whose client is patient.
+    /// The estimated time until the service reaches a request is capped at four times its wait so
+    /// far. So a wrong estimate never drops a request that has just arrived, or whose client has a
+    /// distant deadline.
     #[inline]
     fn unorderable(&self, now: Instant, waiting: &Waiting, raft: &Consensus) -> Option<Unorderable> {
         let waited = now.since(waiting.at);
@@ -254,8 +269,8 @@ impl Orderer {
         }
     }
 
-    /// Chooses the replier of the next entry, which then owes its replies (§5.3). `None` if no node
-    /// has room.
+    /// Chooses the node that replies to the next entry, and adds the entry to that node's reply
+    /// queue (§5.3). `None` if no node has room.
     pub(super) fn announce(
         &mut self,
         now: Instant,
@@ -278,20 +293,23 @@ impl Orderer {
         Some(replier)
     }
 
-    /// Removes the request at the front of the queue, because it is ordered. Returns whether the
-    /// leader knew it only by a ForwardIds message.
+    /// Removes the request at the front of the leader's queue, because it has got a log entry.
+    /// Returns whether the leader learned of it only from a follower, by a ForwardIds message.
     pub(super) fn pop(&mut self) -> bool {
         self.pending.pop().is_some_and(|(identity, _)| self.by_forward_ids.remove(&identity))
     }
 
-    /// Takes back the announcements from the index `first` on, because Raft has refused the
-    /// entries.
+    /// Forgets the entries from the index `first` on, because Raft has refused to append them. They
+    /// no longer count against their replying nodes, or against the limit on the bytes of unapplied
+    /// requests.
     pub(crate) fn retract(&mut self, first: LogIndex) {
         self.repliers.retract(first);
         self.window.retract(first);
     }
 
-    /// The announced bodies and the requests known by ForwardIds, with their limits.
+    /// Returns the usage and the limits of three queues of the leader. They hold the request bodies
+    /// of unapplied entries, counted by number and by bytes, and the requests that it knows only
+    /// from followers' reports.
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits;
         let longest_alone = self.window.bodies.front().map_or(0, |(_, len)| *len);
@@ -302,7 +320,8 @@ impl Orderer {
         ]
     }
 
-    /// Checks that the window counts the bytes that it has, and only entries up to `last`.
+    /// Checks the leader's accounting of request bodies that are proposed and not yet applied.
+    /// Their total must equal the sum of their lengths, and none may have an index beyond `last`.
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
         let ByteWindow { bodies, sum } = &self.window;
         invariant!(bodies.iter().map(|(_, len)| len).sum::<usize>() == *sum, "the window does not have {sum} bytes");
@@ -311,18 +330,20 @@ impl Orderer {
     }
 }
 
-/// Bytes of the bodies that were announced and are not applied here yet. `window_bytes_max` limits
-/// their sum.
+/// The sizes of the bodies that the leader has ordered and not applied yet. `window_bytes_max`
+/// limits their sum.
 #[derive(Debug, Default)]
 struct ByteWindow {
-    /// Index and length of each body, by index.
+    /// Log index and body length in bytes of each request that the leader has proposed and not
+    /// applied yet, in log order.
     bodies: VecDeque<(LogIndex, usize)>,
     sum: usize,
 }
 
 impl ByteWindow {
-    /// Whether a body of `len` bytes may be announced. An empty window takes a body of any length,
-    /// which would otherwise block the queue.
+    /// Whether a request body of `len` bytes keeps the ordered but unapplied bodies within
+    /// `bytes_max`. If there are none, any length fits, because a long body would otherwise block
+    /// the queue.
     fn has_room(&self, len: usize, bytes_max: usize) -> bool {
         self.sum + len <= bytes_max || self.bodies.is_empty()
     }
@@ -332,14 +353,16 @@ impl ByteWindow {
         self.sum += len;
     }
 
-    /// Removes the bodies up to `index`: they have been applied.
+    /// Stops counting the request bodies of the entries up to `index` against the limit on
+    /// unapplied bytes, because those entries have been applied.
     fn applied(&mut self, index: LogIndex) {
         while self.bodies.front().is_some_and(|(announced, _)| *announced <= index) {
             self.sum -= self.bodies.pop_front().map_or(0, |(_, len)| len);
         }
     }
 
-    /// Removes the bodies from `first` on: their proposal was dropped.
+    /// Stops counting the request bodies from log index `first` on towards the limit on unapplied
+    /// bytes, because their proposal to Raft was dropped.
     fn retract(&mut self, first: LogIndex) {
         self.bodies.retain(|(index, _)| *index < first);
         self.sum = self.bodies.iter().map(|(_, len)| len).sum();

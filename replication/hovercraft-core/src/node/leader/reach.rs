@@ -2,65 +2,71 @@
 
 use crate::message::AppendAck;
 
-/// Number of heartbeats to the group without a reply after which a follower gets copies of
-/// heartbeats. They must begin before it suspects its leader, which under load takes three.
+/// Number of unanswered multicast heartbeats after which a follower also gets heartbeats by
+/// unicast. Those must begin before it suspects its leader, which under load takes three
+/// heartbeats.
 const DOUBTED: u32 = 1;
 /// Number of heartbeats to the group without a reply from which a follower counts as unreachable
 /// by multicast.
 const LOST: u32 = 5;
-/// Number of consecutive replies to copies which shows that unicast works better than multicast. A
-/// full link drops heartbeats and their copies alike, and more copies would only add to its load.
+/// Number of consecutive heartbeats that a follower must answer only as unicast copies before the
+/// leader concludes that unicast reaches it better than multicast. A congested link drops
+/// heartbeats and their copies alike, and more copies would only add to its load.
 const PROVED: u32 = 3;
-/// Number of consecutive replies to copies from which the operator is told.
+/// Number of consecutive replies to unicast copies of heartbeats after which the operator is warned
+/// that multicast does not reach the follower.
 const PERSISTENT: u32 = 20;
 
-/// How messages to the group reach a follower. Counted in heartbeats of the leader.
+/// Tracks whether the leader's multicast reaches one follower, or the follower needs unicast
+/// copies. Time is counted in heartbeats.
 #[derive(Debug)]
 pub(super) struct Reach {
-    /// Heartbeats since the follower has answered one that went to the group.
+    /// Number of heartbeats since the follower last answered a multicast heartbeat.
     since_group: u32,
-    /// Whether the follower has answered a heartbeat to the group in this term.
+    /// Whether the follower has answered a multicast heartbeat in this term.
     has_worked: bool,
-    /// Heartbeats since any acknowledgement.
+    /// Number of heartbeats since the follower's last acknowledgement of any kind.
     since_any: u32,
-    /// Consecutive replies to copies of heartbeats.
+    /// Number of consecutive replies to unicast copies of heartbeats.
     copies_answered: u32,
 }
 
 impl Reach {
-    /// Creates the state at the beginning of a term, in which the follower gets copies. Without
-    /// copies of the first heartbeats, a follower that multicast does not reach would start the
-    /// next election.
+    /// Creates the state at the beginning of a term, in which the follower gets unicast copies.
+    /// Without copies of the first heartbeats, a follower that multicast does not reach would start
+    /// the next election.
     pub(super) fn new() -> Self {
         Self { since_group: LOST, has_worked: false, since_any: 0, copies_answered: 0 }
     }
 
-    /// Notes a heartbeat to the group. Returns whether the follower gets a copy.
+    /// Counts a multicast heartbeat. Returns whether the follower should also get a unicast copy.
     pub(super) fn heartbeat(&mut self) -> bool {
         self.since_group = self.since_group.saturating_add(1);
         self.since_any = self.since_any.saturating_add(1);
         self.since_group > DOUBTED
     }
 
-    /// Whether the follower has answered the last heartbeat to the group that was counted here.
+    /// Whether the follower has answered the last multicast heartbeat that was counted here.
     pub(super) fn has_answered(&self) -> bool {
         self.since_group == 0
     }
 
-    /// Whether the follower gets copies of all other messages to the group: it answers copies, but
-    /// not the heartbeats to the group.
+    /// Whether the follower needs unicast copies of all multicast messages, because it answers
+    /// unicast heartbeats but not multicast ones.
     pub(super) fn needs_copies(&self) -> bool {
         let is_proved = self.copies_answered >= PROVED || !self.has_worked;
         self.since_group > LOST && self.since_any <= LOST && is_proved
     }
 
-    /// Whether the follower has answered only copies for so long that the operator is told.
+    /// Whether the follower has answered only unicast heartbeats for so long that the operator is
+    /// warned of broken multicast.
     pub(super) fn is_deaf(&self) -> bool {
         self.copies_answered >= PERSISTENT
     }
 
-    /// Notes an acknowledgement. Returns the result of [`is_deaf`](Self::is_deaf) if it has
-    /// changed.
+    /// Records a follower's acknowledgement, to track whether multicast reaches that follower. If
+    /// this changes whether multicast counts as broken ([`is_deaf`](Self::is_deaf)), returns the
+    /// new value.
     pub(super) fn acknowledged(&mut self, ack: &AppendAck) -> Option<bool> {
         let was_deaf = self.is_deaf();
         self.since_any = 0;

@@ -37,8 +37,8 @@ use crate::node::output::{Destination, Outbox};
 use crate::node::replica::Replica;
 use crate::node::status::PeerStatus;
 
-/// Length in bytes up to which bodies always travel with the entries for a follower that is not in
-/// step. Asking for such a body would cost about as much.
+/// Maximum length in bytes of a body that always travels with its entry to a follower that is
+/// catching up. Fetching such a short body would cost about as much as sending it.
 const SHORT_BODY_MAX: usize = 128;
 
 /// The followers of a leader, and what each of them has been sent.
@@ -47,22 +47,25 @@ pub(crate) struct Replicator {
     config: Arc<NodeConfig>,
     /// Time of the election.
     elected: Instant,
-    /// When the last follower was added, or else the election.
+    /// When the last follower was added, or the time of the election if none was added since.
     changed_at: Instant,
     followers: Vec<Progress>,
-    /// First index that has not been sent to the followers in step.
+    /// First index that has not been sent in the shared Append, which goes to all followers that
+    /// are in step (caught up).
     next: LogIndex,
     /// Highest index that this node has executed.
     applied: LogIndex,
     /// Whether the service has panicked on this node, which then takes no snapshot.
     is_halted: bool,
-    /// Highest commit index that the followers in step were told.
+    /// Highest commit index announced to the followers that are in step (caught up).
     commit_told: LogIndex,
-    /// Highest persisted index of this node that the followers in step were told.
+    /// Highest persisted index of this leader announced to the followers that are in step (caught
+    /// up).
     persisted_told: LogIndex,
-    /// Whether the next batch sends a heartbeat.
+    /// Whether the leader sends a heartbeat after the current batch of inputs.
     heartbeat_due: bool,
-    /// The commit index in the last heartbeat, if all followers had to answer that.
+    /// The commit index in the last heartbeat, if all followers had to answer that heartbeat;
+    /// `None` if replies were optional.
     answered_at_commit: Option<LogIndex>,
     /// When this leader last noted that it had heard a quorum.
     quorum_at: Instant,
@@ -71,7 +74,7 @@ pub(crate) struct Replicator {
     is_cut_off: bool,
 }
 
-/// Questions of other parts about the followers.
+/// Queries about the followers.
 impl Replicator {
     /// The progress of a follower; `None` if it is no member.
     pub(crate) fn follower(&self, member: MemberId) -> Option<&Progress> {
@@ -91,15 +94,15 @@ impl Replicator {
         raft.membership().is_quorum(|id| id == self.config.me || self.follower(id).is_some_and(is_heard))
     }
 
-    /// Whether the process of a follower may still run: it was heard within an election timeout, or
-    /// this leader knows it so briefly that it cannot tell.
+    /// Whether the process of a follower may still be running: it was heard within an election
+    /// timeout, or this leader has not known it for long enough to tell.
     pub(crate) fn may_run(&self, now: Instant, member: MemberId) -> bool {
         let heard = self.follower(member).and_then(Progress::heard).unwrap_or(self.changed_at);
         now.since(heard) <= self.config.timing.election_min()
     }
 
-    /// Each follower with its program; `None` if it has stated none within an election timeout. A
-    /// silent member may return with another program.
+    /// Each follower with the service version and format that its program offers; `None` if it has
+    /// reported none within an election timeout. A silent member may return with another program.
     pub(super) fn programs(&self, now: Instant) -> impl Iterator<Item = (NodeId, Option<Offer>)> + Clone {
         let within = self.config.timing.election_min();
         self.followers.iter().map(move |follower| {
@@ -108,18 +111,21 @@ impl Replicator {
         })
     }
 
-    /// Whether a follower is in step and at most one batch of entries behind `last`.
+    /// Whether a follower was heard recently, and is at most one batch of entries behind `last`. It
+    /// must also receive the Appends that go to all followers, instead of catching up separately.
     pub(crate) fn has_caught_up(&self, now: Instant, member: MemberId, last: LogIndex) -> bool {
         let follower = self.keeping_up(now).find(|follower| follower.member == member);
         follower.is_some_and(|follower| follower.matched + self.config.limits.batch_entries_max as u64 >= last)
     }
 
-    /// The follower with the longest log, of those that keep up and may lead.
+    /// Returns the best target for a leader transfer: the follower with the longest log among those
+    /// that keep up and may lead.
     pub(crate) fn successor(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
         self.successor_among(now, |_| true, raft)
     }
 
-    /// Like [`Self::successor`], among the followers for which `is_fit` holds.
+    /// Returns the best target for a leader transfer, as [`Self::successor`] does, among the
+    /// followers for which `is_fit` holds.
     pub(crate) fn successor_among(
         &self,
         now: Instant,
@@ -135,15 +141,16 @@ impl Replicator {
         self.followers.iter().any(|follower| follower.needs_snapshot)
     }
 
-    /// The follower with the highest applied index, and that index, of those that keep up and may
-    /// lead.
+    /// Among the followers that keep up and may lead, returns the one with the highest applied
+    /// index, and that index.
     pub(crate) fn most_applied(&self, now: Instant, raft: &Consensus) -> Option<(MemberId, LogIndex)> {
         let able = self.keeping_up(now).filter(|follower| raft.membership().may_lead(follower.member));
         able.max_by_key(|follower| follower.applied).map(|follower| (follower.member, follower.applied))
     }
 
-    /// Whether a follower can answer the entry after `last`: it is in step, was heard lately, and
-    /// has less than a window of entries to apply (§5.3).
+    /// Whether the follower `node` can be chosen to answer the client of the log entry after
+    /// `last`. It must be caught up, have been heard recently, and have fewer than
+    /// `window_entries_max` entries to apply (§5.3).
     pub(crate) fn can_reply(&self, now: Instant, node: NodeId, last: LogIndex) -> bool {
         self.followers.iter().any(|follower| {
             follower.member.node() == node
@@ -153,11 +160,13 @@ impl Replicator {
         })
     }
 
-    /// The node whose reply would reach the client of an idle group first (§5.3). That was `before`
-    /// so far. Entries wait for the service of this node for `service_wait`.
+    /// Returns the node whose reply would reach the client first in an idle group (§5.3). `before`
+    /// is the previous choice. `service_wait` is the time for which entries wait for this node's
+    /// service.
     ///
-    /// One of three voters commits an entry when its Append arrives, half a round trip before the
-    /// leader does. With disks it would have to wait for the leader's persisted index.
+    /// With three voters, a follower commits an entry when its Append arrives, half a round trip
+    /// before the leader does. On a durable node it would have to wait for the leader's persisted
+    /// index.
     pub(super) fn first_to_answer(
         &self,
         now: Instant,
@@ -179,21 +188,24 @@ impl Replicator {
         own.map(|delay| (me, delay)).into_iter().chain(others).min_by_key(favoured).map_or(me, |(node, _)| node)
     }
 
-    /// The lowest index behind which the log is kept for a follower that receives a snapshot and
-    /// was heard within an election timeout.
+    /// The lowest index after which the log must be kept for a follower that is receiving a
+    /// snapshot. Only followers that were heard within an election timeout count.
     pub(crate) fn held(&self, now: Instant) -> Option<LogIndex> {
         let heard = self.followers.iter().filter(|follower| follower.is_fresh(now, self.config.timing.election_min()));
         heard.filter_map(|follower| follower.hold).min()
     }
 
-    /// Number of followers that are in step.
+    /// Number of followers that are in step: the leader has sent them its whole log, and sends new
+    /// entries to all of them in one Append.
     pub(crate) fn in_step(&self) -> usize {
         self.followers.iter().filter(|follower| follower.in_step).count()
     }
 
-    /// The followers that catch up from the log, and were heard within four election timeouts. A
-    /// full link delays their acknowledgements. A follower in step counts while it lacks an entry
-    /// of two election timeouts ago, because it may have many bodies to fetch.
+    /// The followers that are catching up from the log. They must have been heard within four
+    /// election timeouts, because a congested link delays their acknowledgements.
+    ///
+    /// A follower that receives the shared Append counts too while it lacks an entry that is two
+    /// election timeouts old. It may have many bodies to fetch.
     pub(super) fn lagging(&self, now: Instant, log: &Log) -> impl Iterator<Item = Lagging> + Clone {
         let timeout = self.config.timing.election_min();
         let is_lagging = move |follower: &&Progress| {
@@ -222,7 +234,8 @@ impl Replicator {
         self.followers.iter().filter_map(|follower| follower.retransmit_at).min()
     }
 
-    /// The followers that are in step and were heard lately.
+    /// The followers that were heard recently and are up to date, so that they receive the one
+    /// Append that the leader sends to all.
     fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> + Clone {
         self.followers
             .iter()
@@ -283,8 +296,8 @@ impl Replicator {
         self.is_halted = is_halted;
     }
 
-    /// Notes that the process of a follower has ended. Until that member is heard again, nothing is
-    /// retransmitted for it and it is not chosen as a replier.
+    /// Records that the process of a follower has ended. Until that member is heard again, nothing
+    /// is retransmitted to it, and it is not chosen to reply to clients.
     pub(crate) fn note_exit(&mut self, member: MemberId) {
         if let Some(follower) = self.follower_mut(member) {
             (follower.heard, follower.present_since) = (None, Instant::FAR_FUTURE);
@@ -359,9 +372,10 @@ impl Replicator {
         Some(AppendAck { reject: ack.reject.filter(|_| !is_gap), ..*ack })
     }
 
-    /// Updates the leader's view of a follower after Raft has counted its acknowledgement, and
-    /// tells the follower if it needs a snapshot, or that its log matches. Repairs a reported gap.
-    /// Returns whether the follower is in step.
+    /// Updates the leader's view of a follower after Raft has counted its acknowledgement. Tells
+    /// the follower if it needs a snapshot, or that its log matches. Repairs a gap that the
+    /// follower has reported in its log. Returns whether the leader has sent the follower all
+    /// entries.
     pub(crate) fn follow_up_on_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let Some((matched, is_replicating)) = raft.peer(from) else { return false };
@@ -397,23 +411,24 @@ impl Replicator {
         self.follower(from).is_some_and(|follower| follower.in_step)
     }
 
-    /// Notes the applied index that the aggregator reports of a follower. Returns whether `matched`
-    /// is new, so that Raft must count it; `None` if `from` is no follower. The report has no time,
-    /// so the follower does not count as heard.
+    /// Records the applied index that the aggregator reports for a follower. Returns whether
+    /// `matched` is new, so that Raft must count it; `None` if `from` is not a follower. The report
+    /// has no timestamp, so it is no sign that the follower is alive.
     pub(crate) fn note_figures(&mut self, from: MemberId, matched: LogIndex, applied: LogIndex) -> Option<bool> {
         let follower = self.follower_mut(from)?;
         follower.applied = follower.applied.max(applied);
         Some(matched > follower.matched)
     }
 
-    /// Adopts how far Raft has counted the log of a follower.
+    /// Updates the progress of the follower `from` to the match index that Raft has recorded for
+    /// it.
     pub(crate) fn follow_raft(&mut self, now: Instant, from: MemberId, raft: &Consensus) {
         if let Some(((matched, _), follower)) = raft.peer(from).zip(self.follower_mut(from)) {
             follower.acknowledged(now, matched, 0);
         }
     }
 
-    /// Keeps the log behind `index` for a follower that receives the snapshot of that index.
+    /// Keeps the log after `index` for a follower that is receiving the snapshot at that index.
     pub(crate) fn hold(&mut self, member: MemberId, index: LogIndex) {
         if let Some(follower) = self.follower_mut(member) {
             follower.hold = Some(index);
@@ -431,12 +446,14 @@ impl Replicator {
         cx.send(to.node(), &Message::Behind(Behind { min }));
     }
 
-    /// The lowest index of a snapshot for a follower. A follower with an empty log needs one unless
-    /// this is 0. The log is kept behind the index `held` for this follower.
+    /// Returns the minimum index of a snapshot from which a follower can continue. A follower with
+    /// an empty log needs a snapshot unless this is 0. `held` is the index after which the log is
+    /// kept for this follower.
     ///
-    /// The snapshot is from behind the last change of the version, because the follower's program
-    /// may have dropped the previous version. A change counts only while this node has executed it
-    /// and is not halted: after a failed migration or a panic no node can take such a snapshot.
+    /// The snapshot must not precede the last change of the service's version, because the
+    /// follower's program may have dropped the previous version. A change counts only if this node
+    /// has executed it and its service has not panicked. After a failed migration or a panic, no
+    /// node can take such a snapshot.
     fn snapshot_min(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
         let changed = if self.is_halted { 0 } else { log.settings_at(self.applied).version_since };
@@ -465,9 +482,9 @@ impl Replicator {
     }
 }
 
-/// Sending.
+/// Methods that send Appends and heartbeats to the followers.
 impl Replicator {
-    /// Makes a heartbeat due with the next batch.
+    /// Makes the leader send a heartbeat after it has handled the current batch of inputs.
     pub(crate) fn owe_heartbeat(&mut self) {
         self.heartbeat_due = true;
     }
@@ -480,14 +497,14 @@ impl Replicator {
         }
     }
 
-    /// Sends everything that is new: entries to all followers in step at once, a commit notice, and
-    /// a heartbeat with the log time `time`. Followers that are not in step get as many entries as
-    /// their windows allow.
+    /// Sends everything that is new: one shared Append to all followers that are in step (caught
+    /// up), a commit notice, and a heartbeat with the log time `time`. The other followers get as
+    /// many entries as their windows allow.
     ///
-    /// The Append with the last entry has the `answers` to questions for a read index.
+    /// The Append with the last entry carries the `answers` to read index requests.
     ///
-    /// The notice is sent only if `is_awaited(told, commit)` says that a node waits for the entries
-    /// between these indexes.
+    /// The commit notice is sent only if `is_awaited(told, commit)` says that a node waits for the
+    /// entries between these indexes.
     pub(crate) fn replicate(
         &mut self,
         time: Instant,
@@ -531,8 +548,8 @@ impl Replicator {
         self.send_heartbeat(time, cx);
     }
 
-    /// Sends a commit notice if a node waits for it. `told` says that an Append has just carried
-    /// the commit index.
+    /// Sends the commit index to the followers in a message of its own, if a node waits for it.
+    /// `told` says that an Append has just carried the commit index.
     fn announce_commit(
         &mut self,
         told: bool,
@@ -551,8 +568,8 @@ impl Replicator {
         }
     }
 
-    /// Whether each follower commits the entries that it and the leader have persisted, without a
-    /// notice (§5.6).
+    /// Whether the group is exactly three voters. Each follower then commits the entries that it
+    /// and the leader have persisted, without a commit notice (§5.6).
     fn all_commit_early(&self, raft: &Consensus) -> bool {
         let membership = raft.membership();
         membership.members.len() == 3 && membership.has_three_voters()
@@ -601,8 +618,8 @@ impl Replicator {
         }
     }
 
-    /// Asks the followers whether their logs match where Raft wants to know it: by an Append that
-    /// begins there, with as many entries as fit one datagram.
+    /// Sends the probes that Raft has requested, to find where each follower's log matches. A probe
+    /// is an Append that starts at the probed index, with as many entries as fit one datagram.
     fn send_probes(&mut self, cx: &mut Context<'_>) {
         let raft = cx.raft;
         for at in 0..self.followers.len() {
@@ -624,7 +641,8 @@ impl Replicator {
         }
     }
 
-    /// Sends each fresh follower that is not in step as many entries as its window has room for.
+    /// Sends each lagging follower that was heard recently as many entries as its catch-up window
+    /// allows.
     fn catch_up(&mut self, cx: &mut Context<'_>) {
         let (now, raft) = (cx.now, cx.raft);
         let (first, last) = (raft.log().oldest(), raft.log().last());
@@ -790,11 +808,12 @@ impl Replicator {
         }
     }
 
-    /// Makes the Appends for the follower at this position, with the short bodies that it probably
-    /// lacks. Fetching them would cost it another round trip.
+    /// Builds the Append messages for the follower at position `at` of `followers`. Entries
+    /// normally travel without their request bodies, but these Appends include the short bodies
+    /// that the follower probably lacks. Fetching them would cost it another round trip.
     ///
-    /// The follower fetches long bodies in pieces. Only it knows which of them it lacks, and a
-    /// wrong guess would fill the link whose queue has made the follower look silent.
+    /// The follower fetches long bodies in pieces. Only it knows which of them it lacks. A wrong
+    /// guess would fill the congested link that made the follower look silent in the first place.
     fn appends_for(
         &mut self,
         now: Instant,
@@ -824,14 +843,16 @@ impl Replicator {
         appends
     }
 
-    /// Whether every Append with this entry has its body, and not only the first one.
+    /// Whether retransmissions of this entry carry its body too, and not only the first Append.
+    /// That holds for short bodies in mode `raft`.
     fn is_retransmitted_with(&self, record: &LogRecord) -> bool {
         self.config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
     }
 }
 
-/// Cuts a range of the log into Appends with `budget` bytes of entries each, until they have
-/// `bytes_max` bytes. The bodies of requests travel with their entries if `brings_body` says so.
+/// Splits a range of the log into Appends with up to `budget` bytes of entries each. Stops once
+/// they total `bytes_max` bytes. The bodies of requests travel with their entries if `brings_body`
+/// says so.
 fn appends(
     range: RangeInclusive<LogIndex>,
     bytes_max: usize,
@@ -866,10 +887,11 @@ fn appends(
     appends
 }
 
-/// The fields that only the first transmission of new entries has.
+/// The fields of an Append that are set only in the first transmission of new entries.
 #[derive(Default)]
 struct Shared {
-    /// The arm id of the aggregator, or 0.
+    /// The id under which the aggregator is set up (armed) to receive the acknowledgements; 0 if
+    /// they go to the leader.
     arm: u64,
     answers: Vec<ReadIndex>,
 }
@@ -881,7 +903,8 @@ struct Entries {
 }
 
 impl Entries {
-    /// The entries of both, within the lower limit.
+    /// Merges two ranges of log entries to send. The result covers both ranges, and has the lower
+    /// of the two byte limits.
     fn merge(self, other: Self) -> Self {
         let range = *self.range.start().min(other.range.start())..=*self.range.end().max(other.range.end());
         Self { range, bytes_max: self.bytes_max.min(other.bytes_max) }
@@ -919,11 +942,12 @@ fn entries_budget(config: &NodeConfig, out: &Outbox) -> usize {
 #[derive(Debug)]
 pub(crate) struct Progress {
     member: MemberId,
-    /// How messages to the group reach the follower.
+    /// Whether multicast reaches the follower, or it needs unicast copies.
     reach: Reach,
     /// Time of the follower's last acknowledgement in this term.
     heard: Option<Instant>,
-    /// Time since which the follower was never silent. It has probably missed earlier requests.
+    /// Time since which the follower has been heard without interruption. It has probably missed
+    /// the requests from before that time.
     present_since: Instant,
     /// Highest index that the follower has acknowledged.
     matched: LogIndex,
@@ -931,32 +955,34 @@ pub(crate) struct Progress {
     applied: LogIndex,
     /// Highest index that was sent to the follower.
     sent: LogIndex,
-    /// Highest index of a long body that the follower has probably missed, and must fetch.
+    /// Highest index of an entry whose request body the follower must fetch separately. The body is
+    /// too long to go in an Append, and the follower has probably missed the client's multicast.
     fetched: LogIndex,
-    /// Whether the follower receives new entries by the shared Append.
+    /// Whether the follower has been sent all earlier entries, and so gets new ones in the Append
+    /// that the leader shares among such followers.
     in_step: bool,
     /// When to retransmit the entries that the follower has not acknowledged.
     retransmit_at: Option<Instant>,
-    /// The wait that ends at `retransmit_at`.
+    /// The current retransmission timeout, which ends at `retransmit_at`.
     wait: Duration,
     /// Time from an Append to its acknowledgement, which includes the follower's disk.
     round_trip: RoundTrip,
     /// The index whose acknowledgement is being timed, when it was sent, and whether it was
     /// retransmitted.
     timed: Option<(LogIndex, Instant, bool)>,
-    /// Time for which entries wait for the follower's service, as it has stated last.
+    /// Time for which entries wait for the follower's service, as it last reported.
     service_wait: Duration,
     catch_up: CatchUp,
     /// Whether the follower needs entries that the log no longer has.
     needs_snapshot: bool,
-    /// Index of the snapshot that the follower receives, or has just received. The leader keeps the
-    /// log behind that index.
+    /// Index of the snapshot that the follower is receiving, or has just received. The leader keeps
+    /// the log after that index.
     hold: Option<LogIndex>,
     /// Whether the follower's last acknowledgement was lower than an earlier one.
     acknowledged_less: bool,
-    /// The clock that the follower has stated last.
+    /// The follower's time of day, as it last reported.
     clock: Option<Reading>,
-    /// The program that the follower has stated last.
+    /// The service version and format that the follower's program offers, as it last reported.
     program: Option<Offer>,
     /// The index at which Raft wants to probe the follower's log. The probe leaves with the next
     /// batch.
@@ -974,12 +1000,13 @@ impl Progress {
         self.applied
     }
 
-    /// The clock that the follower has stated last.
+    /// The follower's time of day, as it last reported.
     pub(crate) fn clock(&self) -> Option<Reading> {
         self.clock
     }
 
-    /// The report about a follower that still has to answer `owed` entries.
+    /// Returns the status report about this follower. `owed` is the number of entries that it still
+    /// has to reply to.
     pub(super) fn status(&self, now: Instant, owed: usize) -> PeerStatus {
         PeerStatus {
             node: u32::from(self.member.node().0),
@@ -1025,13 +1052,15 @@ impl Progress {
         self.heard.is_some_and(|heard| now.since(heard) <= fresh)
     }
 
-    /// Whether the follower has yet to fetch a long body that it has missed.
+    /// Whether the follower has missed the body of a long request, and has yet to fetch it from
+    /// another node.
     fn is_fetching(&self) -> bool {
         self.fetched > self.matched
     }
 
-    /// Excludes the follower from the shared Append. It catches up from its last acknowledgement,
-    /// because later entries may have been lost.
+    /// Stops treating the follower as up to date, so that it is no longer a receiver of the Append
+    /// that the leader sends to all such followers. It catches up separately from its last
+    /// acknowledgement, because later entries may have been lost.
     fn fall_out_of_step(&mut self) {
         (self.in_step, self.sent) = (false, self.matched);
         (self.retransmit_at, self.timed) = (None, None);
@@ -1055,7 +1084,7 @@ impl Progress {
         if self.catch_up.is_under_way() { timeout.max(self.catch_up.round_trip() * 5 / 4) } else { timeout }
     }
 
-    /// Gives the follower a whole timeout from now on.
+    /// Restarts the retransmission timer for this follower.
     fn start_waiting(&mut self, now: Instant) {
         let least = if self.in_step { Duration::ZERO } else { self.catch_up.timeout() };
         self.wait = self.timeout().max(least);

@@ -1,19 +1,19 @@
-//! Slows clients down for a follower that cannot catch up behind a full link (protocol.md §7.2).
+//! Slows clients down for a follower that cannot catch up over a congested link (protocol.md §7.2).
 //!
 //! Such a follower receives each new request twice: now from its client, and later with its entry.
 //! So it gains only while clients use less than half of its link. Clients do not see that link,
 //! because the follower answers none of them.
 //!
-//! The leader therefore *helps* the follower. It passes the requests that it orders through an
-//! imaginary link with a third of their former rate, like the phantom queue of HULL (NSDI 2012). No
-//! request waits there, but the imaginary wait counts for its mark. The clients may have been
-//! nearly idle when the help began, so that link grows to a quarter of the follower's rate.
+//! The leader therefore *helps* the follower. It passes the requests that it orders through a
+//! virtual link with a third of their former rate, like the phantom queue of HULL (NSDI 2012). No
+//! request waits there, but the virtual wait counts for its congestion mark. The clients may have
+//! been nearly idle when the help began, so that link grows to a quarter of the follower's rate.
 //!
 //! The help ends when the follower has caught up. It also ends if the follower still gains too
 //! little, so that a member with a narrow link of its own does not slow the group down for long.
 //!
-//! The same link slows clients down while a node is *pressed* for the room that it lends to a transfer
-//! (§7.19). Its rate then halves in each period, down to a sixteenth.
+//! The same link slows clients down while a node is *pressed*: short of disk space for the data
+//! that it keeps for a transfer (§7.19). The rate then halves in each period, down to a sixteenth.
 
 use std::time::Duration;
 
@@ -23,65 +23,85 @@ use crate::id::{LogIndex, MemberId};
 
 /// Time over which the progress of a follower is compared with that of the log.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Factor by which the rate of the clients falls. The follower then gains a third of a second in
-/// each second, if the clients had filled its link.
+/// Factor by which the clients' rate is reduced for a follower that cannot catch up. The follower
+/// then gains a third of a second in each second, if the clients had filled its link.
 const SLOWDOWN: u32 = 3;
-/// Factor between the rate of a helped follower and the least rate of the clients. It is twice the
-/// factor that [`SLOWDOWN`] yields, so that one good period does not widen the link.
+/// While the leader throttles clients so that a follower can catch up, their rate limit is at least
+/// the follower's receive rate divided by this factor. It is twice the ratio that [`SLOWDOWN`]
+/// yields, so that one good measurement period does not raise the limit.
 const LEAD_MAX: u32 = 4;
-/// Number of successive periods with too little gain that end a help.
+/// Number of successive periods in which the follower gains too little, after which the leader
+/// stops throttling clients for it.
 const FAILURES_MAX: u32 = 4;
-/// Time without help after the first one that has failed. It doubles with each further one.
+/// Pause before clients are throttled again, after throttling has first failed to let a follower
+/// catch up. It doubles with each further failure.
 const REST_MIN: Duration = Duration::from_secs(10);
-/// Limit of that time.
+/// Maximum pause before clients are throttled again, after throttling has failed to let a follower
+/// catch up.
 const REST_MAX: Duration = Duration::from_secs(600);
-/// Longest imaginary wait. Clients would otherwise stay marked long after they have slowed down.
+/// Upper limit on the simulated queueing delay with which the leader slows clients down for a
+/// lagging follower. Without the limit, clients would get congestion marks long after they have
+/// slowed down.
 const WAIT_MAX: Duration = Duration::from_millis(100);
-/// Largest factor by which the rate of the clients falls for a node that is pressed for room.
+/// Largest factor by which the clients' rate is reduced for a node that is running out of disk
+/// space.
 const PRESSED_SLOWDOWN_MAX: u64 = 16;
 /// Bytes that headers and the entry add to a request, roughly.
 const OVERHEAD: u64 = 200;
 
-/// A follower that catches up from the log.
+/// The progress of a lagging follower that catches up from the leader's log. The leader may slow
+/// clients down for it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lagging {
     pub(super) member: MemberId,
-    /// Highest index that has arrived there. Its acknowledgement may wait long for a gap.
+    /// Highest index that has reached the follower. Its acknowledgement may come much later,
+    /// because of a gap in its log.
     pub(super) received: LogIndex,
-    /// When its Appends have last met a standing queue, or were lost.
+    /// When Appends to the follower last met a persistent queue in the network, or were lost.
     pub(super) congested_at: Option<Instant>,
 }
 
-/// The room that clients leave for a follower that catches up.
+/// Slows clients down so that a lagging follower can catch up. Requests pass a virtual link with a
+/// limited rate, whose virtual queue causes congestion marks.
 #[derive(Debug, Default)]
 pub(super) struct CatchUpThrottle {
-    /// Start of the present period, and the last index of the log at that time.
+    /// Start of the current period over which the progress of lagging followers is measured, and
+    /// the last log index at that time.
     began: (Instant, LogIndex),
-    /// The followers that were catching up at that time.
+    /// The followers that were catching up at the start of the current period.
     lagging: Vec<Lagging>,
-    /// Bytes of the requests that were ordered since then.
+    /// Bytes of the requests that were ordered in the current period.
     bytes: u64,
     help: Option<Help>,
-    /// While a node is pressed for room, the rate of the imaginary link and its minimum, in bytes per second.
+    /// While a node is running out of disk space: the rate to which clients are throttled, and the
+    /// minimum of that rate, in bytes per second.
     pressure: Option<(u64, u64)>,
-    /// When the link has sent all requests so far.
+    /// Time at which the throttle's virtual link will have transmitted all requests so far. That
+    /// link only simulates a rate limit; its queueing delay makes clients slow down.
     free_at: Instant,
-    /// End and length of the time without help after one that has failed.
+    /// End and length of the period during which clients are not throttled. Such a period begins
+    /// when throttling them has failed to let a lagging follower catch up.
     rest: (Instant, Duration),
 }
 
-/// The imaginary link while a follower is helped.
+/// An active throttle: the follower for which clients are slowed down, and the rate that they may
+/// use.
 #[derive(Debug)]
 struct Help {
     member: MemberId,
     bytes_per_second: u64,
-    /// Number of the latest periods in which the follower has gained too little.
+    /// Number of consecutive periods in which the follower has gained too little on the leader's
+    /// log.
     failures: u32,
 }
 
 impl CatchUpThrottle {
-    /// Counts an ordered request of `len` bytes that was `queued` at that time. Returns an earlier
-    /// time if the request has an imaginary wait.
+    /// Charges a request of `len` bytes, which the leader has just ordered, to the throttle that
+    /// slows clients down. The request has waited since `queued`.
+    ///
+    /// The throttle delays no request, but computes how long it would wait on a rate-limited link.
+    /// Returns `queued` minus that wait, so that the wait counts in the congestion signal to the
+    /// client.
     #[inline]
     pub(super) fn charge(&mut self, now: Instant, len: usize, queued: Instant) -> Instant {
         let bytes = len as u64 + OVERHEAD;
@@ -93,7 +113,8 @@ impl CatchUpThrottle {
         queued - wait
     }
 
-    /// Narrows the link at the end of each period while a node `is_pressed`. Call it before [`Self::tick`].
+    /// Halves the clients' allowed rate at the end of each period while a node is running out of
+    /// disk space (`is_pressed`). Call it before [`Self::tick`].
     pub(super) fn press(&mut self, now: Instant, is_pressed: bool) {
         let elapsed = now.since(self.began.0);
         if !is_pressed {
@@ -106,7 +127,8 @@ impl CatchUpThrottle {
         }
     }
 
-    /// Begins or ends a help, if a period is over. The log ends at `last`.
+    /// At the end of each period, starts or stops throttling clients for one of the `lagging`
+    /// followers. The log ends at `last`.
     pub(super) fn tick(&mut self, now: Instant, last: LogIndex, lagging: impl Iterator<Item = Lagging> + Clone) {
         let (began, last_before) = self.began;
         let find = |member| lagging.clone().find(|follower| follower.member == member);

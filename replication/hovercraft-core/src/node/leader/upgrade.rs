@@ -11,13 +11,15 @@ use crate::Format;
 use crate::id::NodeId;
 use crate::service::Descriptor;
 
-/// The version of the service, and the format, that the program of a member offers.
+/// The versions that a member's program offers to upgrade to: that of the service, and that of
+/// HovercRaft's own message and file format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Offer {
     pub(crate) version: u32,
     pub(crate) format: Format,
-    /// [`Descriptor::fingerprint`] of the service; 0 while the member checks the replay of its log,
-    /// and agrees to no change.
+    /// Hash of the name, version and schemas of the member's service ([`Descriptor::fingerprint`]).
+    /// It is 0 while the member agrees to no upgrade, for example while it verifies the replay of
+    /// its log.
     pub(crate) fingerprint: u64,
 }
 
@@ -27,16 +29,20 @@ impl Offer {
     }
 }
 
-/// A change of the version that a member's program offers. It is displayed as a sentence that says
-/// what the change waits for.
+/// A pending upgrade to the service version or format that a member's program offers. It is
+/// displayed as a sentence that says what the upgrade waits for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Upgrade {
-    /// The first member with the newest program, and that program.
+    /// The first member that offers the newest service version and data format, together with that
+    /// offer.
     newest: (NodeId, Offer),
-    /// The members that lack that program, each with its own; `None` for a silent member.
+    /// The members that do not run the newest program of the rolling upgrade yet, each with the
+    /// program that it reports. `None` for a member that is silent.
     lacking: BTreeMap<NodeId, Option<Offer>>,
     is_held: bool,
-    /// Whether the newest program keeps the version in force, and has only a later format.
+    /// Whether the pending upgrade changes only the format of messages and files. The newest
+    /// program among the members then has no later service version than the one that the cluster
+    /// runs.
     keeps_version: bool,
 }
 
@@ -63,7 +69,8 @@ impl Upgrade {
         Some(Self { newest, lacking, is_held, keeps_version: newest.1.version <= in_force.version() })
     }
 
-    /// The version of the newest program.
+    /// The service version in the newest program among the members, which is the target of this
+    /// upgrade.
     pub(crate) fn version(&self) -> u32 {
         self.newest.1.version
     }
@@ -73,17 +80,20 @@ impl Upgrade {
         if self.keeps_version { self.newest.1.format.to_string() } else { format!("version {}", self.version()) }
     }
 
-    /// Whether the leader may propose the change. It has the newest program itself then.
+    /// Whether the leader may propose the upgrade: all members, including itself, have the newest
+    /// program, and no operator has put it on hold.
     pub(crate) fn is_ready(&self) -> bool {
         self.lacking.is_empty() && !self.is_held
     }
 
-    /// Whether a member lacks the newest program, or is silent.
+    /// Whether the pending upgrade waits for `node`, because that member does not run the newest
+    /// program or is silent.
     pub(crate) fn waits_for(&self, node: NodeId) -> bool {
         self.lacking.contains_key(&node)
     }
 
-    /// This change without the hold, and without those of the nodes `without` that are silent.
+    /// Returns this upgrade with the operator's hold lifted. It also no longer waits for the nodes
+    /// in `without`, if they are silent.
     pub(crate) fn released(mut self, without: &[NodeId]) -> Self {
         self.lacking.retain(|node, program| program.is_some() || !without.contains(node));
         Self { is_held: false, ..self }

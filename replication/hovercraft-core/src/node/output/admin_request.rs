@@ -15,17 +15,17 @@ pub struct AdminRequest {
     pub from: Address,
     /// The sender's request id.
     pub rid: u16,
-    /// The key with which the sender has proved itself. Without one, the network is trusted, and
+    /// The key with which the sender has authenticated. Without one, the network is trusted, and
     /// the sender may do everything.
     pub key: Option<ClientKey>,
-    /// A number that the reply repeats, so that the sender can tell it from a recorded one.
+    /// A number that the reply echoes, so that the sender can detect a replayed reply.
     pub nonce: Option<u64>,
     /// An encoded [`AdminCommand`].
     pub body: Bytes,
 }
 
 impl AdminRequest {
-    /// Takes a message with the extension *admin*.
+    /// Creates the request from a message that has the header extension *admin*.
     pub(crate) fn new(from: Address, message: Message) -> Self {
         let Extensions { key, entry_index: nonce, .. } = message.extensions;
         Self { from, rid: message.rid, key, nonce, body: message.body }

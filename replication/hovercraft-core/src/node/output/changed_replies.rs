@@ -5,8 +5,9 @@ use std::fmt;
 use crate::config::Program;
 use crate::id::LogIndex;
 
-/// The replay of the log gives another hash than a quorum confirmed before this process started
-/// (protocol.md §7.13). The text says what that means, and what to do.
+/// Error: replaying the log gives a different state hash than a quorum confirmed before this
+/// process started (protocol.md §7.13). Its `Display` text explains what that means, and what to
+/// do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChangedReplies {
     equal_at: LogIndex,
@@ -16,24 +17,27 @@ pub struct ChangedReplies {
 }
 
 impl ChangedReplies {
-    /// Describes a difference after the entry `equal_at` and up to `index`. The program `before`
-    /// has stored the hash, and the program `now` replays the log.
+    /// Creates the report that a replay of the log gives different results somewhere after the
+    /// entry `equal_at`, up to `index`. The program `before` has stored the state hash, and the
+    /// program `now` replays the log.
     pub(crate) fn new(equal_at: LogIndex, index: LogIndex, before: Program, now: Program) -> Self {
         Self { equal_at, index, before, now }
     }
 
-    /// The last index at which the replay was right; 0 if there is none.
+    /// The last index at which the replay of the log was known to be correct; 0 if there is none.
     pub fn equal_at(&self) -> LogIndex {
         self.equal_at
     }
 
-    /// The first index at which the hashes differ. It is the value for
+    /// The first log index at which the state hash of the replay differs from the one stored before
+    /// the restart. It is the value for
     /// [`NodeConfig::accept_changed_replies`](crate::NodeConfig::accept_changed_replies).
     pub fn index(&self) -> LogIndex {
         self.index
     }
 
-    /// Whether another program than this one has stored the hash.
+    /// Whether the state hash that the log replay fails to reproduce was stored by another program
+    /// version or build than the running one.
     pub fn is_by_upgrade(&self) -> bool {
         self.before != self.now
     }

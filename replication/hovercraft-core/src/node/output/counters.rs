@@ -4,37 +4,44 @@ r2p2::counters! {
     /// Counters of a node core since its start.
     pub struct Counters;
 
-    /// Operations taken into the unordered set, alone or in bundles.
+    /// Client operations that this node has received and stored until they get a log entry. Each
+    /// operation of a batched request counts.
     requests_received,
-    /// Requests with several operations taken into the unordered set.
+    /// Requests with several operations (bundles) that this node has received and stored to await
+    /// their log entry.
     bundles_received,
-    /// Copies of requests that this node already has, or that the log names.
+    /// Duplicate requests: this node had already received them, or has a log entry for them.
     requests_duplicate,
     /// Retransmissions of executed writes, answered from the session's cache.
     requests_answered_from_cache,
-    /// Retransmissions of executed reads, ordered again.
+    /// Retransmitted reads that had already been executed, and were given another log entry.
     reads_ordered_again,
     /// Direct reads: reads that were sent to this node alone.
     direct_reads_received,
-    /// Direct reads dropped because too many waited.
+    /// Direct reads (reads that one node answers without a log entry) dropped because too many were
+    /// waiting.
     direct_reads_dropped_full,
-    /// Direct reads that needed another place, because another leader's entry came at the index of
-    /// theirs.
+    /// Reads without a log entry that needed a new read index, because another leader's entry was
+    /// written at their first one.
     direct_reads_displaced,
-    /// Questions to the leader for a place in the log. Each is for all direct reads since the one
-    /// before.
+    /// Requests for a read index that this node has sent to the leader. Each covers all direct
+    /// reads (reads without a log entry) that arrived since the previous request.
     read_indexes_requested,
     /// Read indexes that were ignored, because an earlier process of this node has asked for them.
     read_indexes_outdated,
-    /// Entries proposed, as leader, only to be places for direct reads.
+    /// Empty entries that this node proposed as leader, only to provide a read index for reads that
+    /// have no log entry of their own.
     entries_proposed_for_reads,
-    /// Requests longer than the limit.
+    /// Requests refused because they exceed the maximum request length.
     requests_refused_too_long,
-    /// Requests with a session id or seq that no group assigns.
+    /// Requests refused because their session id or a sequence number is too large for any cluster
+    /// or client to have assigned.
     requests_refused_invalid_session,
-    /// Bundles that are malformed, or have come through a gateway or router.
+    /// Bundles (requests with several operations) that were refused because they are malformed, or
+    /// have come through a gateway or router.
     requests_refused_invalid_bundle,
-    /// Requests without a session of clients with a key, while sessionless clients are not allowed.
+    /// Sessionless requests from authenticated clients that were refused because the configuration
+    /// does not allow sessionless clients.
     requests_forbidden,
     /// Requests under a revoked key.
     requests_refused_revoked,
@@ -44,49 +51,56 @@ r2p2::counters! {
     sacks_received,
     /// Updates of sessions and SACKs ignored because this node does not lead.
     session_updates_ignored_not_leader,
-    /// Updates of sessions refused because too many were waiting.
+    /// Session updates, such as keep-alives, that were refused because too many were waiting for a
+    /// log entry.
     session_updates_refused_full,
-    /// Tick entries proposed.
+    /// Tick entries proposed: log entries without a request, which carry the time and the
+    /// keep-alives of sessions.
     tick_entries_proposed,
-    /// Jumps of the time of day that this node has refused.
+    /// Jumps of the machine's wall clock that this node has refused to follow.
     clock_jumps_refused,
-    /// Requests refused because the unordered set was full.
+    /// Requests refused because the node's buffer for requests that have no log entry yet (the
+    /// unordered set) was full.
     requests_refused_full,
     /// Requests dropped by the leader because they had waited too long to be ordered.
     requests_refused_waited_too_long,
     /// Requests that were not ordered, because their client had given up.
     requests_refused_given_up,
-    /// Requests that were marked, because they have met a standing queue. Their clients slow down.
+    /// Requests that got a congestion mark, because they met a standing queue. The mark makes their
+    /// clients slow down.
     requests_marked,
     /// Requests whose client sees a standing queue in the network, and slows down.
     requests_over_full_link,
-    /// Requests whose client holds operations back for long, because its windows are full.
+    /// Requests whose client reports that it delays operations for a long time, because its
+    /// congestion windows are full.
     requests_held_by_client,
     /// Requests ignored in mode `raft`, because only the leader takes them.
     requests_ignored_not_leader,
-    /// First packets of sessionless requests to the group that this node did not acknowledge,
-    /// because another node must.
+    /// First packets of multi-packet requests without a session that this node did not acknowledge.
+    /// They went to the whole group, and another node must ask for the remaining packets.
     handshakes_unacknowledged,
     /// Commands of operators that this version does not understand.
     admin_requests_invalid,
     /// Commands of clients whose key has no right to operate the cluster.
     admin_requests_forbidden,
-    /// Bodies that expired before they were ordered.
+    /// Received requests that were dropped because they did not get a log entry in time.
     unordered_requests_expired,
-    /// Requests ordered, as leader. A bundle counts once.
+    /// Requests for which this node, as leader, has proposed a log entry. A request with several
+    /// operations counts once.
     requests_ordered,
-    /// Requests ordered, as leader, that only a follower had received.
+    /// Requests that this node, as leader, gave a log entry after a follower had reported them,
+    /// because it had not received them itself.
     requests_ordered_by_forward_ids,
-    /// Times that ordering waited, because no node could be the replier, the window was full, or no
-    /// quorum was heard.
+    /// Times that the leader had to wait before it proposed requests. Either no node had room to
+    /// reply, too many entries were not applied yet, or no quorum was heard.
     ordering_stalls,
     /// Proposals that Raft dropped during a leader transfer.
     proposals_dropped,
     /// Batches of requests proposed.
     batches_proposed,
-    /// Operations of which this node is the replier.
+    /// Client operations for which the leader has chosen this node to send the reply.
     replies_assigned,
-    /// Appends sent to all followers in step at once.
+    /// Append messages sent at once to all followers that are caught up.
     appends_shared,
     /// Appends sent to one follower: probes, entries that let it catch up, and retransmissions.
     appends_unicast,
@@ -98,13 +112,14 @@ r2p2::counters! {
     appends_rejected,
     /// Appends held back until an earlier one or a body arrives.
     appends_deferred,
-    /// Appends dropped because too many were held back.
+    /// Appends dropped because the follower's buffer was full. It holds the Appends that wait for
+    /// an earlier Append or for a request body.
     appends_dropped_full,
     /// Appends refused because the log was full of committed entries that were not applied yet.
     appends_dropped_log_full,
     /// Acknowledgements sent.
     acks_sent,
-    /// Acknowledgements received.
+    /// Acknowledgements of Appends received from followers.
     acks_received,
     /// Acknowledgements sent to the aggregator.
     acks_sent_to_aggregator,
@@ -112,67 +127,83 @@ r2p2::counters! {
     acks_ignored_beyond_log,
     /// Commit notices sent.
     commit_notices_sent,
-    /// Arm messages sent to the aggregator.
+    /// Arm messages sent, with which a leader sets up the aggregator to merge its followers'
+    /// acknowledgements.
     aggregator_arms_sent,
-    /// Arm messages that were not answered in time.
+    /// Requests to activate the aggregator for this leader (Arm messages) that were not answered in
+    /// time.
     aggregator_arms_unanswered,
-    /// Arm messages answered in time: the aggregator was armed.
+    /// The leader's requests to set up the aggregator (Arm messages) that were confirmed in time.
     aggregator_arms_confirmed,
-    /// Replies to Arm messages that came too late, or to a node that does not lead.
+    /// The aggregator's replies to activation requests (Arm messages) that arrived too late, or
+    /// while this node was not the leader.
     aggregator_arms_confirmed_late,
-    /// Times that a leader disarmed the aggregator, because the membership changed or a member was
+    /// Times that this node, as leader, stopped using the aggregator (which merges the followers'
+    /// acknowledgements). It counts only the stops because the membership changed or a member was
     /// heard for the first time.
     aggregator_disarmed_for_membership,
-    /// Times that a leader disarmed the aggregator, because an AggCommit did not arrive in time.
+    /// Times that a leader stopped using the aggregator, the process that merges the followers'
+    /// acknowledgements, because its commit announcement (AggCommit) did not arrive in time.
     agg_commits_missed,
-    /// AggCommits accepted.
+    /// AggCommit messages accepted. In them, the aggregator announces the commit index that follows
+    /// from the acknowledgements it has merged.
     agg_commits_received,
-    /// AggCommits of another term, ignored.
+    /// AggCommits (the followers' acknowledgements, merged by the aggregator) that were ignored
+    /// because they belong to another term.
     agg_commits_ignored_other_term,
     /// AggCommits with another arm id or epoch than the leader's, ignored.
     agg_commits_ignored_other_arm,
-    /// AggCommits with another epoch than that of the follower's log, ignored.
+    /// AggCommits (acknowledgements merged by the aggregator) that a follower has ignored, because
+    /// they name another membership version than its log does.
     agg_commits_ignored_other_epoch,
-    /// Numbers of a member in an AggCommit that go beyond the leader's log, ignored.
+    /// Log indexes that the aggregator reported for a member (in an AggCommit), and that were
+    /// ignored because they are beyond the end of the leader's log.
     agg_commit_indexes_ignored_beyond_log,
-    /// Indexes in AggCommits that their tags did not prove. A few overtake the Append that proves
-    /// them.
+    /// Log indexes from the aggregator (which merges the followers' acknowledgements) that were
+    /// ignored because the members' authentication tags did not prove them. A few are expected,
+    /// because the aggregator's message can overtake the Append that proves them.
     agg_commit_indexes_ignored_unproved,
     /// Times that a leader told the aggregator its persisted index without an Append.
     persisted_indexes_sent,
     /// Heartbeats sent.
     heartbeats_sent,
-    /// Bodies found missing: an entry or a ForwardIds message named them.
+    /// Request bodies that this node lacked when a log entry, or a follower's ForwardIds message,
+    /// referred to their request.
     bodies_missing,
-    /// Fetch messages sent.
+    /// Fetch messages sent, which ask another node for missing request bodies.
     fetches_sent,
-    /// Bodies received by Fetch.
+    /// Missing request bodies that this node has asked other nodes for and received.
     bodies_fetched,
-    /// Bodies given to other nodes.
+    /// Request bodies sent to other nodes that lacked them and asked for them.
     bodies_sent,
-    /// Bodies that other nodes asked for and this node did not have.
+    /// Request bodies that other nodes asked for and this node did not have.
     bodies_unavailable,
-    /// Bodies that a ForwardIds message named, and that its sender no longer had.
+    /// Request bodies that this node gave up fetching: a follower had reported the request as
+    /// unordered (in a ForwardIds message), but no longer had its body.
     bodies_of_forward_ids_given_up,
-    /// Bodies received that this node had not asked for, or that did not match their identity.
+    /// Request bodies received from other nodes that this node had not asked for, or that did not
+    /// match the request's hash.
     bodies_unexpected,
     /// Missing bodies that were not asked for, because too many were missing.
     fetches_skipped,
-    /// Packets to all nodes that had a new request for the log, or a part of a long one.
+    /// Client packets addressed to all nodes that carried a new request for the log, or a part of a
+    /// multi-packet one.
     client_packets_for_all,
-    /// ForwardIds messages sent.
+    /// ForwardIds messages sent, in which a follower tells the leader of requests that have had no
+    /// log entry for too long.
     forward_ids_sent,
     /// ForwardIds messages received as leader.
     forward_ids_received,
     /// ForwardIds messages that the leader has ignored, because requests were waiting in its own
-    /// socket.
+    /// socket. In such a message, a follower reports requests that the leader may have missed.
     forward_ids_ignored,
-    /// Batches given to the driver to be persisted.
+    /// Batches of log entries and other durable state that the node has handed over to be written
+    /// to its journal.
     batches_persisted,
     /// Votes and requests for votes dropped because too many waited for the disk.
     votes_dropped,
-    /// Entries committed without a notice, because this node and the leader had persisted them
-    /// (§5.6).
+    /// Entries that this follower committed without waiting for the leader's commit index. With
+    /// three voters, it suffices that the follower and the leader have both persisted them (§5.6).
     entries_committed_without_notice,
     /// Entries replaced by those of another leader or by a snapshot.
     entries_replaced,
@@ -180,7 +211,8 @@ r2p2::counters! {
     snapshots_taken,
     /// Snapshots not taken, or not received, because there was no room.
     snapshots_out_of_space,
-    /// Times that this node gave up the journal or the views that it kept for others, for lack of room.
+    /// Times that a lack of disk space made this node drop the log entries or snapshot data that it
+    /// kept for other members or backups.
     holds_given_up,
     /// Snapshots not taken, because the service could not write its state.
     snapshots_failed,
@@ -198,9 +230,10 @@ r2p2::counters! {
     journal_damaged,
     /// Entries that the disk had lost at the start, and that other members have replaced.
     entries_repaired,
-    /// Requests for such entries, or for a lost snapshot.
+    /// Requests to other members for log entries or a snapshot that this node's disk has lost.
     repair_fetches,
-    /// Replies to them that came late or twice, or did not fit.
+    /// Replies ignored when this node asked other members for entries or a snapshot that its disk
+    /// had lost. They came late or twice, or did not fit.
     repair_replies_ignored,
     /// Runs of entries read from the journal, after a restart or for a follower that catches up.
     journal_reads,
@@ -252,12 +285,14 @@ r2p2::counters! {
     process_exits_outdated,
     /// Messages ignored because the process that had sent them, or had asked for them, has ended.
     peer_messages_ignored_process_ended,
-    /// Requests for votes left unanswered because this node was to be elected first.
+    /// Vote requests that this node left unanswered, because it was collecting pre-votes itself and
+    /// had precedence over the other candidate.
     votes_withheld,
-    /// Requests for votes and votes ignored because this node had just started, and not all members
-    /// had confirmed that they know of no later data of it.
+    /// Vote requests and votes ignored just after this node started, because not all members had
+    /// confirmed yet that its stored data has not been rolled back.
     votes_unconfirmed,
-    /// Replies that this leader has given in place of a failed replier.
+    /// Replies to clients that this leader has sent in place of a failed node that was assigned to
+    /// send them.
     replies_taken_over,
     /// Elections for which this node has campaigned.
     elections_started,
@@ -265,7 +300,8 @@ r2p2::counters! {
     elections_won,
     /// Leader transfers begun because client multicast did not reach this node.
     leadership_transferred_multicast_lost,
-    /// Times that this leader seemed deaf, and stayed because another leader had just handed over.
+    /// Times that this leader seemed to miss the clients' multicast, but postponed a leader
+    /// transfer because another leader had just handed over.
     leadership_transfers_postponed,
     /// Leader transfers begun because the disk or the service of this node hung.
     leadership_transferred_hang,
@@ -292,22 +328,25 @@ r2p2::counters! {
     multicast_copies_sent,
     /// Memberships proposed by this leader.
     memberships_proposed,
-    /// Times that this node continued alone, as an operator had commanded.
+    /// Times that an operator made this node continue as the only member of its cluster, after the
+    /// other members were lost.
     recoveries,
     /// Times that the service has panicked on an entry, so that this node executes nothing more.
     halts,
     /// Times that the state of this replica has differed from that of a majority.
     states_diverged,
-    /// Times that the snapshot of another member has replaced such a state.
+    /// Times that this replica's diverged state was replaced with the snapshot of another member.
     states_repaired,
     /// Versions of the service proposed by this leader.
     versions_proposed,
-    /// Internal messages of another process than the first one heard with the same identity.
+    /// Messages between nodes that were ignored because they came from another process than the
+    /// first one heard under the same member id.
     peer_messages_ignored_other_process,
-    /// Internal messages of processes that continue from a stale store.
+    /// Messages from other nodes that were ignored because the sender runs on a stale store: a data
+    /// directory that has returned to an earlier state.
     peer_messages_ignored_stale_store,
-    /// Internal messages of a durable node's process that has not introduced itself yet, or has
-    /// ended. A few are normal at each restart.
+    /// Messages from another durable node that were ignored, because the sending process has not
+    /// introduced itself to this node yet, or has ended. A few are normal at each restart.
     peer_messages_ignored_no_peer_hello,
     /// Internal messages that make no sense in the current state.
     peer_messages_ignored_unexpected,

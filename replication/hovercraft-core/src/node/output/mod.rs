@@ -68,7 +68,7 @@ impl Output {
 /// reach them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Destination {
-    /// One node.
+    /// The datagram goes to a single node.
     Peer {
         /// Id of the node.
         node: NodeId,
@@ -95,12 +95,14 @@ pub enum StopReason {
          receives a copy of everything. Keep the present data until you know that nothing is missing"
     )]
     OtherProcess {
-        /// The peer that remembers the other process.
+        /// The member that has already heard from this node with other data, as after a second
+        /// restore from a backup.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,
     },
-    /// The node continues from a stale store, and the other members have a leader.
+    /// The node's data directory has returned to an earlier state, and the other members have a
+    /// leader.
     #[error(
         "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks \
          that one: it is a stale store, or a power failure has taken its end. So the node has forgotten votes and \
@@ -108,16 +110,17 @@ pub enum StopReason {
          new member"
     )]
     StaleStore {
-        /// The peer that knows of the later batch.
+        /// The peer that remembers a later journal batch of this node than its data contains.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,
-        /// Number of the last batch in the data when the process started.
+        /// Number of the last journal batch in this node's data when the process started.
         loaded: u64,
-        /// Number of the last batch that the peer knows.
+        /// Number of the last journal batch that this node had stored, according to the peer.
         stored: u64,
     },
-    /// The group has admitted this node again, as a later incarnation.
+    /// The group has admitted this node again as a later incarnation (a new generation of its
+    /// storage), so this identity is obsolete.
     #[error(
         "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
          since then, or was restored from a backup. If the new incarnation is not running as another process, start \
@@ -140,8 +143,8 @@ pub enum StopReason {
         /// The identity of this node.
         me: MemberId,
     },
-    /// The group executes a version of the service that this program does not fit (protocol.md
-    /// §7.11).
+    /// The group executes a version of the service with which this program is incompatible
+    /// (protocol.md §7.11).
     #[error(transparent)]
     Incompatible(Incompatibility),
     /// The group skips an entry on which the service has panicked here, but this node can no longer
@@ -152,7 +155,7 @@ pub enum StopReason {
          `memory` it receives the state of another node"
     )]
     CannotSkip {
-        /// Index of the entry.
+        /// Index of the log entry that the group skips, because the service has panicked on it.
         index: LogIndex,
     },
     /// This node has executed an entry that the group skips.
@@ -162,7 +165,7 @@ pub enum StopReason {
          joins as a new member"
     )]
     HasExecuted {
-        /// Index of the entry.
+        /// Index of the log entry that the group skips, but that this node has already executed.
         index: LogIndex,
     },
     /// The replay of the log gives other results than before the restart.
@@ -174,7 +177,8 @@ pub enum StopReason {
 }
 
 impl StopReason {
-    /// Whether only another program can continue with the node's data and its cluster.
+    /// Whether this program is incompatible with the node's data or its cluster, so that only
+    /// another program can continue.
     pub fn is_incompatible(&self) -> bool {
         match self {
             Self::Incompatible(_) | Self::ChangedReplies(_) => true,

@@ -1,5 +1,5 @@
 //! The outbox: everything that leaves a node. It holds the outputs that wait for the driver,
-//! encodes messages and answers into them, and keeps the counters.
+//! encodes messages and replies into them, and keeps the counters.
 //!
 //! Every other part of the node may write here. The outbox knows no other part: it is told the
 //! addresses of the members, the cluster and the packet length whenever they change.
@@ -36,17 +36,21 @@ pub(crate) struct Outbox {
     cluster: ClusterId,
     boot_id: u64,
     process: u32,
-    /// Number of the last batch that this node has stored.
+    /// Number of the last journal batch that this node has stored. Every message to other nodes
+    /// carries it.
     stored: u64,
     /// Maximum UDP payload between nodes, in bytes.
     packet_max: usize,
-    /// Key of the digests that protect Appends from the aggregator.
+    /// Key for the keyed hash that authenticates each Append sent through the aggregator, so that
+    /// the aggregator cannot alter it. `None` if the cluster has no keys.
     digest_key: Option<r2p2::DigestKey>,
     /// R2P2 request id of the last message to other nodes.
     rid: u16,
-    /// Whether work for the applier is dropped.
+    /// Whether all work for the applier is dropped, because the replica's state has diverged or is
+    /// lost.
     withholds_work: bool,
-    /// Whether work is dropped that answers clients without a log entry.
+    /// Whether replies that need no new log entry are suppressed, because this replica's state is
+    /// not verified yet. The work that would produce them is dropped.
     withholds_replies: bool,
 }
 
@@ -124,12 +128,13 @@ impl Outbox {
         self.cluster
     }
 
-    /// Sets the cluster that all later messages and answers name.
+    /// Sets the cluster id that all later messages and replies carry.
     pub(crate) fn set_cluster(&mut self, cluster: ClusterId) {
         self.cluster = cluster;
     }
 
-    /// Sets the number of the last stored batch, which all later messages state.
+    /// Sets the number of the last stored journal batch, which all later messages to other nodes
+    /// carry.
     pub(crate) fn set_stored(&mut self, number: u64) {
         self.stored = number;
     }
@@ -139,7 +144,7 @@ impl Outbox {
         self.outputs.pop_front()
     }
 
-    /// Adds an output behind all that wait.
+    /// Appends an output to the queue for the driver.
     pub(crate) fn push(&mut self, output: Output) {
         self.outputs.push_back(output);
     }
@@ -151,7 +156,8 @@ impl Outbox {
         self.push(Output::Stop(reason));
     }
 
-    /// Gives work to the applier.
+    /// Queues `work` for the applier, which executes committed entries. The work is dropped while
+    /// the node suspends execution, for example because its state has diverged.
     #[inline]
     pub(crate) fn apply(&mut self, work: Work) {
         if !(self.withholds_work || self.withholds_replies && work.is_optional()) {
@@ -165,8 +171,9 @@ impl Outbox {
         self.withholds_work = withholds;
     }
 
-    /// Sets whether the applier gets no work that answers clients without a log entry, because its
-    /// state is unverified. Clients then retransmit.
+    /// Sets whether to drop work that would answer clients without a log entry, such as reads that
+    /// this node serves alone. That is necessary until the replica's state is verified after a
+    /// restart. Clients then retransmit.
     pub(crate) fn withhold_replies(&mut self, withholds: bool) {
         self.withholds_replies = withholds;
     }
@@ -191,7 +198,8 @@ impl Outbox {
         }
     }
 
-    /// Sends a message to the group, or to an address that no member needs to have.
+    /// Sends a message to an explicit destination: the group, or an address that need not belong to
+    /// a member.
     pub(crate) fn send_to(&mut self, to: Destination, term: Term, message: &Message) {
         self.write(to, term, message, self.packet_max);
     }

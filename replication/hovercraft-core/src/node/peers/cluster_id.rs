@@ -18,26 +18,28 @@ use crate::node::output::Outbox;
 use crate::node::replica::Replica;
 use crate::storage::Stored;
 
-/// Maximum number of other clusters that a node reports.
+/// Maximum number of foreign clusters about which a node logs a warning.
 const NEIGHBOURS_MAX: usize = 16;
 
-/// Key of the cluster's id among the stored boot ids, which a node never forgets either.
+/// Pseudo member id under which the cluster id is stored in the list of members' boot ids. Like
+/// those, the cluster id must never be forgotten.
 const CLUSTER: MemberId = MemberId::from_raft(0);
 
-/// The cluster of a node.
+/// The id of the cluster to which this node belongs, and the filter for messages of other clusters.
 #[derive(Debug)]
 pub(super) struct Belonging {
     config: Arc<NodeConfig>,
     /// Id of the cluster, as far as it is known.
     id: ClusterId,
-    /// Other groups and clusters that were reported.
+    /// The foreign groups and clusters about which a warning was already logged.
     neighbours: BTreeSet<(GroupId, ClusterId)>,
-    /// Whether a request without a cluster was reported.
+    /// Whether a warning about a request that names no cluster was already logged.
     has_reported_anonymous: bool,
 }
 
 impl Belonging {
-    /// Continues in the cluster to which this node belonged before a restart, or which it was told.
+    /// Creates the state with the cluster id stored before a restart, or else with the id from the
+    /// configuration or the log.
     pub(super) fn new(config: &Arc<NodeConfig>, stored: &Stored, replica: &mut Replica, out: &mut Outbox) -> Self {
         let stored = stored.boot_ids.iter().rev().find(|(member, _)| *member == CLUSTER).map(|(_, id)| ClusterId(*id));
         // The identity of a node names the cluster or its origin. A restored node has the origin in its
@@ -57,8 +59,8 @@ impl Belonging {
         self.id
     }
 
-    /// Follows the settings in the log: the first committed ones say to which cluster this node
-    /// belongs.
+    /// Adopts the cluster id from the first committed settings entry of the log, unless this node
+    /// already knows its cluster.
     pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
         if !self.id.is_complete() {
             let committed = replica.raft().committed_settings().cluster;
@@ -68,7 +70,8 @@ impl Belonging {
         }
     }
 
-    /// Leaves the present cluster, and begins another one with a new id.
+    /// Makes this node leave its present cluster and found a new one, with a newly drawn cluster
+    /// id.
     pub(super) fn found(&mut self, replica: &mut Replica, out: &mut Outbox) {
         let random = mix(&[self.config.cluster_seed, self.id.0]);
         self.enter(ClusterId::UNKNOWN.drawn(random), replica, out);
@@ -82,8 +85,8 @@ impl Belonging {
         replica.store_boot_id(CLUSTER, cluster.0);
     }
 
-    /// Whether a message can be of this node's group and cluster. Others are counted, and reported
-    /// once.
+    /// Returns whether the group id and cluster id of a message are compatible with this node's. If
+    /// not, counts the message, and logs at most one warning for each foreign group and cluster.
     pub(super) fn admits(&mut self, from: Address, envelope: &Envelope, out: &mut Outbox) -> bool {
         if envelope.group != self.config.group && !mutated!(AnyGroupAccepted) {
             out.counters_mut().peer_messages_ignored_other_group += 1;
@@ -96,7 +99,8 @@ impl Belonging {
         false
     }
 
-    /// Reports requests that were ignored because of their cluster.
+    /// Logs a warning, once for each cause, about requests that were ignored because they name
+    /// another cluster or none.
     pub(super) fn report_misdirected(&mut self, Misdirected { from, cluster }: Misdirected) {
         match cluster {
             Some(_) if !self.id.is_complete() => {}

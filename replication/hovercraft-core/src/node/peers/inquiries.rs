@@ -1,5 +1,4 @@
-//! Times and limits of the questions about the membership that nodes ask each other (protocol.md
-//! §7.6).
+//! Timers and rate limits for the membership queries that nodes send each other (protocol.md §7.6).
 
 use std::time::Duration;
 
@@ -7,23 +6,25 @@ use r2p2::{Address, Instant};
 
 use crate::id::{MemberId, NodeId};
 
-/// Maximum number of messages from strangers (see [`peers`](super)) that a node answers
-/// between two ticks.
+/// Maximum number of messages from unknown senders (not members, see [`peers`](super)) that a node
+/// answers between two ticks.
 const STRANGERS_MAX: u32 = 16;
 
-/// State of the questions that a node asks and replies about the membership.
+/// Timers and rate limits for the membership queries that a node sends and answers.
 #[derive(Debug)]
 pub(super) struct Inquiries {
     /// When this node last heard a leader, or last asked a member for the membership.
     led_at: Instant,
     /// Number of times that this node has asked for the membership because it heard no leader.
     searches: usize,
-    /// The last stranger that has refused this process, until this node has asked it for the
-    /// membership.
+    /// The last unknown node (not a known member) that has refused this process, until this node
+    /// has asked it for the membership.
     refuser: Option<(NodeId, Address)>,
-    /// Earliest time of the next question to a stranger that has refused this process.
+    /// Earliest time at which this node may again ask for the membership at a node that has refused
+    /// this process and is not a known member.
     ask_refuser_at: Instant,
-    /// Number of strangers that this node may still answer before the next tick.
+    /// Number of messages from unknown senders that this node may still answer in the current tick
+    /// of Raft's clock. It is a rate limit.
     strangers: u32,
 }
 
@@ -37,8 +38,8 @@ impl Inquiries {
         self.led_at = now;
     }
 
-    /// The member to ask now for the membership, because no leader was heard for `timeout`: each
-    /// of `sources` in turn.
+    /// Returns the member to ask for the membership now, if no leader was heard for `timeout`.
+    /// Successive calls go round-robin through `sources`.
     pub(super) fn search(&mut self, now: Instant, timeout: Duration, sources: &[MemberId]) -> Option<MemberId> {
         if now.since(self.led_at) < timeout || sources.is_empty() {
             return None;
@@ -48,27 +49,29 @@ impl Inquiries {
         Some(sources[self.searches % sources.len()])
     }
 
-    /// Notes that a stranger has refused this process.
+    /// Records that a node which is not a known member has refused this process.
     pub(super) fn refused_by(&mut self, node: NodeId, at: Address) {
         self.refuser = Some((node, at));
     }
 
-    /// The stranger to ask now for the membership, because it has refused this process. That is at
-    /// most one in each `interval`, because the stranger may refuse the question too.
+    /// Returns a node that is not a known member and has refused this process's messages, so that
+    /// it is asked for the current membership. Returns at most one in each `interval`, because that
+    /// node may refuse the query too.
     pub(super) fn take_refuser(&mut self, now: Instant, interval: Duration) -> Option<(NodeId, Address)> {
         let refuser = self.refuser.take().filter(|_| now >= self.ask_refuser_at)?;
         self.ask_refuser_at = now + interval;
         Some(refuser)
     }
 
-    /// Whether one more stranger may be answered before the next tick.
+    /// Whether one more message from an unknown sender may be answered before the next tick. If so,
+    /// counts it.
     pub(super) fn admits_stranger(&mut self) -> bool {
         let has_room = self.strangers > 0;
         self.strangers = self.strangers.saturating_sub(1);
         has_room
     }
 
-    /// Allows replies to strangers again, at every tick.
+    /// Refills the budget of replies to unknown senders. Called at every tick.
     pub(super) fn tick(&mut self) {
         self.strangers = STRANGERS_MAX;
     }

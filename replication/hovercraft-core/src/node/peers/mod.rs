@@ -1,9 +1,9 @@
-//! The other members: which of them may speak, at which address, and with which process
+//! The other members: whose messages this node accepts, from which address, and from which process
 //! (protocol.md §7.5, §7.6). Every datagram of another node passes [`Peers::receive`].
 //!
-//! A node counts votes and acknowledgements by the latest membership in its log. It listens to the
-//! members of that one and of the latest committed one. A membership that is not committed may
-//! still be replaced, possibly by the very leader that it was to remove.
+//! A node counts votes and acknowledgements by the latest membership in its log. It accepts
+//! messages from the members of that membership and of the latest committed one. A membership that
+//! is not committed may still be replaced, possibly by the very leader that it was to remove.
 //!
 //! All other senders are *strangers*. A node that was away for long may know none of the present
 //! members. It then asks strangers for the membership, and listens to the members that they name,
@@ -49,8 +49,8 @@ use crate::snapshot::CHUNK_LEN;
 use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
 
-/// First word of the hash in the tag of an acknowledgement. The first words of digests and
-/// identities end in the byte 0 or 1.
+/// Domain separator for the tag that authenticates an acknowledgement: the first word of its hash
+/// input. The first words for digests and request identities end in the byte 0 or 1.
 const ACKNOWLEDGEMENT: u64 = 2;
 
 /// A node's knowledge of the other members and their processes.
@@ -58,9 +58,11 @@ pub(super) struct Peers {
     config: Arc<NodeConfig>,
     roster: Roster,
     belonging: Belonging,
-    /// Incomplete messages of other nodes.
+    /// Reassembles multi-packet messages from other nodes, and holds those that are still
+    /// incomplete.
     packets: Reassembler,
-    /// The longest request of the settings that `packets` follows; 0 before the first ones.
+    /// The maximum request length from the cluster's settings for which `packets` is configured; 0
+    /// before the first settings.
     request_max: usize,
     /// Limits the warnings about messages from addresses that no member has.
     strangers: Recurring,
@@ -71,19 +73,22 @@ pub(super) struct Peers {
     moves: Moves,
     path_mtu: PathMtu,
     stale_stores: StaleStores,
-    /// When to exchange news about storage with the other members next.
+    /// When this node next tells the other members how much it has stored, and stores how much they
+    /// have.
     exchange_at: Instant,
-    /// Number of the last stored batch that this node has told to the others.
+    /// Number of the last batch in this node's write-ahead log that it has reported to the other
+    /// members as stored. They remember it, to detect a later rollback of this node's data.
     told_stored: u64,
 }
 
-/// A message with its envelope, or the reason why its bytes are none.
+/// A parsed message with its envelope, or the parse error.
 type Parsed = Result<(Envelope, Message), MessageError>;
 
-/// A datagram is no packet of a message between nodes.
+/// Error: a datagram is not a valid packet of a message between nodes.
 struct Malformed;
 
-/// The result of a datagram from another node or from the aggregator.
+/// The outcome of handling a datagram from another node or from the aggregator, which combines the
+/// followers' acknowledgements.
 #[derive(Debug)]
 pub(super) enum Received {
     /// The datagram was refused, or needs nothing further.
@@ -92,20 +97,22 @@ pub(super) enum Received {
     Own,
     /// A part of a message, from the address of a member.
     Part,
-    /// This node may have learnt a membership or an address, so the roster may be outdated.
+    /// The datagram may have told this node of a new membership or address, so its list of members
+    /// and addresses may need an update.
     News,
     /// A member has accepted this process.
     PeerHelloAck,
-    /// A message of the aggregator, for this term.
+    /// A message of the aggregator, with the term in its envelope.
     Aggregator(Term, Message),
-    /// A message of an accepted member, in this term.
+    /// A message of an accepted member: the sender, its term, and the message.
     Member(MemberId, Term, Message),
 }
 
-/// The members and the cluster.
+/// Methods that track the other members, and the cluster to which this node belongs.
 impl Peers {
-    /// Creates the part with the boot ids and starts of other members in `stored`. It listens to no
-    /// member before the first call of [`Self::follow_membership`].
+    /// Creates this node's knowledge of the other members, and restores from `stored` which of
+    /// their processes it has seen (boot ids and process starts). It accepts no member's messages
+    /// before the first call of [`Self::follow_membership`].
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -159,20 +166,22 @@ impl Peers {
         self.members().iter().copied().find(|member| self.roster.address(member.node()) == Some(address))
     }
 
-    /// The boot id with which this node has first heard a member.
+    /// The boot id (random id of a process or its store) in the first message that this node
+    /// received from `member`.
     pub(super) fn boot_id(&self, member: MemberId) -> Option<u64> {
         self.roster.boot_id(member)
     }
 
-    /// Whether the reported end of a process concerns the one that this node has heard as `member`.
-    /// A report about any other process is counted.
+    /// Whether a reported process exit concerns the process that this node knows as `member`. A
+    /// report about any other process is counted as outdated.
     pub(super) fn accepts_exit(&self, member: MemberId, boot_id: u64, out: &mut Outbox) -> bool {
         let is_known = self.boot_id(member) == Some(boot_id);
         out.counters_mut().process_exits_outdated += u64::from(!is_known);
         is_known
     }
 
-    /// The members whose boot id this node remembers. Its log may not name them yet.
+    /// Returns the members whose boot id (the random id of a member's copy of its data) this node
+    /// remembers. This node's log may not list them as members yet.
     pub(super) fn heard(&self) -> impl Iterator<Item = MemberId> {
         self.roster.heard()
     }
@@ -182,12 +191,15 @@ impl Peers {
         self.roster.boot_id_count()
     }
 
-    /// Boot id and process number in the last accepted message of a member; 0 if unknown.
+    /// Returns two random ids from the last accepted message of `member`, each 0 if unknown. The
+    /// first (the boot id) identifies the member's copy of its data, and the second its running
+    /// process.
     pub(super) fn process_of(&self, member: MemberId) -> (u64, u32) {
         (self.roster.boot_id(member).unwrap_or(0), self.roster.process(member).unwrap_or(0))
     }
 
-    /// Returns a membership with the addresses that its members have proved since.
+    /// Returns `membership` with the new addresses of those members that have moved and proved
+    /// their new address.
     pub(super) fn located(&self, membership: &Membership) -> Membership {
         self.roster.located(membership)
     }
@@ -203,20 +215,22 @@ impl Peers {
         self.belonging.id()
     }
 
-    /// Whether the settings in the log are complete and those of the cluster to which this node
-    /// belongs. A leader orders nothing before.
+    /// Whether the settings in the log are complete and belong to this node's cluster. A leader
+    /// orders no requests until then.
     pub(super) fn has_own_settings(&self, raft: &Consensus) -> bool {
         let (settings, cluster) = (raft.settings(), self.cluster());
         settings.is_complete() && (settings.cluster == cluster || !cluster.is_complete())
     }
 
-    /// Follows the settings in the log: the cluster that they name, and the length of requests.
+    /// Adopts two values from the replicated settings in the log: the cluster id, and the maximum
+    /// length of a request.
     pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
         self.belonging.follow_settings(replica, out);
         self.follow_request_max(replica.raft().settings());
     }
 
-    /// Accepts messages that can carry the longest request of the latest `settings`.
+    /// Adjusts the maximum length of messages from other nodes, so that they can carry the longest
+    /// request that the latest `settings` allow.
     pub(super) fn follow_request_max(&mut self, settings: &Settings) {
         if settings.request_max != self.request_max && settings.is_complete() {
             self.request_max = settings.request_max;
@@ -260,8 +274,8 @@ impl Peers {
         }
     }
 
-    /// The reason to stop after node `by` has told the membership `members`, of which this node is
-    /// not part.
+    /// Returns the reason to stop, after the node `by` has sent the membership `members`, which no
+    /// longer includes this node's identity.
     fn reason_to_leave(&self, by: NodeId, members: &Membership) -> StopReason {
         let me = self.config.me;
         match members.of_node(me.node()) {
@@ -284,7 +298,8 @@ impl Peers {
         self.belonging.report_misdirected(misdirected);
     }
 
-    /// The incomplete messages and the remembered boot ids, with their limits.
+    /// Returns the usage and the limits of three queues: partly received messages, their bytes, and
+    /// the remembered boot ids of members.
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = self.packets.limits();
         [
@@ -294,7 +309,8 @@ impl Peers {
         ]
     }
 
-    /// Checks that the roster follows the log, and that messages go to the addresses in the roster.
+    /// Checks that the roster (this node's list of members and addresses) matches the log, and that
+    /// messages go to the roster's addresses.
     pub(super) fn check(&self, raft: &Consensus, out: &Outbox) -> Result<(), String> {
         let others = raft.membership().members.keys().filter(|member| **member != self.config.me);
         invariant!(others.eq(self.members()), "the roster has other members than the log: {:?}", self.members());
@@ -306,7 +322,7 @@ impl Peers {
     }
 }
 
-/// Datagrams of other nodes.
+/// Handling of the datagrams that arrive from other nodes.
 impl Peers {
     /// Handles a datagram from another node or the aggregator. Everything that is not accepted is
     /// counted by its reason, and reported if it persists.
@@ -345,7 +361,8 @@ impl Peers {
         received
     }
 
-    /// Puts a message together, and checks its cluster, its sender and its process.
+    /// Passes a datagram from another node to reassembly. Once the message is complete, checks that
+    /// it comes from this cluster, from a member, and from an accepted process of that member.
     #[inline]
     fn take_packet(
         &mut self,
@@ -416,7 +433,8 @@ impl Peers {
         self.handle_member(from, &envelope, message, replica, &mut Context::new(now, replica.raft(), out))
     }
 
-    /// Parses the message that a packet completes. One of a single packet is read where it is.
+    /// Parses the message that a packet completes; `Ok(None)` if packets are still missing. A
+    /// single-packet message is parsed in place.
     #[inline]
     fn parse(&mut self, now: Instant, from: Address, packet: &[u8]) -> Result<Option<Parsed>, Malformed> {
         let packet = Packet::new_checked(packet).map_err(|_| Malformed)?;
@@ -467,8 +485,8 @@ impl Peers {
         Received::Nothing
     }
 
-    /// Whether a message may be processed. Its sender must be a member, at the member's address,
-    /// and the process that this node has heard before (§7.5).
+    /// Whether a message from another node may be processed. It must come from a member, from that
+    /// member's address, and from the process that this node knows as that member (§7.5).
     fn is_accepted(
         &mut self,
         now: Instant,
@@ -522,9 +540,9 @@ impl Peers {
 
     /// Whether this node may handle a message of a member.
     ///
-    /// A restarted node neither gives nor counts votes until all members have accepted it, or until
-    /// an election timeout has passed. Nothing waits for that vote longer than it would for an
-    /// election.
+    /// A restarted node neither gives nor counts votes until all members have accepted its process,
+    /// or until an election timeout has passed. So its vote is never delayed by more than an
+    /// election timeout.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
         if matches!(message, Message::Vote(_) | Message::VoteReply(_)) && !self.has_confirmed_data(now) {
             out.counters_mut().votes_unconfirmed += 1;
@@ -533,11 +551,11 @@ impl Peers {
         self.stale_stores.may_handle(message, out)
     }
 
-    /// Refuses the process that has sent a message. `stored` is the number of the last batch that
-    /// the member had stored.
+    /// Sends a refusal to the process that has sent `message`. `stored` is the number of the last
+    /// journal batch that the member had stored.
     ///
-    /// The process still gets the replies that any stranger gets. It believes the refusal only from
-    /// a member at that member's address, and it may know neither.
+    /// The process still gets the replies that any unknown sender gets. It believes a refusal only
+    /// from a member at that member's address, and it may know neither.
     fn refuse(
         &self,
         from: Address,
@@ -559,8 +577,9 @@ impl Peers {
         cx.out.send(node, 0, &Message::Refused(Refused { reason, boot_id, process, stored }));
     }
 
-    /// Handles a message from a stranger. It may be a new member that this node does not know yet,
-    /// or a former member that does not know that it was removed.
+    /// Handles a message from a sender that is not a known member at its known address. It may be a
+    /// new member that this node does not know yet, or a former member that does not know that it
+    /// was removed.
     fn handle_stranger(&mut self, from: Address, envelope: &Envelope, message: &Message, cx: &mut Context<'_>) {
         cx.counters().peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
@@ -660,10 +679,10 @@ impl Peers {
     }
 }
 
-/// PeerHellos of processes, and other regular work.
+/// PeerHellos (with which a process introduces itself to the members), and other periodic work.
 impl Peers {
-    /// Sends the PeerHellos, questions and address checks that are due, at every tick.
-    /// `is_silent` names the followers that a leader misses.
+    /// Sends the introductions (PeerHellos), membership queries and address checks that are due.
+    /// Called at every tick. `is_silent` says whether a leader has stopped hearing from a follower.
     pub(super) fn tick(
         &mut self,
         now: Instant,
@@ -683,7 +702,8 @@ impl Peers {
         self.exchange_storage_news(now, replica, out);
     }
 
-    /// Sends the PeerHellos and PeerHelloAcks that have waited for the disk.
+    /// Sends the introductions of this process (PeerHellos), and the replies to those of other
+    /// members, that were waiting for a write to the disk.
     pub(super) fn handle_persisted(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
         if self.peer_hellos.start_stored(now) {
             self.send_peer_hellos(&mut Context::new(now, replica.raft(), out));
@@ -706,21 +726,22 @@ impl Peers {
         }
     }
 
-    /// Asks the stranger that has refused this process for the membership, if a question is due.
+    /// If an unknown node has rejected this process as a member, asks that node for the group's
+    /// membership. Does nothing unless such a query is due.
     fn ask_refuser(&mut self, now: Instant, out: &mut Outbox) {
         if let Some((node, at)) = self.inquiries.take_refuser(now, self.config.timing.election_min()) {
             out.send_to(Destination::Peer { node, at }, 0, &self.members_query());
         }
     }
 
-    /// A question for the membership, which introduces this process to the receiver.
+    /// Returns a membership query, which also introduces this process to the receiver.
     fn members_query(&self) -> Message {
         Message::MembersQuery(MembersQuery { starts: self.peer_hellos.starts().clone() })
     }
 
     /// Periodically introduces this process to the members that have not accepted it, so that both
-    /// remember each other. Followers have nothing else to say to each other. Otherwise a member
-    /// that restarts without its memory would be believed by those that have never heard its first
+    /// remember each other. Followers exchange no other messages. Without this, a member that
+    /// restarts without its state would be accepted by the followers that never heard its first
     /// process (protocol.md §7.5).
     fn send_peer_hellos(&mut self, cx: &mut Context<'_>) {
         // A stale store votes when its wait ends, so a few lost datagrams must not hide it until
@@ -744,8 +765,9 @@ impl Peers {
         }
     }
 
-    /// Accepts the processes that have introduced themselves, once their starts are persisted. So
-    /// this node still knows every process that it has accepted when it restarts.
+    /// Confirms the introductions (PeerHellos) of other members' processes, once this node has
+    /// persisted their starts. So after a restart this node still knows every process that it has
+    /// accepted.
     fn send_peer_hello_acks(&mut self, replica: &Replica, out: &mut Outbox) {
         while replica.are_starts_safe()
             && let Some(member) = self.peer_hellos.take_owed()
@@ -756,8 +778,9 @@ impl Peers {
         }
     }
 
-    /// Handles a member's PeerHelloAck. One for an earlier process of this node says nothing about
-    /// this process.
+    /// Handles a PeerHelloAck, with which a member confirms that it accepts this process as the
+    /// node that it claims to be. An acknowledgement for an earlier process of this node is
+    /// ignored.
     fn handle_peer_hello_ack(&mut self, from: MemberId, peer_hello_ack: PeerHelloAck, out: &mut Outbox) -> Received {
         let is_mine = (peer_hello_ack.boot_id, peer_hello_ack.process) == (self.config.boot_id, self.config.process());
         if !is_mine {
@@ -768,30 +791,37 @@ impl Peers {
         Received::PeerHelloAck
     }
 
-    /// Whether the present leader has accepted this process, and no member has refused it. Only
-    /// then may its copy of an entry count where the leader does not check the process.
+    /// Whether the current leader has accepted this process as the member that it claims to be, and
+    /// no member has refused its data as stale.
+    ///
+    /// Only then may this node's copy of an entry count towards a quorum that the leader does not
+    /// check itself. Such quorums are counted by a follower that commits on its own, and by the
+    /// aggregator, which merges acknowledgements.
     pub(super) fn is_accepted_by_leader(&self, raft: &Consensus) -> bool {
         self.stale_stores.proof().is_none() && raft.leader().is_some_and(|id| self.peer_hellos.is_accepted_by(id))
     }
 
-    /// Whether the members have had their chance to refuse the data with which this process began.
+    /// Whether the other members have accepted the stored data with which this process started, or
+    /// have had an election timeout to refuse it as stale. True if it started without data.
     fn has_confirmed_data(&self, now: Instant) -> bool {
         !self.stale_stores.has_loaded_data()
             || self.peer_hellos.is_settled(now, self.roster.peers(), self.config.timing.election_min())
     }
 
-    /// The proof that this node continues from a stale store, if there is one.
+    /// The evidence that this node's data directory has returned to an earlier state, if there is
+    /// any.
     pub(super) fn stale_store(&self) -> Option<StaleStore> {
         self.stale_stores.proof()
     }
 
-    /// Whether this node may take part in elections. It may not if it continues from a stale
-    /// store.
+    /// Whether this node may take part in elections. It may not if its data directory has returned
+    /// to an earlier state (a stale store).
     pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
         self.stale_stores.may_campaign(now)
     }
 
-    /// Returns the progress of other members' storage that is not on its way to the disk yet.
+    /// Returns how much each other member is known to have stored, as far as that has changed since
+    /// the last call. The caller persists it.
     pub(super) fn take_storage_news(&mut self) -> Vec<PeerStorage> {
         self.roster.take_news()
     }
@@ -813,10 +843,10 @@ impl Peers {
     }
 }
 
-/// Addresses and paths.
+/// Tracking of the other nodes' addresses, and of the network paths to them.
 impl Peers {
-    /// Takes the addresses that the configuration or a name server states for a node. Those of
-    /// other nodes are only hints.
+    /// Records the addresses that the configuration or a name server gives for `node`. If that is
+    /// another node, they serve only as hints where to look for it.
     pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
         self.moves.handle_address(node, addresses, &mut self.roster);
     }
@@ -838,18 +868,18 @@ impl Peers {
         self.path_mtu.set_limit(limit, seal_len, out);
     }
 
-    /// Sends the next round of probes for the longest datagram, if it is due. Returns whether it
-    /// was.
+    /// Sends the next round of path MTU probes, if it is due. Returns whether it was due.
     pub(super) fn probe_paths(&mut self, now: Instant, out: &mut Outbox) -> bool {
         self.path_mtu.probe(now, &self.roster, out)
     }
 }
 
-/// Tags on the acknowledgements that pass through the aggregator (protocol.md §8). Only nodes can
-/// compute them, so a captured aggregator cannot invent a majority.
+/// Tags that authenticate the acknowledgements which pass through the aggregator (protocol.md §8).
+/// Only nodes can compute them, so a compromised aggregator cannot invent a majority.
 impl Peers {
-    /// The tag with which a member acknowledges `matched` in this node's term and membership.
-    /// `None` without keys, and if this node has never heard the member.
+    /// Returns the authentication tag for the member `id` acknowledging `matched` in this node's
+    /// term and membership. `None` if the cluster has no keys, or if this node has never heard the
+    /// member.
     pub(super) fn ack_tag(&self, id: MemberId, arm: u64, matched: LogIndex, raft: &Consensus) -> Option<u64> {
         if !self.config.has_keys() {
             return None;
@@ -859,13 +889,14 @@ impl Peers {
         Some(digest_of(&self.config.digest_key, [ACKNOWLEDGEMENT, id.raft(), boot_id], fact.as_flattened()).0 as u64)
     }
 
-    /// Whether the aggregator is believed without tags, because the cluster has no keys.
+    /// Whether the aggregator's reports are trusted without authentication tags, because the
+    /// cluster has no keys.
     pub(super) fn trusts_aggregator(&self) -> bool {
         !self.config.has_keys()
     }
 
-    /// Whether the tag in `figures` proves that the member has acknowledged them. Without keys all
-    /// figures are believed.
+    /// Whether the authentication tag in `figures` proves that a member has really acknowledged the
+    /// match index that the aggregator reports for it. Always true if the cluster has no keys.
     pub(super) fn is_genuine(&self, arm: u64, figures: &Figures, raft: &Consensus) -> bool {
         self.trusts_aggregator() || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
     }

@@ -26,7 +26,8 @@ use crate::message::{Envelope, Located, Message, Refusal, Refused};
 use crate::node::context::Context;
 use crate::node::output::{Destination, Outbox};
 
-/// Bit of the number in a Locate that marks it as the reaction to a Located with a wrong number.
+/// Flag in the challenge number of a Locate message. It marks a second attempt, after the member's
+/// reply (Located) had a wrong number.
 const SECOND_ATTEMPT: u64 = 1;
 
 /// A node's state for tracking the addresses and host names of members.
@@ -35,7 +36,8 @@ pub(super) struct Moves {
     config: Arc<NodeConfig>,
     /// When to look for silent members the next time.
     check_at: Instant,
-    /// Checks at which a new address could not be recorded, because another member has it.
+    /// Limits the warnings that a member's new address cannot be recorded, because another member
+    /// has it.
     conflict: Recurring,
     /// The addresses that the configuration or a name server states for this node.
     own_addresses: Option<Addresses>,
@@ -58,8 +60,8 @@ impl Moves {
         }
     }
 
-    /// Takes the addresses that the configuration or a name server states for a node. Those of
-    /// other nodes are hints.
+    /// Records the addresses that the configuration or a name server gives for a node. For other
+    /// nodes they are only hints where to look.
     pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses], roster: &mut Roster) {
         if node == self.config.me.node() {
             self.own_addresses = addresses.first().copied().or(self.own_addresses);
@@ -73,8 +75,9 @@ impl Moves {
         self.own_name = name;
     }
 
-    /// Regularly looks for the members that `is_silent` names or that were never heard, and
-    /// compares the membership with the addresses in use.
+    /// Periodically checks whether members have moved to other addresses. Looks for the members
+    /// that `is_silent` names or that were never heard, and compares the addresses in the
+    /// membership with those in use.
     pub(super) fn check_addresses(
         &mut self,
         is_silent: impl Fn(MemberId) -> bool,
@@ -106,14 +109,16 @@ impl Moves {
         }
     }
 
-    /// Sends the number that a member must return from `at`. `mark` is 0 or [`SECOND_ATTEMPT`].
+    /// Sends a Locate, which verifies a member's address: `member` must echo its challenge number
+    /// from the address `at`. `mark` is a flag that is set in that number: 0, or
+    /// [`SECOND_ATTEMPT`].
     fn send_locate(&self, member: MemberId, at: Address, mark: u64, roster: &Roster, out: &mut Outbox) {
         let proof = self.proof(member, at, roster) | mark;
         out.send_to(Destination::Peer { node: member.node(), at }, 0, &Message::Locate(proof));
     }
 
-    /// Asks a stranger to prove that it is the member that it claims to be. Returns false if it
-    /// cannot be one that has moved.
+    /// Challenges a sender at an unknown address to prove that it is the member that it claims to
+    /// be. Returns false if it cannot be a member that has moved.
     pub(super) fn locate(&self, sender: Sender<'_>, roster: &mut Roster, cx: &mut Context<'_>) -> bool {
         self.locate_with(sender, 0, roster, cx)
     }
@@ -138,7 +143,9 @@ impl Moves {
         true
     }
 
-    /// Whether a stranger's message is a valid proof, or the challenge of a known process.
+    /// Whether a message from an unknown address belongs to the handshake that verifies a member's
+    /// new address. That is a challenge (Locate) from a known process, or a response (Located) with
+    /// the right challenge number.
     pub(super) fn is_about_a_move(
         &self,
         from: Address,
@@ -160,7 +167,8 @@ impl Moves {
         }
     }
 
-    /// Proves to a node that this one receives messages where it has sent the number.
+    /// Answers a Locate by echoing its challenge number `proof`, which shows that this node
+    /// receives messages at the address to which it was sent.
     pub(super) fn answer_locate(&self, node: NodeId, at: Address, proof: u64, cx: &mut Context<'_>) {
         let stated = || Some(cx.raft.membership().get(self.config.me)?.addresses);
         if let Some(addresses) = self.own_addresses.or_else(stated) {
@@ -169,7 +177,8 @@ impl Moves {
         }
     }
 
-    /// Handles a member's proof. From now on this node sends to its new address.
+    /// Handles a member's reply to an address challenge. If the number is right, this node sends to
+    /// the member's new address from now on.
     pub(super) fn handle_located(
         &mut self,
         sender: Sender<'_>,
@@ -212,8 +221,9 @@ impl Moves {
         }
     }
 
-    /// As the leader, returns the membership that records new addresses or names of members. Unless
-    /// the leader `may_change` the membership now, the members have to repeat their names.
+    /// As the leader, returns the next membership with the new addresses or host names of members,
+    /// if there are any. Unless `may_change`, returns `None` and drops the reported names, which
+    /// the members will send again.
     pub(super) fn next_membership(
         &mut self,
         now: Instant,
@@ -246,7 +256,8 @@ impl Moves {
         next.ok()
     }
 
-    /// The number that a member must return from an address. Only this process can compute it.
+    /// The challenge number that `member` must echo from the address `at` to prove that it is
+    /// there. Only this process can compute it.
     fn proof(&self, member: MemberId, at: Address, roster: &Roster) -> u64 {
         let mut hasher = SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
         hasher.write_u64(member.raft());

@@ -22,18 +22,21 @@ const LENGTHS: [usize; 6] = [1472, 1422, 1372, BASE_PACKET_MAX, 932, 512];
 /// Time between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Number of rounds in which a length must fail, so that ordinary loss does not lower it.
+/// Number of rounds of path MTU probes in which a datagram length must fail before the limit is
+/// lowered. So ordinary packet loss does not lower it.
 const ROUNDS: usize = 3;
 
 /// Length of a probe without its padding.
 const PROBE_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 2;
 
-/// State of the probes. Lengths are without seals.
+/// State of the path MTU discovery. All lengths exclude the bytes that packet encryption adds.
 #[derive(Debug, Default)]
 pub(super) struct PathMtu {
-    /// The lengths to probe, the longest first. Empty if the driver wants no probes.
+    /// The datagram lengths that path MTU discovery tries, the longest first. Empty if the driver
+    /// (the code that does the node's I/O) wants no probes.
     lengths: Vec<usize>,
-    /// The longest probe that each member has answered in the latest rounds, or 0.
+    /// For each member, the length of the longest probe that it has answered in each of the latest
+    /// rounds, newest first; 0 if it answered none.
     answered: BTreeMap<NodeId, [usize; ROUNDS]>,
     /// When the next round of probes begins.
     next: Instant,
@@ -50,8 +53,8 @@ impl PathMtu {
         self.adopt(proved, out);
     }
 
-    /// Adopts the result of the last rounds, and begins the next round if it is due. Returns
-    /// whether it was due.
+    /// Updates the path MTU from the answers to the last rounds of probe datagrams, and sends the
+    /// next round if it is due. Returns whether it was due.
     pub(super) fn probe(&mut self, now: Instant, roster: &Roster, out: &mut Outbox) -> bool {
         if self.lengths.is_empty() || now < self.next {
             return false;
@@ -77,7 +80,7 @@ impl PathMtu {
         true
     }
 
-    /// Handles a member's reply to a probe with so many bytes of padding.
+    /// Handles a member's reply to a probe that had `padding` bytes of padding.
     pub(super) fn handle_probed(&mut self, from: NodeId, padding: u16) {
         let len = PROBE_LEN + usize::from(padding);
         if let Some([latest, ..]) = self.answered.get_mut(&from)

@@ -1,10 +1,11 @@
 //! How a process introduces itself to the other members, and which of them have accepted it
 //! (protocol.md §7.5).
 //!
-//! A process cannot know whether an earlier one has promised more than it remembers. Only the other
-//! members can. The receiver of a vote or of an acknowledgement checks the sender itself. But no
-//! member checks a follower that commits early, and the aggregator does not know stale
-//! stores. So a follower does either only after its leader has accepted this very process.
+//! A process cannot know whether an earlier process of its node has voted for or acknowledged more
+//! than its data shows. Only the other members can. The receiver of a vote or of an acknowledgement
+//! checks the sender itself. But no member checks a follower that commits without a notice, and the
+//! aggregator cannot detect stale stores. So a follower commits early, or acknowledges to the
+//! aggregator, only after its leader has accepted this very process.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,10 +15,12 @@ use r2p2::Instant;
 use crate::id::MemberId;
 use crate::storage::starts::Starts;
 
-/// The PeerHellos of this process, and the replies that it owes to those of other members.
+/// Tracks the introductions (PeerHellos) of this process to the other members, and the replies that
+/// it has yet to send to theirs.
 #[derive(Debug)]
 pub(super) struct PeerHellos {
-    /// The starts in this node's data. The last one is that of this process.
+    /// The process starts that are recorded in this node's store. The last one is the start of this
+    /// process.
     starts: Starts,
     /// When this process became able to introduce itself. A durable node must store its start
     /// first.
@@ -25,30 +28,36 @@ pub(super) struct PeerHellos {
     /// When this process next introduces itself to the members that have not accepted it.
     due_at: Instant,
     accepted_by: BTreeSet<MemberId>,
-    /// Members that get a PeerHelloAck as soon as this node has stored which process they run.
+    /// Members whose introduction this node confirms (with a PeerHelloAck) as soon as it has stored
+    /// which process they run.
     owed: BTreeSet<MemberId>,
 }
 
 impl PeerHellos {
-    /// State of a process that no member has accepted. `starts` is empty if it has no disk.
+    /// Creates the handshake state of a new process, which no other member has accepted yet.
+    /// `starts` records the processes that have written this node's data, and is empty if the node
+    /// has no disk.
     pub(super) fn new(now: Instant, starts: Starts) -> Self {
         let ready_at = starts.is_empty().then_some(now);
         Self { starts, ready_at, due_at: now, accepted_by: BTreeSet::new(), owed: BTreeSet::new() }
     }
 
-    /// The starts with which this process introduces itself.
+    /// The record of this node's latest process starts, which the current process sends when it
+    /// introduces itself to the other members.
     pub(super) fn starts(&self) -> &Starts {
         &self.starts
     }
 
-    /// Notes that the start of this process is stored. Returns whether that is new.
+    /// Notes that the record of this process's start has been persisted in the node's data. Returns
+    /// `true` on the first call only.
     pub(super) fn start_stored(&mut self, now: Instant) -> bool {
         let is_new = self.ready_at.is_none();
         self.ready_at.get_or_insert(now);
         is_new
     }
 
-    /// Whether this process should introduce itself now. If so, the next time is after `interval`.
+    /// Whether this process should now send the other members a PeerHello, the message that asks
+    /// them to accept it. If so, the next one is due after `interval`.
     pub(super) fn is_due(&mut self, now: Instant, interval: Duration) -> bool {
         let is_due = self.ready_at.is_some() && now >= self.due_at;
         if is_due {
@@ -57,15 +66,16 @@ impl PeerHellos {
         is_due
     }
 
-    /// Makes the next PeerHello due at once if `member` has not accepted this process. The
-    /// member has just started, so it may have missed the last PeerHello.
+    /// Makes the next introduction (PeerHello) due at once if `member` has not accepted this
+    /// process. The member has just started, so it may have missed the last one.
     pub(super) fn hurry_for(&mut self, member: MemberId) {
         if !self.is_accepted_by(member) {
             self.due_at = Instant::ZERO;
         }
     }
 
-    /// Notes that a member has accepted this process.
+    /// Notes that the member `by` has accepted the introduction (PeerHello) that this process sends
+    /// after its start.
     pub(super) fn accepted(&mut self, by: MemberId) {
         self.accepted_by.insert(by);
     }
@@ -76,7 +86,8 @@ impl PeerHellos {
         self.hurry_for(member);
     }
 
-    /// Whether a member has accepted this process.
+    /// Whether `member` has accepted the introduction with which this process announces itself to
+    /// the other members.
     pub(super) fn is_accepted_by(&self, member: MemberId) -> bool {
         self.accepted_by.contains(&member)
     }
@@ -88,12 +99,14 @@ impl PeerHellos {
             || members.iter().all(|member| self.is_accepted_by(*member))
     }
 
-    /// Notes that a member's PeerHello waits for a PeerHelloAck.
+    /// Records that the member `to` has introduced itself, and waits for this node's confirmation
+    /// (PeerHelloAck).
     pub(super) fn owe_peer_hello_ack(&mut self, to: MemberId) {
         self.owed.insert(to);
     }
 
-    /// Removes and returns the next member that waits for a PeerHelloAck.
+    /// Removes and returns the next member that waits for the confirmation of its introduction (a
+    /// PeerHelloAck).
     pub(super) fn take_owed(&mut self) -> Option<MemberId> {
         self.owed.pop_first()
     }

@@ -18,8 +18,9 @@ use crate::message::Envelope;
 use crate::storage::PeerStorage;
 use crate::storage::starts::Starts;
 
-/// Limit on the remembered members that are in no known membership, and not known to be removed. A
-/// node that has lost its snapshot has all members of its past there, so the limit is generous.
+/// Maximum number of remembered members that are in no known membership, and not known to be
+/// removed. For a node that has lost its snapshot, these are all the members that it has ever
+/// heard, so the limit is generous.
 pub(super) const UNLISTED_MAX: usize = 1024;
 
 /// The members with which a node communicates.
@@ -28,35 +29,38 @@ pub(super) struct Roster {
     me: MemberId,
     /// Other members by the latest membership in the log.
     peers: Vec<MemberId>,
-    /// Other members by the latest membership of all that this node knows.
+    /// The other members in the latest membership that this node knows, whether from its log or
+    /// from another node.
     sources: Vec<MemberId>,
-    /// Addresses of the nodes to which this node listens.
+    /// Addresses of the nodes whose messages this node accepts.
     addresses: BTreeMap<NodeId, Address>,
     /// Members that have moved, until the membership states their new addresses.
     relocated: BTreeMap<MemberId, Relocated>,
-    /// Where the configuration states the other nodes to be.
+    /// Addresses of the other nodes according to the configuration. They are tried while a node is
+    /// silent.
     hints: BTreeMap<NodeId, Vec<Address>>,
     /// The members that this node has heard.
     heard: BTreeMap<MemberId, Heard>,
-    /// Foreign versions of the message format, by the address from which they came last.
+    /// The last unsupported version of the message format that came from each address, so that each
+    /// is logged only once.
     foreign_versions: BTreeMap<Address, u8>,
-    /// A committed membership that another node has told this node, unless the log has a later
-    /// committed one.
+    /// A committed membership that this node has learnt from another node. It is dropped when the
+    /// log has a later committed one.
     told: Option<Membership>,
     /// Epoch of the latest committed membership in the log at the last update.
     committed_epoch: u64,
-    /// Whether a membership has changed in another way since the last update.
+    /// Whether this node has learnt a membership or a member's new address since the last update.
     is_outdated: bool,
 }
 
 /// New addresses of a member.
 #[derive(Debug)]
 struct Relocated {
-    /// The address that the membership states.
+    /// The member's old address, which the membership still lists.
     was: Address,
     /// The address from which the member sends, and to which this node sends.
     at: Address,
-    /// The addresses that the member states.
+    /// The addresses that the member itself reports.
     addresses: Addresses,
     /// Whether the member has answered at its new address since the last check.
     is_confirmed: bool,
@@ -65,41 +69,51 @@ struct Relocated {
 /// A member that this node has heard.
 #[derive(Clone, Copy, Debug)]
 struct Heard {
-    /// Boot id in the member's first message.
+    /// The boot id in the member's first message: a random number that identifies one copy of the
+    /// member's state.
     boot_id: u64,
     /// Random number of the member's present process; `None` if no process was heard since this
     /// node's start.
     process: Option<u32>,
-    /// Number of the last batch that this process is known to have written; 0 if there is none.
+    /// Number of the last journal batch that the member's process is known to have written; 0 if
+    /// there is none.
     stored: u64,
-    /// Whether this node's storage lacks the present values.
+    /// Whether this node's record of the member (the fields `process` and `stored`) has changed
+    /// since it was last handed to storage to be persisted.
     is_news: bool,
 }
 
-/// The process that uses the identity of a member.
+/// How the process that has sent a message relates to the process that this node remembers for that
+/// member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Process {
     /// This node has not heard this member before, and remembers the process from now on.
     New,
-    /// A process that this node accepts.
+    /// The message comes from a process of the member that this node already knows and accepts.
     Known,
-    /// A process that this node accepts, and whose start it has just learnt.
+    /// The message comes from a process of the member that this node accepts. This node has only
+    /// now learnt that this process has started.
     Started,
-    /// A later or earlier process of a durable member that has not shown its starts to this node.
+    /// Another process of a durable member, started before or after the one that this node
+    /// remembers. It has not yet introduced itself with a PeerHello message, which lists the
+    /// processes that have written the member's data.
     NoPeerHello,
-    /// A process without the state of the one that this node remembers.
+    /// A process with a different boot id, which thus lacks the state of the process that this node
+    /// remembers.
     Other,
-    /// A process that continues from a stale store.
+    /// A process whose data directory has returned to an earlier state than this node remembers (a
+    /// stale store).
     Outdated {
-        /// Number of the last batch that the member had stored.
+        /// Number of the last journal batch that the member had stored.
         stored: u64,
     },
 }
 
 impl Roster {
-    /// A roster without members until the first [`update`](Self::update). `told` is the membership
-    /// with which the node was configured; `boot_ids` and `storage` are what it remembers of the
-    /// other members from before a restart.
+    /// Creates a roster: this node's table of the members with which it communicates. It is empty
+    /// until the first [`update`](Self::update). `told` is the membership with which the node was
+    /// configured. `boot_ids` and `storage` are the other members' random store ids and storage
+    /// progress, as remembered from before a restart.
     pub(super) fn new(
         me: MemberId,
         told: Membership,
@@ -132,9 +146,9 @@ impl Roster {
         &self.peers
     }
 
-    /// Members that can be asked for bodies, snapshots and the membership. They are those of the
-    /// latest membership that this node knows: all members that its log names may have left the
-    /// group.
+    /// Members that can be asked for bodies, snapshots and the membership. They come from the
+    /// latest membership that this node knows, because all members that its log names may have left
+    /// the group.
     pub(super) fn sources(&self) -> &[MemberId] {
         &self.sources
     }
@@ -149,17 +163,19 @@ impl Roster {
         &self.addresses
     }
 
-    /// The memberships whose members this node listens to.
+    /// Returns the memberships from whose members this node accepts messages: the committed and the
+    /// latest one in its log, and any that another node has reported.
     pub(super) fn listened<'a>(&'a self, raft: &'a Consensus) -> impl Iterator<Item = &'a Membership> {
         self.told.iter().chain([raft.committed_membership(), raft.membership()])
     }
 
-    /// Whether this node listens to a member.
+    /// Whether this node accepts messages from `member`. It must be in the latest or the committed
+    /// membership, or in one that another node has reported.
     pub(super) fn listens_to(&self, member: MemberId, raft: &Consensus) -> bool {
         self.listened(raft).any(|membership| membership.get(member).is_some())
     }
 
-    /// Whether a node to which this node listens has this address.
+    /// Whether `address` belongs to one of the nodes whose messages this node accepts.
     pub(super) fn has_address(&self, address: Address) -> bool {
         self.addresses.values().any(|known| *known == address)
     }
@@ -169,7 +185,8 @@ impl Roster {
         self.heard.get(&member).map(|heard| heard.boot_id)
     }
 
-    /// Process number in the last message that this node has accepted from a member.
+    /// Returns the random number that identifies a member's process, as stated in the last message
+    /// that this node has accepted from that member. Each process draws it at its start.
     pub(super) fn process(&self, member: MemberId) -> Option<u32> {
         self.heard.get(&member)?.process
     }
@@ -201,7 +218,8 @@ impl Roster {
         self.relocated.get(&member).is_some_and(|relocated| relocated.at == at)
     }
 
-    /// The members that have moved, with the addresses that they state.
+    /// Returns the members whose network addresses have changed, each with the new addresses that
+    /// it has reported.
     pub(super) fn relocated(&self) -> impl Iterator<Item = (MemberId, Addresses)> {
         self.relocated.iter().map(|(id, relocated)| (*id, relocated.addresses))
     }
@@ -212,7 +230,8 @@ impl Roster {
         self.relocated.get_mut(&member).map(|moved| (moved.at, std::mem::take(&mut moved.is_confirmed)))
     }
 
-    /// Returns a membership with the addresses that its members have proved since.
+    /// Returns `membership` with the new addresses of those members that have moved and proved
+    /// their new address.
     pub(super) fn located(&self, membership: &Membership) -> Membership {
         let mut membership = membership.clone();
         for (id, moved) in &self.relocated {
@@ -223,7 +242,8 @@ impl Roster {
         membership
     }
 
-    /// Sets where the configuration states a node to be.
+    /// Sets the addresses that the configuration gives for `node`. They are tried while the node is
+    /// silent.
     pub(super) fn set_hints(&mut self, node: NodeId, at: Vec<Address>) {
         self.hints.insert(node, at);
     }
@@ -235,12 +255,12 @@ impl Roster {
         stated.chain(left).filter(move |at| self.address(member.node()) != Some(*at))
     }
 
-    /// Compares the sender of a message with the process that this node remembers of that member.
-    /// The first process is remembered, and so is the progress of its storage.
+    /// Compares the sender of a message with the process that this node remembers for that member.
+    /// The first process is remembered, and so is the number of its last stored journal batch.
     ///
     /// Another process replaces the remembered one only if its data has the last batch that this
-    /// node knows. `starts` shows that, if the message is a PeerHello. Messages of one process
-    /// may arrive in another order than they were sent.
+    /// node knows of. `starts` shows that, if the message is the process's introduction
+    /// (PeerHello). Messages of one process may arrive out of order.
     pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
         let Envelope { boot_id, process, stored, .. } = *sender;
         let heard = match self.heard.entry(sender.from) {
@@ -269,7 +289,8 @@ impl Roster {
         if has_started { Process::Started } else { Process::Known }
     }
 
-    /// Returns the progress of other members' storage, as far as it is new since the last call.
+    /// Returns how much each other member is known to have stored, as far as that has changed since
+    /// the last call.
     pub(super) fn take_news(&mut self) -> Vec<PeerStorage> {
         let news = self.heard.iter_mut().filter_map(|(member, heard)| {
             let process = heard.process.filter(|_| std::mem::take(&mut heard.is_news))?;
@@ -290,23 +311,25 @@ impl Roster {
         self.told.as_ref().filter(|told| told.epoch > in_log.epoch).unwrap_or(in_log)
     }
 
-    /// Adopts a committed membership that another node has told, at the next update.
+    /// Records a committed membership that another node has sent. It takes effect at the next
+    /// update.
     pub(super) fn learn(&mut self, told: Membership) {
         self.told = Some(told);
         self.is_outdated = true;
     }
 
-    /// Whether an update is due. `committed_epoch` is that of the latest committed membership in
-    /// the log.
+    /// Whether this node's list of the members with which it communicates needs an update.
+    /// `committed_epoch` is the version number of the latest committed membership in the log.
     pub(super) fn is_outdated(&self, committed_epoch: u64) -> bool {
         self.is_outdated || committed_epoch != self.committed_epoch
     }
 
-    /// Follows the latest membership in the log and the latest committed one. Returns the members
-    /// that this node has heard and no longer listens to, with their last addresses.
+    /// Updates the members with which this node communicates, from the latest membership in the log
+    /// and the latest committed one. Returns the members that this node has heard from and whose
+    /// messages it no longer accepts, with their last addresses.
     ///
     /// The roster forgets a member when it knows of its removal. Until then it remembers up to
-    /// [`UNLISTED_MAX`] members that it does not listen to.
+    /// [`UNLISTED_MAX`] members whose messages it does not accept.
     pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<(MemberId, Address)> {
         self.is_outdated = false;
         self.committed_epoch = committed.epoch;

@@ -19,19 +19,22 @@ use crate::message::Message;
 use crate::node::context::Context;
 use crate::node::output::{Outbox, StopReason};
 
-/// Time for which a refused node waits for a leader before it reports how to continue without one.
+/// Time for which a node whose store was refused as stale waits for a leader. Then it logs how an
+/// operator can continue without one.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Number of ticks that must also have passed, so that a jump of the clock causes no report.
+/// Number of ticks that must pass, in addition to `TIMEOUT`, before a node with a stale store logs
+/// that there is no leader. So a jump of the clock causes no such message.
 const TICKS_MIN: u32 = 100;
 
-/// Knowledge about the age of this node's data.
+/// Tracks whether this node's store is stale: older than the data that another member remembers of
+/// it.
 #[derive(Debug)]
 pub(super) struct StaleStores {
     me: MemberId,
-    /// Number of the last batch in the storage when this process started.
+    /// Number of the last journal batch in the storage when this process started.
     loaded: u64,
-    /// Set if a member knows of a later batch.
+    /// Set if a member remembers a later journal batch of this node than its storage had.
     outdated: Option<Outdated>,
 }
 
@@ -40,20 +43,23 @@ pub(super) struct StaleStores {
 struct Outdated {
     proof: StaleStore,
     since: Instant,
-    /// Number of ticks since then.
+    /// Number of ticks since the node learned that its store is stale.
     ticks: u32,
     is_reported: bool,
 }
 
 impl StaleStores {
-    /// State of a process whose storage ends with batch `loaded`; 0 if it has none. `known` is the
-    /// proof that an earlier process has received.
+    /// Creates the detector of stale stores: data directories that have returned to an earlier
+    /// state. `loaded` is the number of the last write batch on this node's disk; 0 if there is
+    /// none. `known` is the evidence that this node's store is stale, if it received any before its
+    /// restart.
     pub(super) fn new(now: Instant, me: MemberId, loaded: u64, known: Option<StaleStore>) -> Self {
         let outdated = known.map(|proof| Outdated { proof, since: now, ticks: 0, is_reported: false });
         Self { me, loaded, outdated }
     }
 
-    /// The proof that this node continues from a stale store, if there is one.
+    /// The evidence that this node's data directory has returned to an earlier state, if there is
+    /// any.
     pub(super) fn proof(&self) -> Option<StaleStore> {
         self.outdated.map(|outdated| outdated.proof)
     }
@@ -63,8 +69,9 @@ impl StaleStores {
         self.loaded > 0
     }
 
-    /// Whether this node may handle a message of a member. A node with a stale store handles only
-    /// those about the membership, and stops when it hears a leader.
+    /// Whether this node may handle a message from a member. A node whose data directory has
+    /// reverted to an earlier state handles only messages about the membership, and stops when it
+    /// hears a leader.
     pub(super) fn may_handle(&self, message: &Message, out: &mut Outbox) -> bool {
         let Some(outdated) = self.outdated else { return true };
         match message {
@@ -77,8 +84,9 @@ impl StaleStores {
         }
     }
 
-    /// Handles the refusal of this process by a member that knows of a batch `stored`, which the
-    /// data of this node lacks.
+    /// Handles the news that this node's data directory is outdated. The member `by` refuses this
+    /// process, because it knows that this node once wrote the journal batch number `stored`, which
+    /// the data now lacks.
     pub(super) fn handle_refusal(&mut self, by: NodeId, stored: u64, cx: &mut Context<'_>) {
         if self.outdated.is_some() {
             return;
@@ -99,7 +107,8 @@ impl StaleStores {
         out.stop(StopReason::StaleStore { by, me: self.me, loaded: self.loaded, stored });
     }
 
-    /// Forgets that the data is old, because an operator has decided to continue from it.
+    /// Clears the finding that this node's data directory was rolled back to an earlier state,
+    /// because an operator has decided to continue from that data.
     pub(super) fn accept(&mut self) {
         self.outdated = None;
     }

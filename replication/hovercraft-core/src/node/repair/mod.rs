@@ -46,27 +46,32 @@ use crate::storage::{StorageError, Stored, StoredRecord};
 
 pub(super) use self::source::RepairSource;
 
-/// Maximum number of batches with fetched entries that wait for the disk. The next request waits
-/// too.
+/// Maximum number of journal batches with fetched entries that may wait for the disk. At this limit
+/// the repair pauses before the next entry.
 const BATCHES_MAX: u64 = 64;
 
-/// The repair of a node's storage. See the [module](self).
+/// Repairs a node's damaged storage at its start, with entries or a snapshot from other members.
+/// See the [module](self).
 pub(super) struct Repair {
     config: Arc<NodeConfig>,
     restoration: Restoration,
     /// Index from which the journal is being read.
     reading: Option<LogIndex>,
-    /// The search among the members, once the journal has failed to return the needed entry.
+    /// The search among the other members for a copy of the log entry that the repair needs next.
+    /// It begins once this node's own disk has failed to return that entry.
     search: Option<Search>,
-    /// The member that has sent the last records, and the bytes behind them.
+    /// The member that last sent log records to repair this node's damaged log, and the first bytes
+    /// of the next record, which came in the same reply.
     last_source: Option<(MemberId, Vec<u8>)>,
-    /// Number of the last batch with fetched or dropped entries.
+    /// Number of the last journal batch with which the repair has stored fetched entries or dropped
+    /// entries.
     last_batch: u64,
     is_given_up: bool,
 }
 
 impl Repair {
-    /// Takes over a restoration that the storage cannot complete.
+    /// Begins a repair, because `restoration` cannot rebuild the log from this node's storage
+    /// alone.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if this node has never had another member that it could ask.
@@ -107,12 +112,14 @@ impl Repair {
         self.restoration.stored()
     }
 
-    /// Names the data that the repair needs next.
+    /// Describes the lost data that the repair of this node's damaged storage needs next; `None` if
+    /// it needs none.
     pub(super) fn lost_data(&self) -> Option<String> {
         self.restoration.needed().map(describe)
     }
 
-    /// Index of the entry at which the repair stands.
+    /// Index of the entry or snapshot that the repair needs next; the last index of the log if
+    /// nothing is missing.
     pub(super) fn position(&self) -> LogIndex {
         match self.restoration.needed() {
             Some(Needed::Snapshot(index, _) | Needed::Entry(index, _)) => index,
@@ -176,7 +183,8 @@ impl Repair {
         }
     }
 
-    /// Takes the reply of a member.
+    /// Handles a member's reply to this node's request for log entries or a snapshot that its
+    /// damaged storage has lost.
     pub(super) fn handle_reply(
         &mut self,
         now: Instant,
@@ -213,7 +221,7 @@ impl Repair {
         self.search = None;
     }
 
-    /// Drops the needed entry and all later ones.
+    /// Drops the damaged entry that the repair needs next, and all later entries.
     fn drop_rest(&mut self, replica: &mut Replica, out: &mut Outbox) {
         let (node, first, last) = (self.config.me.node(), self.position(), self.stored().log.last());
         verify!(first > self.stored().snapshot_index(), "the entries of a snapshot are never dropped");
@@ -223,10 +231,12 @@ impl Repair {
         self.last_batch = replica.store_repaired(first, Vec::new());
     }
 
-    /// Ends the search and drops the rest of the log, because an operator lets this node continue alone.
+    /// Stops searching other members for the damaged log entries, and drops the log from the damage
+    /// on. This happens when an operator lets this node continue alone.
     ///
     /// # Errors
-    /// The snapshot is missing, without which nothing is left, or the journal may have more entries.
+    /// `CommandError::Damaged` if the snapshot or the tables are lost, without which no state is
+    /// left. `CommandError::Reading` if the journal may have more intact entries.
     pub(super) fn give_up(&mut self, replica: &mut Replica, out: &mut Outbox) -> Result<(), CommandError> {
         match self.restoration.needed() {
             Some(Needed::Snapshot(index, _)) => return Err(CommandError::Damaged(index)),
@@ -239,20 +249,23 @@ impl Repair {
         Ok(())
     }
 
-    /// Whether [`Self::give_up`] has dropped entries.
+    /// Whether the repair of this node's damaged log was abandoned, so that [`Self::give_up`] has
+    /// dropped entries.
     pub(super) fn is_given_up(&self) -> bool {
         self.is_given_up
     }
 
-    /// Index of the last entry of the log so far.
+    /// Index of the last entry that the repair has restored so far.
     pub(super) fn last(&self) -> LogIndex {
         self.restoration.log().last()
     }
 
-    /// Whether a reply proves that no leader has counted or will count this node for the entry.
+    /// Whether a member's reply proves that no leader has counted or will count this node's copy of
+    /// the lost entry, so that it may be dropped.
     ///
-    /// The member has an entry of a leader that lacked it, and so it was not committed before that
-    /// leader's term. This node has acknowledged nothing to a later leader.
+    /// That is so if the member has an entry from a later leader that lacked the lost entry. The
+    /// lost entry was then not committed before that leader's term, and this node has acknowledged
+    /// nothing to a later leader.
     fn is_outdated_by(&self, holding: &Holding) -> bool {
         let Holding::Absent { last_term, .. } = *holding else { return false };
         last_term > self.stored().log.last_term() && last_term >= self.stored().hard_state.term
@@ -262,7 +275,9 @@ impl Repair {
         matches!(self.restoration.needed(), Some(Needed::Entry(index, _)) if index > self.restoration.confirmed())
     }
 
-    /// Begins again behind a received snapshot, if that reaches beyond the log so far.
+    /// Restarts the repair of this node's damaged storage from a snapshot that it has received.
+    /// Does so only if the snapshot is newer than the stored one, or replaces lost tables of the
+    /// service.
     ///
     /// # Errors
     /// See [`Restoration::new`].
@@ -287,7 +302,8 @@ impl Repair {
         self.restoration.finish()
     }
 
-    /// Checks that only something that is needed is searched.
+    /// Checks an invariant: if the node is asking other members for a lost entry or snapshot, it is
+    /// the one that the storage repair needs next.
     pub(super) fn check(&self) -> Result<(), String> {
         let searched = self.search.as_ref().map(Search::index);
         invariant!(searched.is_none_or(|index| index == self.position()), "entry {searched:?} is searched in vain");

@@ -20,51 +20,59 @@ use crate::storage::StoredRecord;
 /// Time after which all members are asked again. Later replies count too.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Number of requests without progress after which a search is reported, and between two reports.
-/// They take 3 s and a minute.
+/// Number of requests without progress after which the search logs its first report (3 s).
+/// `REPORT_EVERY` is the number between two reports (a minute).
 const REPORT_AFTER: u64 = 30;
 const REPORT_EVERY: u64 = 600;
 
-/// Number of successive polls in which all other members must lack an entry. In a single poll, a
-/// leader could pass the entry to a member that has answered, and lose it before it answers itself.
+/// Number of successive polls (rounds of requests) in which all other members must lack an entry
+/// before it counts as lost everywhere. In a single poll, a leader could pass the entry to a member
+/// that has answered, and lose it before it answers itself.
 const POLLS: u32 = 2;
 
 /// The state of the search for a lost entry, after a member's reply.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
-    /// The search goes on.
+    /// The search continues.
     Open,
-    /// The records from the requested one on, and the first bytes of the next one.
+    /// The entry was found. The fields are the complete records from the requested one on, and the
+    /// first bytes of the next record.
     Found(Vec<StoredRecord>, Vec<u8>),
-    /// No other member has the entry, or can still get it.
+    /// No other member has the entry that this node's disk has lost, and none can still receive it.
     Nowhere,
 }
 
-/// See the [module](self).
+/// The search among the members for one entry or snapshot that this node's disk has lost. See the
+/// [module](self).
 #[derive(Debug)]
 pub(super) struct Search {
     me: MemberId,
     needed: Needed,
-    /// The request, without its offset.
+    /// The request that is sent to the members. Its `offset` is filled in for each transmission.
     fetch: RepairFetch,
-    /// The first bytes of the entry's record.
+    /// The bytes received so far of the log record that this node's disk has lost.
     partial: Vec<u8>,
-    /// The only member to ask next, because it has just sent bytes.
+    /// The member that has just sent a part of the lost entry. If set, the next request goes only
+    /// to it instead of to all members.
     source: Option<MemberId>,
     ask_at: Instant,
     /// Number of requests since the last progress.
     asked: u64,
-    /// The last reply of each member, as far as it has no records.
+    /// Each member's last reply about whether it has the lost entry or snapshot. Replies that carry
+    /// log records are not kept here.
     answers: BTreeMap<NodeId, Holding>,
-    /// The members that lack the entry and know no leader, in the present poll.
+    /// The members that have replied in the current round of requests that they lack the entry and
+    /// know no leader.
     lacking: BTreeSet<MemberId>,
-    /// Number of polls in which all other members have lacked the entry.
+    /// Number of successive rounds of asking in which all other members replied that they lack the
+    /// log entry that this node's disk has lost.
     polls: u32,
 }
 
 impl Search {
-    /// Begins a search. `last_source` has sent the entry before this one, and perhaps the first bytes
-    /// of this one.
+    /// Begins to search the other members for a log entry or snapshot that this node needs to
+    /// repair its storage. `last_source` is the member that sent the previous entry, with any bytes
+    /// of the needed entry that it has already sent.
     pub(super) fn new(
         now: Instant,
         config: &NodeConfig,
@@ -89,18 +97,21 @@ impl Search {
         }
     }
 
-    /// Index of the entry, or of the snapshot's last entry.
+    /// Log index of the entry that this node searches for among the members. If it searches for a
+    /// snapshot, the index of that snapshot's last entry.
     pub(super) fn index(&self) -> LogIndex {
         self.fetch.index
     }
 
-    /// Time of the next request.
+    /// Time at which this node next asks other members for the entry or snapshot that its disk has
+    /// lost.
     pub(super) fn next_due(&self) -> Instant {
         self.ask_at
     }
 
-    /// Sends the next request if it is due. Returns whether only a snapshot has been on offer since
-    /// the last one.
+    /// Asks the other members again for the log entry or snapshot that this node has lost, if a
+    /// request is due. Returns whether this node should fetch a snapshot: it has lost one, or a
+    /// member has the entry only in a snapshot.
     pub(super) fn ask_if_due(&mut self, now: Instant, members: &[MemberId], term: Term, out: &mut Outbox) -> bool {
         if now < self.ask_at {
             return false;

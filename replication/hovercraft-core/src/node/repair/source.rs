@@ -13,14 +13,17 @@ use crate::node::context::Context;
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, Stored, StoredRecord};
 
-/// Time after which records that no member has asked for leave the memory.
+/// Idle time after which the records that were read for another member's repair are dropped from
+/// memory.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 
-/// See the [module](self). It keeps one run of records, and reads one at a time.
+/// Serves log entries to members that repair their storage; see the [module](self). It caches one
+/// run of consecutive records, and has at most one journal read in progress.
 #[derive(Debug)]
 pub(in crate::node) struct RepairSource {
     config: Arc<NodeConfig>,
-    /// The request for which the journal is being read, and the reply if that fails.
+    /// The request for which the journal is being read: its sender, the request, and the reply to
+    /// send if the read fails.
     waiting: Option<(MemberId, RepairFetch, Holding)>,
     /// The records that were read last, the index of the first one, and the time of their last use.
     run: Option<(Vec<StoredRecord>, LogIndex, Instant)>,
@@ -31,9 +34,9 @@ impl RepairSource {
         Self { config: Arc::clone(config), waiting: None, run: None }
     }
 
-    /// Answers a request, or begins to read for it. `damaged` are the contents of this node's storage
-    /// while it repairs that, because the log of `raft` is incomplete until then. A node offers a snapshot
-    /// only if it `has_state`.
+    /// Answers a member's repair request, or starts a journal read for it. While this node repairs
+    /// its own storage, `damaged` has the contents of that storage, because Raft's log is
+    /// incomplete until then. The node offers a snapshot only if it `has_state`.
     pub(in crate::node) fn handle_fetch(
         &mut self,
         from: MemberId,
@@ -73,7 +76,7 @@ impl RepairSource {
         cx.send(from.node(), &Message::RepairReply(RepairReply { fetch, holding }));
     }
 
-    /// Whether this part waits for a read of the journal from the index `first` on.
+    /// Whether a member's repair request waits for a read of the journal from the index `first` on.
     pub(in crate::node) fn awaits(&self, first: LogIndex) -> bool {
         self.waiting.as_ref().is_some_and(|(_, fetch, _)| fetch.index == first)
     }
@@ -94,7 +97,8 @@ impl RepairSource {
         result
     }
 
-    /// Frees the records that are no longer used, at every tick.
+    /// Frees the log records that were cached for another member that repairs its storage, if they
+    /// have not been used for a while. Called at every tick.
     pub(in crate::node) fn tick(&mut self, now: Instant) {
         self.run.take_if(|(.., used)| now.since(*used) >= IDLE_AFTER);
     }

@@ -43,13 +43,15 @@ pub(super) struct Replica {
     persistence: Persistence,
     /// Term and role at the last change of either.
     last_role: (Term, Role),
-    /// Whether Raft has adopted another membership since the node has last asked.
+    /// Whether Raft has adopted another membership since the last call of `take_membership_change`.
     has_new_membership: bool,
-    /// Whether the log has got settings or a membership, or has lost entries, since then.
+    /// Whether a settings or membership entry was appended, or entries were replaced, since the
+    /// last call of `take_membership_change`.
     has_rare_entries: bool,
 }
 
-/// A message that Raft wants to send, and that the leader or follower sends in its own way.
+/// A message that the `raft` crate wants to send, and that the node's leader or follower component
+/// builds and sends itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Duty {
     /// The leader asks a follower whether its log matches at `prev`.
@@ -65,8 +67,9 @@ pub(super) enum Duty {
 }
 
 impl Replica {
-    /// Creates a follower with a restored log. The storage has `hard_state`, and the batches up to
-    /// `number`. `starts` go into the next one.
+    /// Creates a follower with a log restored from disk. `hard_state` is the stored Raft state, and
+    /// `number` is the number of the last stored journal batch. `starts`, the record of the
+    /// processes that have written this node's data, is persisted with the next batch.
     pub(super) fn new(config: &Arc<NodeConfig>, log: Log, hard_state: HardState, number: u64, starts: Starts) -> Self {
         let raft = Consensus::new(config, log);
         let mut persistence = Persistence::new(config.durable, hard_state, number, starts);
@@ -101,13 +104,15 @@ impl Replica {
         step(&mut self.raft);
     }
 
-    /// Proposes entries. Returns whether Raft has taken them, which is a step.
+    /// Proposes entries, and returns whether Raft has accepted them. This counts as a Raft step,
+    /// whose results the caller must carry out.
     #[must_use]
     pub(super) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
         self.raft.propose(entries)
     }
 
-    /// Stores the entries of the last step. Returns its messages, for [`Self::translate`].
+    /// Stores the new log entries that Raft's last step has produced. Returns Raft's outgoing
+    /// messages, which the caller passes to [`Self::translate`].
     #[must_use]
     pub(super) fn store(
         &mut self,
@@ -167,7 +172,7 @@ impl Replica {
         }
     }
 
-    /// Lets Raft count by the latest membership in the log.
+    /// Makes Raft count quorums by the latest membership in the log.
     pub(super) fn follow_membership(&mut self) {
         self.has_new_membership |= self.raft.follow_membership();
     }
@@ -178,21 +183,23 @@ impl Replica {
         std::mem::take(&mut self.has_new_membership)
     }
 
-    /// Whether term, role, membership or settings may have changed since the node has followed them.
+    /// Whether term, role, membership or settings may have changed since the node last handled such
+    /// changes.
     pub(super) fn has_changed(&self) -> bool {
         self.has_rare_entries || self.has_new_membership || (self.raft.term(), self.raft.role()) != self.last_role
     }
 
-    /// Takes back the empty vector of [`Self::store`], so that the next step allocates none.
+    /// Takes back the drained vector of messages from [`Self::store`], so that the next Raft step
+    /// need not allocate one.
     pub(super) fn reuse(&mut self, messages: Vec<RaftMessage>) {
         self.raft.reuse(messages);
     }
 
-    /// Sends a message of Raft in this protocol's format, or returns it as a duty of the leader or
-    /// follower.
+    /// Sends a message of the `raft` crate in this protocol's format. If the leader or follower
+    /// component must send it instead, returns it as a `Duty`.
     ///
     /// `process_of` returns the boot id and the process number of a member. A vote names them, so
-    /// that it counts only for the process that has asked.
+    /// that it counts only for the process that has requested it.
     pub(super) fn translate(
         &mut self,
         message: RaftMessage,
@@ -261,8 +268,9 @@ impl Replica {
         Some(std::mem::replace(&mut self.last_role, (term, role)))
     }
 
-    /// Replaces the log by the empty `log` after a received snapshot, which is a step. Returns the
-    /// uncommitted records of the old log, the last one first.
+    /// Replaces the log with the empty `log` that follows a received snapshot. Returns the
+    /// uncommitted records of the old log, the last one first. The caller must then process Raft's
+    /// pending output, as after any Raft step.
     pub(super) fn restore(&mut self, log: Log, known_in: Term) -> Vec<LogRecord> {
         let (commit, base) = (self.raft.commit(), log.last());
         assert!(self.raft.log().term_at(base) != log.term_at(base), "a log that continues a snapshot is kept");
@@ -273,7 +281,8 @@ impl Replica {
         replaced
     }
 
-    /// Appends the membership with which this node continues alone, which is a step.
+    /// Appends the membership entry with which this node continues alone after the majority is
+    /// lost. The caller must then process Raft's pending output, as after any Raft step.
     pub(super) fn append_alone(&mut self, record: LogRecord) {
         self.persistence.changed_from(self.raft.log().last() + 1);
         self.raft.append_alone(record);
@@ -281,10 +290,10 @@ impl Replica {
     }
 }
 
-/// Changes of Raft that produce no entries and no messages.
+/// Methods that change Raft's state without producing log entries or messages.
 impl Replica {
-    /// Commits up to the index in a notice of this term, as far as the log is verified to match the
-    /// leader's.
+    /// Commits up to `commit`, an index announced in this term without entries, as far as the log
+    /// is verified to match the leader's.
     pub(super) fn commit_by_notice(&mut self, commit: LogIndex) {
         self.raft.commit_by_notice(commit);
     }
@@ -313,18 +322,20 @@ impl Replica {
         self.raft.doubt_leader();
     }
 
-    /// Makes a leader count all followers as heard in the present election timeout.
+    /// Marks all followers as recently active, so that the leader passes its next quorum check.
     pub(super) fn exempt_followers(&mut self) {
         self.raft.exempt_followers();
     }
 
-    /// Lets Raft count the leader as heard; see [`Consensus::exempt_leader`].
+    /// Resets a follower's election timer as if the leader had sent a heartbeat; see
+    /// [`Consensus::exempt_leader`].
     pub(super) fn exempt_leader(&mut self) {
         self.raft.exempt_leader();
     }
 
-    /// Drops applied entries from the log, as far as its limits demand. A follower that receives a
-    /// snapshot needs the entries behind `held`, so those have higher limits unless the journal has them.
+    /// Drops applied entries from memory, as far as the log's limits demand. A follower that is
+    /// receiving a snapshot needs the entries after `held`, so higher limits apply to those, unless
+    /// the journal has them.
     pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {
         let (limits, log) = (&self.config.limits, self.raft.log_mut());
         let held = held.filter(|_| !self.config.durable);
@@ -340,9 +351,10 @@ impl Replica {
     }
 }
 
-/// The disk.
+/// Persistence of the log and the Raft state on disk.
 impl Replica {
-    /// Gives the driver everything that has changed since the last call, as one batch.
+    /// Gives the driver everything that must be persisted and has changed since the last call, as
+    /// one journal batch.
     pub(super) fn persist(&mut self, snapshots: &mut Snapshots, execution: &Execution, out: &mut Outbox) {
         if !self.config.durable {
             return;
@@ -358,19 +370,21 @@ impl Replica {
         self.persistence.persist(&self.raft, compacted, snapshots, out);
     }
 
-    /// Holds acknowledgements back until the next batch is persisted, because the restored log
-    /// continues from a snapshot of which the journal does not know yet.
+    /// Holds acknowledgements back until the next journal batch is persisted. The restored log
+    /// continues from a snapshot that the journal does not record yet.
     pub(super) fn await_snapshot_in_journal(&mut self) {
         self.persistence.await_new_base();
     }
 
-    /// Like [`Self::persist`], for a node that repairs its storage. The journal must stay as it is.
+    /// Gives the driver the pending changes to persist, like [`Self::persist`], but never compacts
+    /// the journal. For a node that repairs its storage, whose journal must stay as it is.
     pub(super) fn persist_without_compaction(&mut self, snapshots: &mut Snapshots, out: &mut Outbox) {
         self.persistence.persist(&self.raft, None, snapshots, out);
     }
 
-    /// Stores records again that the storage has lost, or without any ends its log before `first`.
-    /// Returns the number of their batch.
+    /// Rewrites `records` that the storage has lost, from the index `first` on. If `records` is
+    /// empty, truncates the stored log before `first`. Returns the number of the journal batch that
+    /// does so.
     pub(super) fn store_repaired(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
         self.persistence.repair(first, records)
     }
@@ -380,7 +394,8 @@ impl Replica {
         self.persistence.persisted()
     }
 
-    /// Lets the next batch begin a fresh part of the journal, because the present one is damaged.
+    /// Makes the next write to the journal begin a new part, kept apart from all earlier writes,
+    /// because the present part is damaged.
     pub(super) fn start_journal_afresh(&mut self) {
         self.persistence.start_afresh();
     }
@@ -390,13 +405,13 @@ impl Replica {
         self.raft.forget_journal_up_to(index);
     }
 
-    /// The log, for the entries that are read back from the journal.
+    /// Mutable access to the log, for managing the entries that are read back from the journal.
     pub(super) fn journaled_log(&mut self) -> &mut Log {
         self.raft.log_mut()
     }
 
-    /// Notes that the batches up to `number` are persisted. Returns index and term of the last
-    /// entry that this has made safe, which Raft must be told in a step.
+    /// Records that the journal batches up to `number` are persisted. Returns index and term of the
+    /// last entry that is newly persisted, which the caller must report to Raft.
     pub(super) fn persisted_up_to(&mut self, number: u64, out: &mut Outbox) -> Option<(LogIndex, Term)> {
         let reached = self.persistence.persisted_up_to(number);
         out.set_stored(self.persistence.promised());
@@ -404,60 +419,66 @@ impl Replica {
         Some((index, term.or_else(|| self.raft.log().term_at(index))?))
     }
 
-    /// Sends the votes and requests for votes whose term and vote are persisted by now. Without
-    /// `may_promise` they are dropped instead.
+    /// Sends the queued votes and vote requests that were waiting for their term and vote to be
+    /// persisted, if that has happened. If `may_promise` is false, drops them instead.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
         self.persistence.release_promises(may_promise, out);
     }
 
-    /// Sends a message as soon as [`Self::is_term_safe`].
+    /// Sends a message as soon as the current term and vote are persisted ([`Self::is_term_safe`]).
     pub(super) fn promise(&mut self, to: NodeId, message: Message, out: &mut Outbox) {
         self.persistence.promise(to, self.raft.term(), message, out);
     }
 
-    /// Whether the current term and vote are persisted, and the beginning of the log.
+    /// Whether the current term, the vote and the position at which the log begins are all
+    /// persisted.
     pub(super) fn is_term_safe(&self) -> bool {
         self.persistence.is_term_safe()
     }
 
-    /// Whether all starts of processes that this node knows are persisted, its own and those of
+    /// Whether this node has persisted all process starts that it knows of: its own, and those of
     /// other members.
     pub(super) fn are_starts_safe(&self) -> bool {
         self.persistence.are_starts_safe()
     }
 
-    /// Number of the last persisted batch of this process on which other nodes rely; 0 until its
-    /// start is persisted.
+    /// Number of the last persisted journal batch of this process on which other nodes rely; 0
+    /// until the start of the process is persisted.
     pub(super) fn promised(&self) -> u64 {
         self.persistence.promised()
     }
 
-    /// Stores the boot id of a member that was heard for the first time.
+    /// Persists the boot id (random id of a process or its store) of a member that was heard for
+    /// the first time.
     pub(super) fn store_boot_id(&mut self, member: MemberId, boot_id: u64) {
         self.persistence.heard_first(member, boot_id);
     }
 
-    /// Stores the start of another member's process.
+    /// Records that another member's process has started, so that the next write to the journal
+    /// persists this.
     pub(super) fn store_start(&mut self, of: PeerStorage) {
         self.persistence.heard_start(of);
     }
 
-    /// Stores how much other members have stored. The news wait for a batch with other contents,
-    /// but only until the next call.
+    /// Persists how far the other members are known to have written their own journals. The values
+    /// are written with the next journal batch that has other contents, or at the next call at the
+    /// latest.
     pub(super) fn store_news(&mut self, news: &[PeerStorage]) {
         self.persistence.note_peers(news);
     }
 
-    /// Stores a hash that a quorum has confirmed. It waits for a batch with other contents, at most
-    /// until the next [`Self::store_news`] or [`Self::hurry_hashes`].
+    /// Persists a state hash that a quorum has confirmed. It waits for a journal batch with other
+    /// contents, at most until the next [`Self::store_news`] or [`Self::hurry_hashes`].
     ///
-    /// The hash makes its entry committed after a restart. So `news` about the storage of the
-    /// members go with it, by which this node recognises a member that has lost that entry.
+    /// After a restart, the hash makes its entry count as committed. So `news`, which says how much
+    /// each member has stored, is written with it. This node can then recognise a member that has
+    /// lost that entry.
     pub(super) fn store_hash(&mut self, hash: (StateHash, Outcome), news: &[PeerStorage]) {
         self.persistence.note_hash(hash, news);
     }
 
-    /// Writes the waiting hashes with the next batch, even if it has nothing else.
+    /// Forces the next write to the journal to include the hashes of the replicated state that are
+    /// not persisted yet, even if there is nothing else to write.
     pub(super) fn hurry_hashes(&mut self) {
         self.persistence.hurry_hashes();
     }
@@ -467,7 +488,8 @@ impl Replica {
         self.persistence.queue()
     }
 
-    /// Checks that the last step of Raft was carried out completely, and the order of its indexes.
+    /// Checks the replica's invariants. For example, all output of the last Raft step must have
+    /// been handled, and the commit and persisted indexes must lie within the log.
     pub(super) fn check(&self) -> Result<(), String> {
         let raft = &self.raft;
         invariant!(!raft.has_output(), "entries or messages of a step of Raft were left behind");

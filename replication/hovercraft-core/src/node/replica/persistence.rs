@@ -27,24 +27,26 @@ use crate::storage::hashes::Outcome;
 use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
 
-/// Maximum number of messages that wait for term and vote. Further ones are dropped; elections
-/// repeat them.
+/// Maximum number of messages that wait until term and vote are persisted. Further messages are
+/// dropped; elections send them again.
 const PROMISES_MAX: usize = 256;
 
 /// Changes that must be persisted, and messages that wait for that.
 #[derive(Debug)]
 pub(super) struct Persistence {
     durable: bool,
-    /// Number of the last batch.
+    /// Number of the last batch of changes that was given to the driver to persist.
     number: u64,
     /// First index whose record has changed since the last batch.
     changed: Option<LogIndex>,
-    /// Boot ids of members that were first heard since the last batch.
+    /// Boot ids of the members from which this node has received its first message since the last
+    /// batch.
     boot_ids: Vec<(MemberId, u64)>,
-    /// The starts of this node, until the first batch of this process takes them.
+    /// The record of this node's process starts, until the first batch of this process persists it.
     starts: Starts,
-    /// Number of the batch that contains the last start of a process, of this node or of another
-    /// member. If no batch has taken it yet, this is the next one.
+    /// Number of the storage write batch that records the latest start of a process, of this node
+    /// or of another member. If that start is in no batch yet, this is the number of the next
+    /// batch.
     start_in: u64,
     /// The current term and vote.
     hard_state: HardState,
@@ -53,28 +55,33 @@ pub(super) struct Persistence {
     hard_state_in: u64,
     /// Number of the last batch that is persisted.
     persisted: u64,
-    /// Number of the last persisted batch of this process that contains promises to other nodes; 0
-    /// if there is none yet.
+    /// Number of the last persisted batch of this process on which other nodes rely, such as one
+    /// with a vote or entries; 0 if there is none yet.
     promised: u64,
-    /// Numbers of the batches with promises that are not persisted yet.
+    /// Sequence numbers of the journal writes (batches) that are not persisted yet and on which
+    /// other nodes will rely. Examples are those with a vote or log entries.
     promising: VecDeque<u64>,
-    /// News about the storage of other members, for the next batch.
+    /// Updates on how much other members have stored, to be persisted with the next batch.
     peers: Vec<PeerStorage>,
-    /// Hashes that a quorum has confirmed, for the next batch.
+    /// State hashes that a quorum has confirmed, to be persisted with the next batch.
     hashes: ConfirmedHashes,
-    /// Whether `peers` or `hashes` have waited long enough, and get a batch of their own.
+    /// Whether the pending updates in `peers` or `hashes` have waited long enough for another
+    /// journal write, and are now written on their own.
     is_overdue: bool,
-    /// See [`Persist::starts_afresh`].
+    /// Whether the next write begins a fresh part of the journal, because the earlier part is
+    /// damaged or its disk space is needed. See [`Persist::starts_afresh`].
     starts_afresh: bool,
-    /// Index of the first record and the records for the next batch, if that is a repair.
+    /// Records that the storage had lost and that the next batch writes again, with the index of
+    /// the first one. `None` if the next batch is no repair.
     repaired: Option<(LogIndex, Vec<StoredRecord>)>,
     /// Batches with records that are not persisted yet.
     in_flight: VecDeque<Written>,
-    /// Messages that wait for term and vote.
+    /// Messages that must not be sent until the term and the vote are persisted.
     promises: VecDeque<Promise>,
 }
 
-/// The records in a batch: first and last index, and the term of the last one.
+/// The log records in the batch `number`: their first and last index, and the term of the last
+/// record.
 #[derive(Clone, Copy, Debug)]
 struct Written {
     number: u64,
@@ -93,8 +100,9 @@ struct Promise {
 }
 
 impl Persistence {
-    /// State after a start: everything but `starts` is persisted, and `number` is that of the last
-    /// batch.
+    /// Creates the tracker of pending disk writes when a node starts. Everything counts as
+    /// persisted except `starts`, the list of the node's process starts. `number` is the sequence
+    /// number of the last write batch in the storage.
     pub(super) fn new(durable: bool, hard_state: HardState, number: u64, starts: Starts) -> Self {
         Self {
             durable,
@@ -118,7 +126,8 @@ impl Persistence {
         }
     }
 
-    /// The messages that wait for term and vote, and their limit.
+    /// Returns the length and the limit of the queue of messages that wait until term and vote are
+    /// persisted.
     pub(super) fn queue(&self) -> Queue {
         Queue::new("messages that wait for the disk", self.promises.len(), PROMISES_MAX)
     }
@@ -130,14 +139,16 @@ impl Persistence {
         }
     }
 
-    /// Notes the boot id of a member that was heard for the first time.
+    /// Notes the boot id of a member whose first message has arrived, so that the next batch
+    /// persists it.
     pub(super) fn heard_first(&mut self, member: MemberId, boot_id: u64) {
         if self.durable {
             self.boot_ids.push((member, boot_id));
         }
     }
 
-    /// Notes the start of another member's process. The next batch is written for it at once.
+    /// Notes that another member's process has started. The next batch written to the journal
+    /// records this, and is written even if it has no other contents.
     pub(super) fn heard_start(&mut self, of: PeerStorage) {
         if self.durable && !mutated!(PeerHelloAckBeforeDisk) {
             PeerStorage::update(&mut self.peers, &[of]);
@@ -145,13 +156,14 @@ impl Persistence {
         }
     }
 
-    /// Whether all starts that this node knows are persisted, its own and those of other members.
+    /// Whether this node has persisted its records of all process starts that it knows of, its own
+    /// and those of other members.
     pub(super) fn are_starts_safe(&self) -> bool {
         self.start_in <= self.persisted
     }
 
-    /// Notes news about the storage of other members. If the news of the previous call or a hash
-    /// are still waiting, the next batch is written even if it has nothing else.
+    /// Queues updates on how much other members have stored. If earlier updates or a state hash are
+    /// still queued, the next batch is written even if it has nothing else.
     pub(super) fn note_peers(&mut self, news: &[PeerStorage]) {
         if self.durable {
             self.is_overdue = !self.peers.is_empty() || !self.hashes.is_empty();
@@ -159,8 +171,8 @@ impl Persistence {
         }
     }
 
-    /// Notes a hash that a quorum has confirmed, and news about the storage of other members. Both
-    /// wait for a batch with other contents.
+    /// Queues a state hash that a quorum has confirmed, and updates on how much other members have
+    /// stored. They are persisted with the next batch, but do not trigger one.
     pub(super) fn note_hash(&mut self, (hash, outcome): (StateHash, Outcome), news: &[PeerStorage]) {
         if self.durable {
             PeerStorage::update(&mut self.peers, news);
@@ -168,17 +180,19 @@ impl Persistence {
         }
     }
 
-    /// Lets the hashes wait no longer, because the node stops.
+    /// Forces a batch for the queued state hashes, if there are any, because the node is stopping.
     pub(super) fn hurry_hashes(&mut self) {
         self.is_overdue |= !self.hashes.is_empty();
     }
 
-    /// Lets the next batch begin a fresh part of the journal, even if it has nothing else.
+    /// Makes the next write to the journal begin a new part, kept apart from all earlier writes.
+    /// That write happens even if there is nothing else to persist.
     pub(super) fn start_afresh(&mut self) {
         self.starts_afresh = true;
     }
 
-    /// Lets the next batch store records that the storage has lost. Returns the number of that batch.
+    /// Adds `records`, which replace log entries that the disk has lost from the index `first` on,
+    /// to the next batch of journal writes. Returns the number of that batch.
     pub(super) fn repair(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
         verify!(self.repaired.is_none() && self.changed.is_none(), "a batch has one run of records");
         self.repaired = Some((first, records));
@@ -190,11 +204,11 @@ impl Persistence {
         self.persisted
     }
 
-    /// Number of the last batch of this process on which other nodes rely; 0 until its start is
-    /// persisted. The storage must still have that batch after a restart.
+    /// Number of the last persisted batch of this process on which other nodes rely; 0 until the
+    /// start of this process is persisted. The storage must still have that batch after a restart.
     ///
-    /// News about other members do not count. Otherwise each batch with such news would be news for
-    /// the others, for ever.
+    /// A batch that only records how much other members have stored does not count. Otherwise the
+    /// members would record each other's batch numbers in an endless loop.
     pub(super) fn promised(&self) -> u64 {
         self.promised
     }
@@ -218,8 +232,9 @@ impl Persistence {
         self.await_new_base();
     }
 
-    /// Notes that the next batch records where the log now begins. Acknowledgements wait for it as
-    /// for a new term, because otherwise a start would not miss a damaged snapshot.
+    /// Notes that the next batch records the new start of the log, after a snapshot.
+    /// Acknowledgements wait for that batch, as they do for a new term. Otherwise a restart would
+    /// not notice that a damaged snapshot is missing.
     pub(super) fn await_new_base(&mut self) {
         if self.durable {
             self.hard_state_in = self.number + 1;
@@ -242,8 +257,8 @@ impl Persistence {
         }
     }
 
-    /// Sends the messages whose term and vote are persisted by now. Without `may_promise` they are
-    /// dropped instead.
+    /// Sends the queued messages whose term and vote are persisted by now. If `may_promise` is
+    /// false, drops them instead.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
         while self.promises.front().is_some_and(|promise| promise.after <= self.persisted) {
             if let Some(Promise { to, term, message, .. }) = self.promises.pop_front().filter(|_| may_promise) {
@@ -252,8 +267,8 @@ impl Persistence {
         }
     }
 
-    /// Gives the driver everything that has changed, as one batch, with the compaction
-    /// `compacted`.
+    /// Gives the driver all changes to persist, as one batch. `compacted` is the index and term up
+    /// to which the journal may drop its entries, if that point has advanced.
     pub(super) fn persist(
         &mut self,
         raft: &Consensus,

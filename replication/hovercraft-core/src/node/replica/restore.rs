@@ -1,9 +1,9 @@
 //! Restores a node's log from its storage after a restart: the snapshot, if there is one, and the
-//! entries behind it. Of the entries before it, only the terms are restored.
+//! entries after it. Of the entries before it, only the terms are restored.
 //!
-//! All later entries are read and checked, but committed ones stay in memory only as far as they would in
-//! a running node. Sessionless requests in the log are remembered as if they had come now, which is
-//! longer than necessary.
+//! All later entries are read and checked, but committed ones stay in memory only as far as they
+//! would in a running node. Sessionless requests in the log are remembered for deduplication as if
+//! they had just arrived, which is longer than necessary.
 
 use std::sync::Arc;
 
@@ -20,18 +20,19 @@ use crate::storage::{HardState, Journal, StorageError, Stored, StoredRecord};
 pub(crate) struct Restored {
     pub(crate) log: Log,
     pub(crate) sessionless: SessionlessDedup,
-    /// Size of the entries behind the snapshot.
+    /// Number and size of the entries after the snapshot.
     pub(crate) written: Growth,
     /// Size of the whole journal in bytes.
     pub(crate) journal_bytes: u64,
 }
 
-/// The next thing that a [`Restoration`] needs.
+/// The snapshot or log entry that a [`Restoration`] needs next to rebuild the node's log after a
+/// restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Needed {
-    /// A snapshot that reaches this entry, after which the journal begins.
+    /// A snapshot that includes the entry with this index and term, after which the journal begins.
     Snapshot(LogIndex, Term),
-    /// The record of this entry.
+    /// Restoring the log needs the stored record of the entry with this index and term next.
     Entry(LogIndex, Term),
 }
 
@@ -45,10 +46,11 @@ pub(crate) struct Restoration {
 }
 
 impl Restoration {
-    /// Begins with the snapshot in `stored`.
+    /// Begins to restore the log, from the snapshot in `stored` if there is one.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] or [`StorageError::Version`] if its metadata cannot be read.
+    /// [`StorageError::Damaged`] or [`StorageError::Version`] if the snapshot's metadata cannot be
+    /// read.
     pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, mut stored: Stored) -> Result<Self, StorageError> {
         let mut log = Log::new(config.membership.clone());
         let mut sessionless = SessionlessDedup::new(config.limits.plain);
@@ -75,12 +77,13 @@ impl Restoration {
         &self.stored
     }
 
-    /// The log so far.
+    /// The part of the log that has been restored so far.
     pub(crate) fn log(&self) -> &Log {
         &self.restored.log
     }
 
-    /// Whether this node has ever had another member, which it could ask for lost data.
+    /// Whether this node knows of any other member, past or present, that it could ask for lost
+    /// data.
     pub(crate) fn has_others(&self) -> bool {
         self.log().membership().members.keys().any(|member| *member != self.config.me) || !self.stored.peers.is_empty()
     }
@@ -94,15 +97,17 @@ impl Restoration {
         self.stored.log.term_at(next).filter(|_| next <= self.last).map(|term| Needed::Entry(next, term))
     }
 
-    /// Index up to which the complete log is known to be committed.
+    /// Index up to which the complete log is known to be committed: that of the last stored state
+    /// hash within the log, or 0.
     ///
-    /// A quorum has executed the entry of each hash. So the node can compare its replay without a
-    /// leader (protocol.md §7.13).
+    /// A quorum has executed the entry of each stored hash. So the node can replay these entries
+    /// and compare its hashes without a leader (protocol.md §7.13).
     pub(crate) fn confirmed(&self) -> LogIndex {
         self.stored.hashes.iter().map(|(hash, _)| hash.index).rfind(|index| *index <= self.last).unwrap_or(0)
     }
 
-    /// Reads as much as `journal` has.
+    /// Restores entries from `journal` until the log is complete or the journal cannot supply the
+    /// next one.
     ///
     /// # Errors
     /// See [`Self::append`].
@@ -117,8 +122,8 @@ impl Restoration {
         Ok(())
     }
 
-    /// The records that the journal has returned from `index` on. An error is logged, and counts as
-    /// none.
+    /// Returns the records in `read`, the result of a journal read from `index` on. Logs an error,
+    /// and returns no records for it.
     pub(crate) fn readable(&self, index: LogIndex, read: Result<Vec<StoredRecord>, StorageError>) -> Vec<StoredRecord> {
         let node = self.config.me.node();
         read.inspect_err(|error| tracing::debug!(%node, index, reason = error.detail(), "an entry cannot be read"))
@@ -159,22 +164,24 @@ impl Restoration {
         Ok((self.log().last() + 1 - first) as usize)
     }
 
-    /// The error for a record that cannot be parsed. Behind the change to a format that this
-    /// program does not know, that is no damage.
+    /// Returns the error to report for a record that cannot be parsed. This is `damage`, unless the
+    /// log has switched to a format that this program does not know: then it is a version error.
     fn explain(&self, damage: StorageError) -> StorageError {
         let [found, known] = [&self.log().settings().service, self.config.service.own()].map(|it| it.format().number());
         if found > known { StorageError::Version { found: found.into(), known: known.into() } } else { damage }
     }
 
-    /// Gives up all entries that are still needed.
+    /// Cuts the log off after the last restored entry, and so discards all entries that are still
+    /// missing.
     pub(crate) fn truncate(&mut self) {
         self.last = self.log().last();
         self.stored.log.truncate(self.last + 1);
         self.stored.hashes.remove_from(self.last + 1);
     }
 
-    /// An empty log behind the committed part of the log so far. It has the members and settings
-    /// with which a node talks to the others until its log is complete.
+    /// Returns a temporary, empty log that begins after the committed part of the entries restored
+    /// so far. The node uses its membership and settings to communicate until the real log is
+    /// complete.
     pub(crate) fn interim(&self) -> Restored {
         let so_far = self.log();
         let index = self.confirmed().clamp(self.stored.snapshot_index(), so_far.last());
@@ -185,7 +192,8 @@ impl Restoration {
         Restored { log, sessionless, written: Growth::default(), journal_bytes: self.restored.journal_bytes }
     }
 
-    /// Returns the log so far, and the contents of the storage.
+    /// Ends the restoration. Returns the state that has been restored so far, and the contents of
+    /// the storage.
     pub(crate) fn finish(mut self) -> (Restored, Stored) {
         let confirmed = self.confirmed().min(self.log().last());
         self.restored.log.resume_from(self.stored.hard_state, confirmed);

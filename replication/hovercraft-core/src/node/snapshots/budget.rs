@@ -23,32 +23,42 @@ use crate::id::{LogIndex, MemberId};
 use crate::message::DiskReport;
 use crate::storage::Room;
 
-/// Time between two reports.
+/// Interval at which a node tells the other members the state of its disk and which log entries it
+/// needs them to keep. It reports only while that is needed.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
-/// Time for which a report counts, apart from the entries that it asks to keep.
+/// Time for which a member's disk report is valid. Its request to keep log entries may last longer.
 const REPORT_VALID: Duration = Duration::from_secs(1);
 
-/// See the [module](self). A node without a disk always has room.
+/// Tracks a node's free disk space, and how much of it may hold data for other members. See the
+/// [module](self). A node without a disk always has room.
 #[derive(Debug)]
 pub(crate) struct Budget {
     config: Arc<NodeConfig>,
-    /// The last measurement, less the entries that the journal has got since.
+    /// The last measurement of free disk space, minus the bytes of the entries given to the journal
+    /// since.
     room: Option<Room>,
-    /// The bytes of entries that `room` already lacks, and that the journal has yet to get.
+    /// Bytes of log entries that are already subtracted from the free disk space in `room`, but not
+    /// yet given to the journal.
     spent_ahead: usize,
-    /// The bytes that a node without tables keeps free for new ones. Its journal cannot shrink until then.
+    /// Bytes of disk space kept free for the service's tables, while this node has none and waits
+    /// for a copy from another member. Its write-ahead log cannot shrink until they arrive.
     promised: u64,
-    /// The bytes that the node keeps free above two floors for a snapshot that will free its journal.
+    /// Bytes of disk space kept free for a snapshot that will let this node compact its journal
+    /// (write-ahead log). While this is set, the node accepts new entries only if these bytes plus
+    /// twice the usual minimum are free.
     for_snapshot: Option<u64>,
-    /// The last report of each member, and when it has come.
+    /// The last disk report of each member, and when it arrived.
     reports: BTreeMap<MemberId, (DiskReport, Instant)>,
-    /// The lowest index behind which a member needs the log.
+    /// The lowest index after which another member needs this node to keep the log.
     held: Option<LogIndex>,
-    /// The free room when the node has begun to lend.
+    /// Peak free disk space, in bytes, since this node began to retain log or snapshots for another
+    /// member or a backup. `None` while it retains none.
     lends_from: Option<u64>,
-    /// The bytes that were missing when the node has last given something up, and until when it lends nothing.
+    /// Set after the node has run out of disk space, and has dropped data that it kept for other
+    /// members or backups. Holds the number of bytes that it lacked, and the time until which it
+    /// keeps no such data.
     refusal: Option<(u64, Instant)>,
-    /// The last report of this node, and when the next one is due.
+    /// The last disk report that this node has sent, and when the next one is due.
     sent: (DiskReport, Instant),
 }
 
@@ -69,14 +79,16 @@ impl Budget {
         }
     }
 
-    /// Takes a measurement. Returns whether the node was full or short, and no longer is.
+    /// Records a measurement of the free disk space. Returns whether the disk was full or below its
+    /// reserve, and no longer is.
     pub(super) fn set_room(&mut self, room: Room) -> bool {
         let (was_full, was_short) = (self.is_full(), self.missing_for(0) > 0);
         (self.room, self.spent_ahead) = (Some(room), 0);
         was_full && !self.is_full() || was_short && self.missing_for(0) == 0
     }
 
-    /// Notes that the journal grows by so many bytes.
+    /// Subtracts `bytes` of journal growth from the free disk space, except for the part that
+    /// `spend_ahead` has already subtracted.
     #[inline]
     pub(super) fn spend(&mut self, bytes: usize) {
         if let Some(room) = &mut self.room {
@@ -85,7 +97,8 @@ impl Budget {
         }
     }
 
-    /// Counts bytes at once that will reach [`spend`](Self::spend) later.
+    /// Subtracts `bytes` from the free disk space in advance. A later call of
+    /// [`spend`](Self::spend) does not count them again.
     #[inline]
     pub(super) fn spend_ahead(&mut self, bytes: usize) {
         if let Some(room) = &mut self.room {
@@ -94,7 +107,7 @@ impl Budget {
         }
     }
 
-    /// Whether the node takes no new entries.
+    /// Whether the disk is so full that the node accepts no new entries.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.room.is_some_and(|room| {
@@ -103,52 +116,60 @@ impl Budget {
         })
     }
 
-    /// Keeps two floors and so many bytes free for a snapshot of this node, or ends that.
+    /// Reserves `bytes` for a snapshot of this node, on top of twice the minimum free space
+    /// (`Room::floor`). `None` ends the reservation.
     pub(super) fn keep_for_snapshot(&mut self, bytes: Option<u64>) {
         self.for_snapshot = bytes;
     }
 
-    /// Keeps so many bytes free for tables that this node has yet to receive.
+    /// Reserves `bytes` of disk space for tables that this node has yet to receive.
     pub(super) fn promise(&mut self, bytes: u64) {
         self.promised = bytes;
     }
 
-    /// Number of bytes that are missing to write `bytes` and still have the reserve.
+    /// Bytes of disk space that the node lacks to write `bytes` and still keep its reserve free; 0
+    /// if it has enough.
     pub(crate) fn missing_for(&self, bytes: u64) -> u64 {
         let needed = |room: Room| (2 * room.floor() + self.headroom()).saturating_add(bytes);
         self.room.map_or(0, |room| needed(room).saturating_sub(room.available))
     }
 
-    /// The bytes of the reserve above two floors: the changes that may wait for a checkpoint.
+    /// Bytes of disk space to keep free for changes of the service's tables that are not saved to
+    /// disk yet. They come on top of twice `Room::floor`, the free space below which a node accepts
+    /// no entries.
     pub(super) fn headroom(&self) -> u64 {
         let unsaved = self.config.limits.snapshots.for_checkpoints().after_bytes as u64 * UNSAVED_MAX;
         self.room.map_or(0, |room| unsaved.min(room.size / 16))
     }
 
-    /// Number of bytes that are missing to receive a snapshot of `bytes`. That may use a part of the
-    /// reserve, because only this snapshot can free the journal of a node that needs one.
+    /// Bytes of disk space that the node lacks to receive a snapshot of `bytes`. The snapshot may
+    /// use part of the reserve, because a node that needs one cannot compact its journal without
+    /// it.
     pub(crate) fn missing_to_receive(&self, bytes: u64) -> u64 {
         let missing = |room: Room| (room.floor() * 3 / 2).saturating_add(bytes).saturating_sub(room.available);
         self.room.map_or(0, missing)
     }
 
-    /// The growth of the journal that is worth a snapshot while the node is short of room.
+    /// Bytes of journal growth that justify a snapshot while the node is short of disk space.
     pub(super) fn worth_freeing(&self) -> u64 {
         self.room.map_or(u64::MAX, |room| room.floor() / 2)
     }
 
-    /// Number of bytes that are missing for the node to lend room; 0 if it does.
+    /// Bytes of disk space that the node lacks to keep data for other members or backups; 0 if it
+    /// can keep such data.
     pub(crate) fn missing(&self) -> u64 {
         self.missing_for(self.promised).max(self.refusal.map_or(0, |(missing, _)| missing))
     }
 
-    /// Number of bytes that the disk has filled since the node has begun to lend.
+    /// Bytes by which the free disk space has shrunk since the node began to retain old log entries
+    /// or snapshots for other members or backups.
     pub(super) fn lent(&self) -> u64 {
         self.lends_from.zip(self.room).map_or(0, |(from, room)| from.saturating_sub(room.available))
     }
 
-    /// Lends nothing for a while, because `missing` bytes were missing. The room that this frees would
-    /// otherwise be lent again at once, for an attempt that ends in the same way.
+    /// Stops retaining old log entries and snapshots for other members and backups for a while,
+    /// because the disk lacked `missing` bytes. Without the pause, another attempt would use the
+    /// freed space at once, and fail in the same way.
     pub(super) fn refuse(&mut self, now: Instant, missing: u64) {
         self.refusal = Some((missing.max(1), now + self.config.limits.snapshots.retry_after));
         (self.held, self.lends_from) = (None, None);
@@ -158,34 +179,37 @@ impl Budget {
         self.refusal.is_some()
     }
 
-    /// The lowest index behind which this node keeps the log for another member.
+    /// The lowest index after which this node keeps the log for another member.
     #[inline]
     pub(crate) fn held(&self) -> Option<LogIndex> {
         self.held
     }
 
-    /// The members that need the log, each with the index behind which it does.
+    /// The members that have asked this node to keep its log, each with the index after which it
+    /// needs the entries.
     pub(crate) fn holds(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
         self.reports.iter().filter_map(|(member, (report, _))| Some((*member, report.needs_after?)))
     }
 
-    /// Takes the report of a member.
+    /// Records the disk report of the member `from`.
     pub(super) fn handle_report(&mut self, now: Instant, from: MemberId, report: DiskReport) {
         self.reports.insert(from, (report, now));
         self.follow_holds();
     }
 
-    /// The report of a member, if it still counts.
+    /// The last report in which `member` has stated its disk's condition and the log entries that
+    /// it needs, unless that report has expired.
     pub(crate) fn report_of(&self, now: Instant, member: MemberId) -> Option<DiskReport> {
         self.reports.get(&member).filter(|(_, at)| now.since(*at) < REPORT_VALID).map(|(report, _)| *report)
     }
 
-    /// The reports that still count.
+    /// The members' disk reports that have not expired.
     pub(super) fn reports(&self, now: Instant) -> impl Iterator<Item = DiskReport> {
         self.reports.keys().filter_map(move |member| self.report_of(now, *member))
     }
 
-    /// Whether the leader should slow clients down, for this node or for another member.
+    /// Whether the leader should slow clients down, because this node or another member is running
+    /// out of disk space for data that it keeps for others.
     pub(crate) fn is_any_pressed(&self, now: Instant) -> bool {
         self.is_pressed() || self.reports(now).any(|report| report.is_pressed)
     }
@@ -194,7 +218,9 @@ impl Budget {
         self.lends_from.is_some() && self.missing_for(self.lent()) > 0
     }
 
-    /// Forgets old reports, at every tick. `has_readers` says whether others read a snapshot of this node.
+    /// Drops the expired reports in which other members state their disk space and the log entries
+    /// that they need. Called at every tick. `has_readers` says whether another process is reading
+    /// a snapshot of this node.
     pub(super) fn tick(&mut self, now: Instant, has_readers: bool) {
         let kept_for = self.config.limits.snapshots.keep_after_use.max(REPORT_VALID);
         self.reports.retain(|_, (_, at)| now.since(*at) < kept_for);
@@ -204,8 +230,9 @@ impl Budget {
         self.lends_from = available.map(|available| available.max(self.lends_from.unwrap_or(0)));
     }
 
-    /// Returns whether to send this `report` to the members now. The first one with nothing to tell is
-    /// the last one.
+    /// Returns whether to send `report`, on this node's disk space and the log that it needs, to
+    /// the other members now. If so, records it as sent. Unless a member asks for reports, they
+    /// stop after the first one that states no need or shortage.
     pub(super) fn is_due(&mut self, now: Instant, report: DiskReport) -> bool {
         let news = |of: DiskReport| (of.needs_after.is_some(), of.asks, of.is_full, of.is_pressed);
         let is_needed = news(report) != Default::default() || self.reports(now).any(|report| report.asks);

@@ -19,43 +19,54 @@ use crate::log::{Log, LogRecord};
 use crate::node::output::Outbox;
 use crate::snapshot::SnapshotInfo;
 
-/// Changes in memory at which execution waits, as a multiple of the limit for a checkpoint.
+/// Execution pauses when the unsaved table changes in memory reach this multiple of the size that
+/// triggers a checkpoint.
 pub(super) const UNSAVED_MAX: u64 = 4;
-/// Journal behind a checkpoint that is kept for followers, as a multiple of the limit for one.
+/// Amount of on-disk log that is kept for lagging followers although a checkpoint (saved state)
+/// covers it. It is a multiple of the log growth that triggers a checkpoint.
 const JOURNAL_KEPT: usize = 8;
-/// Maximum number of places up to which the journal may be compacted. Beyond it, every second one is
-/// forgotten.
+/// Maximum number of checkpoints that are remembered as points up to which the journal may be
+/// compacted. At this limit, every second one is forgotten.
 const COVERED_MAX: usize = 1024;
-/// Time after which a checkpoint is due however little has changed. Deleted pairs keep their room until then.
+/// Time after which the node saves its changed tables to disk (a checkpoint), however little has
+/// changed. Deleted key-value pairs occupy disk space until then.
 const UNSAVED_FOR_MAX: Duration = Duration::from_secs(60);
 
-/// The checkpoints of a node. See the [module](self).
+/// Decides when a node checkpoints its tables, and how far it compacts its journal. See the
+/// [module](self).
 #[derive(Debug)]
 pub(super) struct Checkpoints {
     /// The limits after which a checkpoint is due.
     limits: SnapshotLimits,
     is_durable: bool,
     saved: Option<SnapshotInfo>,
-    /// The checkpoint that is being written.
+    /// The checkpoint (an incremental save of the service's tables and the other replicated state)
+    /// that is being written to disk, if any.
     saving: Option<SnapshotInfo>,
-    /// When the last checkpoint has begun, and how long the one before it has taken.
+    /// When the latest checkpoint began, and how long the last completed one took.
     began: (Instant, Duration),
-    /// The changes in memory when it has begun, and those at which execution waits now, in bytes.
+    /// Two sizes of unsaved table changes, in bytes: the size when the latest checkpoint began, and
+    /// the size at which execution currently pauses.
     pace: (u64, u64),
     /// When another checkpoint may begin after a failure.
     retry_at: Option<Instant>,
-    /// Growth of the tables in bytes: in total, and as far as `saved` contains it.
+    /// Cumulative size in bytes of the changes to the service's tables: now, and as of the last
+    /// saved checkpoint.
     growth: (u64, u64),
-    /// Growth of the journal: in total, and when the last checkpoint began.
+    /// Total bytes and entries appended to the journal: up to now, and up to the start of the
+    /// latest checkpoint of the service's tables.
     written: (Growth, Growth),
-    /// The checkpoints up to which the journal has not been compacted, the oldest first. Each has
-    /// the journal's total growth at its time, or `None` if its entries need not be kept.
+    /// The checkpoints (saves of the service's tables) up to which the journal has not been
+    /// compacted yet, oldest first. Each comes with the total amount written to the journal by
+    /// then, or `None` if its log entries need not be kept.
     covered: VecDeque<(SnapshotInfo, Option<Growth>)>,
     is_waiting: bool,
 }
 
 impl Checkpoints {
-    /// State after a start. The journal has `written` behind the `saved` checkpoint.
+    /// Creates the schedule of checkpoints (incremental saves of the service's state) for a node
+    /// that has just started. `saved` is its stored checkpoint, and `written` the size of the
+    /// journal entries after it.
     pub(super) fn new(now: Instant, config: &NodeConfig, saved: Option<SnapshotInfo>, written: Growth) -> Self {
         Self {
             limits: config.limits.snapshots.for_checkpoints(),
@@ -72,8 +83,9 @@ impl Checkpoints {
         }
     }
 
-    /// Notes that the `log` of a start has entries from before the checkpoint, with so many `bytes`. They
-    /// leave in parts as if they had come at an even pace, so that restarts do not let the journal grow.
+    /// Notes that the `log` loaded at a restart has `bytes` of entries that the checkpoint (the
+    /// state saved on disk) already covers. They are compacted in parts, as if they had been
+    /// written at an even rate, so that restarts do not let the on-disk log grow.
     pub(super) fn restore_covered(&mut self, log: &Log, bytes: u64) {
         let Some(saved) = self.saved else { return };
         let (entries, parts) = (saved.index.saturating_sub(log.oldest() - 1), JOURNAL_KEPT as u64);
@@ -85,17 +97,18 @@ impl Checkpoints {
         }
     }
 
-    /// Whether the node is durable, and its service has tables.
+    /// Whether the node takes checkpoints: it is durable, and its service has tables.
     pub(super) fn are_used(&self) -> bool {
         self.is_durable && (self.growth.0 > 0 || self.saved.is_some())
     }
 
-    /// The newest safe checkpoint.
+    /// The newest checkpoint (an incremental save of the service's tables and the other replicated
+    /// state) that is completely on disk.
     pub(super) fn saved(&self) -> Option<SnapshotInfo> {
         self.saved
     }
 
-    /// Index of the newest safe checkpoint; 0 if there is none.
+    /// Index of the newest persisted checkpoint; 0 if there is none.
     pub(super) fn index(&self) -> LogIndex {
         self.saved.map_or(0, |info| info.index)
     }
@@ -105,17 +118,19 @@ impl Checkpoints {
         self.saving.map_or(self.index(), |info| info.index)
     }
 
-    /// Whether the last attempt has failed, and the next one has to wait.
+    /// Whether the last checkpoint has failed, and the delay before the retry is still running.
     pub(super) fn has_failed(&self) -> bool {
         self.retry_at.is_some()
     }
 
-    /// Ends the pause after a failure early, because the disk has got room.
+    /// Ends the retry delay after a failed checkpoint early, because disk space has become free.
     pub(super) fn retry_now(&mut self) {
         self.retry_at = None;
     }
 
-    /// Notes the total growth of the tables. The applier's report may be older than a checkpoint's.
+    /// Records the cumulative size in bytes of the changes to the service's tables. A value below
+    /// the recorded one is ignored, because reports from the applier and from checkpoints may
+    /// arrive out of order.
     pub(super) fn set_growth(&mut self, growth: u64) {
         self.growth.0 = self.growth.0.max(growth);
     }
@@ -126,10 +141,12 @@ impl Checkpoints {
         self.written.0.add(record);
     }
 
-    /// Ends the pause after a failure, and lets more changes wait for a running checkpoint.
+    /// Ends an expired delay before retrying a checkpoint, which saves the changes of the service's
+    /// tables to disk. While a checkpoint is being written, also raises the limit on unsaved
+    /// changes at which execution pauses.
     ///
-    /// That limit begins a quarter of the way to the maximum, and comes ever closer to it. So a slow disk
-    /// slows execution down gradually, and never stops it for the rest of a checkpoint.
+    /// That limit begins a quarter of the way to the maximum, and comes ever closer to it. So a
+    /// slow disk slows execution down gradually, and never stops it for the rest of a checkpoint.
     pub(super) fn tick(&mut self, now: Instant) {
         self.retry_at.take_if(|at| now >= *at);
         let (usual, elapsed) = (self.began.1.as_secs_f64() + 0.01, now.since(self.began.0).as_secs_f64());
@@ -137,7 +154,8 @@ impl Checkpoints {
         self.pace.1 = self.unsaved_max() - if self.saving.is_some() { left as u64 } else { 0 };
     }
 
-    /// Whether a checkpoint should begin: enough has changed, or it `is_needed` for another reason.
+    /// Whether a checkpoint (a save of the changes to the service's tables) should begin now. It
+    /// should if enough has changed, the last one is old, or the caller says that it `is_needed`.
     pub(super) fn is_due(&self, now: Instant, is_needed: bool) -> bool {
         let has_changed = self.unsaved() >= self.limits.after_bytes as u64 || self.has_grown(self.written.1, 1);
         let is_old = || now >= self.began.0 + UNSAVED_FOR_MAX;
@@ -151,7 +169,8 @@ impl Checkpoints {
         self.tick(now);
     }
 
-    /// Notes that the applier has halted at this index, and ignores later requests for checkpoints.
+    /// Forgets a pending checkpoint at or after the index `halted`. The applier has halted there,
+    /// and ignores later requests for checkpoints.
     pub(super) fn forget_from(&mut self, halted: LogIndex) {
         self.saving.take_if(|info| info.index >= halted);
     }
@@ -169,10 +188,11 @@ impl Checkpoints {
         (self.saving, self.retry_at, self.pace.1) = (None, retry_at, self.unsaved_max());
     }
 
-    /// Whether the applier may get further entries.
+    /// Whether the node may hand further log entries to the service for execution.
     ///
-    /// It waits if the disk falls behind, so that the changes in memory are bounded. A halted one
-    /// waits too, because it is going to continue from the newest checkpoint.
+    /// Execution waits if checkpoints, which save the changed state to disk, fall behind. That
+    /// bounds the unsaved changes in memory. If execution has halted after a panic of the service,
+    /// it also waits for a running checkpoint, because it will continue from the newest one.
     #[inline]
     pub(super) fn permits_execution(&mut self, is_halted: bool, out: &mut Outbox) -> bool {
         let is_saving = self.saving.is_some();
@@ -184,14 +204,15 @@ impl Checkpoints {
         !waits
     }
 
-    /// Lets the journal drop all entries that a checkpoint covers, because it is damaged or its room is
-    /// needed.
+    /// Lets the on-disk log drop all entries whose effects are already saved in a checkpoint of the
+    /// state. Called when that log is damaged or its disk space is needed.
     pub(super) fn release_journal(&mut self) {
         self.covered.iter_mut().for_each(|(_, written)| *written = None);
     }
 
-    /// Returns the checkpoint up to which the journal may now drop its entries, once. It is never
-    /// behind `limit`.
+    /// Returns the newest checkpoint (a save of the service's tables to disk) up to which the
+    /// journal may now drop its entries. Each checkpoint is returned at most once, and its log
+    /// index is at most `limit`.
     #[inline]
     pub(super) fn compaction(&mut self, limit: LogIndex) -> Option<SnapshotInfo> {
         let mut last = None;
@@ -207,12 +228,12 @@ impl Checkpoints {
         last
     }
 
-    /// Notes that a segment of the journal has at most so many bytes on this node's disk.
+    /// Notes that a journal segment has at most `bytes` bytes on this node's disk.
     pub(super) fn limit_segment(&mut self, bytes: u64) {
         self.limits.journal_kept_min = self.limits.journal_kept_min.min(bytes.try_into().unwrap_or(usize::MAX));
     }
 
-    /// The changes that the tables have in memory, in bytes.
+    /// Bytes of table changes that are only in memory, and in no persisted checkpoint.
     fn unsaved(&self) -> u64 {
         self.growth.0 - self.growth.1
     }
@@ -221,7 +242,8 @@ impl Checkpoints {
         (self.limits.after_bytes as u64).saturating_mul(UNSAVED_MAX)
     }
 
-    /// Whether the journal has grown by `times` the limit since its total was `earlier`.
+    /// Whether the journal has grown by `times` the amount that triggers a checkpoint, since its
+    /// total growth was `earlier`.
     fn has_grown(&self, earlier: Growth, times: usize) -> bool {
         self.written.0.since(earlier).reaches(&self.limits, times)
     }

@@ -33,32 +33,34 @@ use crate::storage::StorageError;
 /// The only format version that this program writes and reads.
 pub(crate) const VERSION: u16 = 4;
 
-/// Maximum number of sessionless requests in the metadata. A node that continues from a snapshot
-/// may execute a late copy of an older one again. Clients that need more protection use a session.
+/// Maximum number of sessionless requests that a snapshot's metadata lists for deduplication. A
+/// node that continues from the snapshot may execute a late duplicate of an older request again.
+/// Clients that need more protection use a session.
 pub(crate) const SESSIONLESS_MAX: usize = 65_536;
 
-/// Length of the part before the membership, in bytes.
+/// Length in bytes of the fixed fields that precede the membership in a snapshot's encoded
+/// metadata.
 const HEAD_LEN: usize = 2 + 4 * 8;
 
-/// Length of a sessionless request in bytes.
+/// Encoded length of one sessionless request in a snapshot's metadata, in bytes.
 const REQUEST_LEN: usize = Address::LEN + 8 + 16;
 
 /// Metadata of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Meta {
-    /// Index of the last entry.
+    /// Index of the last log entry that the snapshot covers.
     pub index: LogIndex,
     /// Term of the last entry.
     pub term: Term,
-    /// A term in which the last entry was known to be committed: that of the node that took the
-    /// snapshot. The leaders of this and of all later terms have it. The leader of an earlier term
-    /// may have another entry at that index.
+    /// A term in which the snapshot's last entry was known to be committed: the term of the node
+    /// that took the snapshot. The leaders of this and all later terms have that entry. The leader
+    /// of an earlier term may have another entry at its index.
     pub known_in: Term,
-    /// Log time of the last entry.
+    /// The timestamp that the leader wrote into the last entry that the snapshot covers.
     pub log_time: Instant,
-    /// The membership at the last entry.
+    /// The cluster's membership as of the last log entry that the snapshot covers.
     pub membership: Membership,
-    /// The settings at the last entry.
+    /// The replicated cluster settings as of the last log entry that the snapshot includes.
     pub settings: Settings,
     /// Client, identity and age of the recent sessionless writes up to the last entry, oldest first.
     pub sessionless: Vec<(Address, Digest, Duration)>,
@@ -79,8 +81,9 @@ impl Meta {
         })
     }
 
-    /// The sessionless requests that were remembered when the snapshot was taken. They are
-    /// remembered a little longer than necessary, because the age of the snapshot is not known.
+    /// Rebuilds the deduplication table of sessionless requests as it was when the snapshot was
+    /// taken. The requests stay in it a little longer than necessary, because the age of the
+    /// snapshot is not known.
     pub(crate) fn remembered(&self, now: Instant, limits: SessionlessDedupLimits) -> SessionlessDedup {
         let mut dedup = SessionlessDedup::new(limits);
         let mut last = Instant::ZERO;
@@ -160,12 +163,12 @@ impl Meta {
     }
 }
 
-/// Changes the metadata of a snapshot for a new group that begins from it. `membership` makes the
-/// members of the new group from those of the old one. Sessionless requests are dropped, because
-/// only clients of the old group could repeat them.
+/// Rewrites the metadata of a snapshot for a new group that starts from it. `membership` maps the
+/// old group's members to the new group's. Sessionless requests are dropped, because only clients
+/// of the old group could retransmit them.
 ///
-/// The new group is another cluster. Its members are restored one by one, so the origin of its id
-/// derives from the snapshot and the members, and the first leader completes the id.
+/// The new group is another cluster. Its members are restored one by one, so the upper half of its
+/// id (the origin) derives from the snapshot and the members. The first leader completes the id.
 ///
 /// Returns the metadata, the membership, and the term with which the members of the new group
 /// begin; `None` if the metadata cannot be parsed.
@@ -180,12 +183,14 @@ pub fn for_new_group(meta: &[u8], membership: &dyn Fn(&Membership) -> Membership
     Some((founded.emit(), membership, known_in))
 }
 
-/// The cluster that has taken the snapshot with this metadata; `None` if it cannot be parsed.
+/// Returns the id of the cluster that took the snapshot with the metadata `meta`; `None` if `meta`
+/// cannot be parsed.
 pub fn cluster_of_snapshot(meta: &[u8]) -> Option<ClusterId> {
     Meta::parse(meta).map(|meta| meta.settings.cluster)
 }
 
-/// The service whose state the snapshot with this metadata has; `None` if it cannot be parsed.
+/// Returns the descriptor of the service whose state is in the snapshot with the metadata `meta`;
+/// `None` if `meta` cannot be parsed.
 pub fn service_of_snapshot(meta: &[u8]) -> Option<Arc<Descriptor>> {
     Meta::parse(meta).map(|meta| meta.settings.service)
 }

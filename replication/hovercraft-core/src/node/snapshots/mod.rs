@@ -64,12 +64,13 @@ pub(super) use self::transfer::Transfer;
 /// and older ones while other nodes read them.
 const KEPT_MAX: usize = 4;
 
-/// Factor by which the journal may grow beyond its limit while another node reads a snapshot, which
-/// a new one would remove.
+/// Factor by which the journal may exceed the size that triggers a snapshot, while another node
+/// reads a snapshot. A new snapshot would remove the one being read.
 const GROWTH_WHILE_READ: usize = 4;
 
-/// Factor by which the newest export is kept longer than other unused snapshots. It may have taken
-/// minutes, and an interrupted transfer or backup needs it again.
+/// Factor by which the newest export (a snapshot made from a checkpoint) is kept longer than other
+/// unused snapshots. Making it may have taken minutes, and an interrupted transfer or backup needs
+/// it again.
 const EXPORT_KEPT: u32 = 10;
 
 /// The snapshots in a node's snapshot store, and the one that it is taking.
@@ -80,33 +81,43 @@ pub(super) struct Snapshots {
     kept: Vec<Kept>,
     /// The snapshots that could not be read, until a new one replaces them.
     damaged: Vec<SnapshotInfo>,
-    /// The journal up to this index is damaged, or its room is needed, until it is compacted.
+    /// The journal must be compacted up to this index, because that part is damaged or its disk
+    /// space is needed.
     journal_obsolete: LogIndex,
-    /// Number of bytes in the journal since it has last started afresh, or more.
+    /// Upper bound on the bytes written to the current part of the journal. A new part begins when
+    /// the earlier one is damaged or its disk space is needed.
     journal_bytes: u64,
-    /// The least room that was missing since the journal has last started afresh.
+    /// The smallest shortfall of free disk space, in bytes, since the node last started a fresh
+    /// part of its journal (write-ahead log). Its growth since then helps to decide when to start
+    /// the next part.
     missing_min: u64,
-    /// The last tick at which the snapshot that frees the journal was not due or made progress, and the last
-    /// entry that the applier had got then.
+    /// The last tick at which journal compaction was not stalled, and the last log index handed
+    /// over for execution by then. Not stalled means that the snapshot needed for the compaction
+    /// was not due, or was making progress.
     unstalled: (Instant, LogIndex),
-    /// Whether a checkpoint was saved since the last batch.
+    /// Whether the service's tables were saved to disk (a checkpoint) since the last write to the
+    /// journal.
     has_new_checkpoint: bool,
-    /// Whether the start has found the tables lost.
+    /// Whether the node found at startup that its tables are lost, and has no snapshot to replace
+    /// them yet.
     has_lost_tables: bool,
-    /// Length of the pairs in those tables, in bytes.
+    /// Size of the key-value pairs in the tables that this node has lost, in bytes.
     lost_bytes: u64,
     budget: Budget,
     /// Index and term of the snapshot that is being taken.
     taking: Option<(LogIndex, Term)>,
-    /// Whether the snapshot that is being taken is an export, and its length so far in bytes.
+    /// Whether the snapshot that is being taken is an export of a checkpoint, and how many of its
+    /// bytes are written.
     progress: (bool, u64),
     checkpoints: Checkpoints,
     /// Minimum index of a snapshot that this node or an operator wants. It may not be committed yet.
     wanted: Option<LogIndex>,
-    /// Minimum index of a snapshot that another node wants. That node may have to help before `wanted` can be
-    /// committed, so the later wish must not replace this one.
+    /// Minimum log index of a snapshot that another node has requested. It is separate from
+    /// `wanted`, the index that this node or an operator wants. The other node may need its
+    /// snapshot before it can help to commit that index.
     fetched: Option<LogIndex>,
-    /// Minimum index of a checkpoint for which another member may give up its older tables.
+    /// Minimum log index at which this node should next checkpoint its tables to disk. Another
+    /// member has asked for that, so that it can discard its own older tables.
     asked: LogIndex,
     /// Growth of the journal since the last snapshot.
     written: Growth,
@@ -128,7 +139,9 @@ struct Kept {
     used: Instant,
     /// Whether another node or an operator has read the snapshot.
     is_read: bool,
-    /// Whether the snapshot is a view of a checkpoint, so that this node does not need it.
+    /// Whether the snapshot was made only for other nodes or operators to fetch. It is then a copy
+    /// of the state that this node has saved in its on-disk tables, so this node does not need it
+    /// itself.
     is_export: bool,
 }
 
@@ -138,7 +151,7 @@ impl Kept {
     }
 }
 
-/// Growth of the journal.
+/// An amount by which the journal has grown, in bytes and in entries.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Growth {
     bytes: usize,
@@ -146,18 +159,20 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// Counts a record.
+    /// Adds one log record and its size to this measure of the journal's growth.
     pub(super) fn add(&mut self, record: &LogRecord) {
         self.bytes = self.bytes.wrapping_add(ENTRY_LEN + record.body.len());
         self.entries += 1;
     }
 
-    /// The growth since the total was `earlier`.
+    /// Returns by how many bytes and entries the journal has grown since its running total was
+    /// `earlier`.
     fn since(self, earlier: Self) -> Self {
         Self { bytes: self.bytes.wrapping_sub(earlier.bytes), entries: self.entries.wrapping_sub(earlier.entries) }
     }
 
-    /// Whether the journal has grown by `times` the limit.
+    /// Whether this growth of the write-ahead log is at least `times` the threshold for taking a
+    /// snapshot in `limits`, in bytes or in entries.
     fn reaches(&self, limits: &SnapshotLimits, times: usize) -> bool {
         self.bytes >= limits.after_bytes.saturating_mul(times)
             || self.entries >= limits.after_entries.saturating_mul(times as u64)
@@ -166,8 +181,9 @@ impl Growth {
 
 /// The snapshots in the snapshot store.
 impl Snapshots {
-    /// State after a start. `kept` is the snapshot or the checkpoint, if there is one. The journal
-    /// begins after `compacted`, and has `written` behind that snapshot.
+    /// Creates the snapshot bookkeeping of a starting node. `kept` is its stored snapshot, or its
+    /// checkpoint of the service's tables, if any. The journal begins after the index `compacted`,
+    /// and `written` is the size of its entries after `kept`.
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -201,27 +217,32 @@ impl Snapshots {
         }
     }
 
-    /// Notes that the journal has so many `bytes` at the start.
+    /// Notes the size of the journal at startup, in bytes.
     pub(super) fn set_journal_size(&mut self, bytes: u64) {
         self.journal_bytes = bytes;
     }
 
-    /// Notes the complete `log` of a start, which may begin before the checkpoint.
+    /// Records which entries the on-disk journal holds, given the complete `log` that was restored
+    /// at startup. The log may begin before the last checkpoint (the state saved in the on-disk
+    /// tables).
     pub(super) fn restore_journal(&mut self, log: &Log) {
         self.checkpoints.restore_covered(log, self.journal_bytes.saturating_sub(self.written.bytes as u64));
     }
 
-    /// Promises other nodes no new snapshot until [`Self::resume`], because the log is incomplete.
+    /// Stops this node from promising other nodes a new snapshot until [`Self::resume`] is called,
+    /// because its own log is incomplete.
     pub(super) fn suspend(&mut self) {
         self.retry_at = Some(Instant::FAR_FUTURE);
     }
 
-    /// Continues with a complete log, which has `written` behind the newest snapshot.
+    /// Allows taking snapshots again, which was suspended while the log was incomplete. `written`
+    /// is the size of the log's entries after the newest snapshot.
     pub(super) fn resume(&mut self, written: Growth) {
         (self.retry_at, self.written, self.written_since_taking) = (None, written, written);
     }
 
-    /// Removes the snapshots of earlier processes, because the node continues from `info`.
+    /// Removes the older snapshots that remain from before this node's restart, because the node
+    /// continues from the saved state `info`.
     pub(super) fn remove_leftovers(&mut self, info: SnapshotInfo, out: &mut Outbox) {
         // During its repair, the node may have exported this checkpoint for another one.
         let is_exported = self.newest().max(self.taking.map_or(0, |(index, _)| index)) >= info.index;
@@ -235,8 +256,9 @@ impl Snapshots {
         self.kept.iter().map(|kept| kept.info)
     }
 
-    /// The snapshots and the checkpoint from which the applier can continue, by index. The
-    /// checkpoint takes the place of all snapshots up to its index.
+    /// Returns the saved states from which this node can restore its service, in order of log
+    /// index. The checkpoint (the state committed in place to the on-disk tables) comes first, if
+    /// there is one. Only the snapshots with a higher index follow it.
     pub(super) fn restorable(&self) -> impl Iterator<Item = SnapshotInfo> {
         let saved = self.checkpoints.saved();
         saved.into_iter().chain(self.kept().filter(move |info| saved.is_none_or(|saved| info.index > saved.index)))
@@ -272,9 +294,11 @@ impl Snapshots {
         self.journal_bytes += (ENTRY_LEN + record.body.len()) as u64;
     }
 
-    /// Index and term up to which the journal may now drop its entries; `None` if it was told
-    /// before. It drops no entry behind `limit`, which must be persisted: a batch must not bring
-    /// entries that it drops. It keeps those entries of the `log` that other members need.
+    /// Returns the index and term up to which the journal may now drop its entries; `None` if that
+    /// point has not advanced.
+    ///
+    /// The index is at most `limit`, which must be persisted: a batch must not write entries that
+    /// it also drops. Entries of `log` that other members need are kept.
     pub(super) fn compaction(&mut self, limit: LogIndex, log: &Log) -> Option<(LogIndex, Term)> {
         let held = self.budget.held().filter(|_| self.journal_obsolete <= self.compacted);
         let limit = held.map_or(limit, |held| limit.min(held.max(log.oldest() - 1)));
@@ -291,7 +315,8 @@ impl Snapshots {
         (self.written, self.written_since_taking) = (Growth::default(), Growth::default());
     }
 
-    /// Removes unused snapshots and ends the pause after a failure, at every tick.
+    /// Removes unused snapshots, and allows a new attempt to take a snapshot once the retry delay
+    /// has expired. Called at every tick.
     pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         self.remove_unused(now, execution, out);
         self.checkpoints.tick(now);
@@ -329,14 +354,15 @@ impl Snapshots {
         std::mem::take(&mut self.has_new_checkpoint)
     }
 
-    /// Whether a restart would find the entries that the journal has dropped, unless the disk has
-    /// damaged them.
+    /// Whether a snapshot or a checkpoint (saved tables) covers all entries that were removed from
+    /// the on-disk log, as a restart requires. Also true if data on the disk is known to be damaged
+    /// or lost.
     fn covers_compacted(&self) -> bool {
         let is_damaged = self.has_lost_tables || !self.damaged.is_empty() || self.retry_at == Some(Instant::FAR_FUTURE);
         is_damaged || self.compacted <= self.restorable().last().map_or(0, |info| info.index)
     }
 
-    /// The index below which snapshots can be removed; `None` if there are none.
+    /// The index below which snapshots can be removed; `None` if no snapshot can.
     fn removable(&self, now: Instant) -> Option<LogIndex> {
         let (newest, limits, durable) = (self.newest(), &self.config.limits.snapshots, self.config.durable);
         let times = |kept: &Kept| if kept.is_export && kept.info.index == newest { EXPORT_KEPT } else { 1 };
@@ -362,7 +388,8 @@ impl Snapshots {
         self.kept.first().is_some_and(|kept| kept.info.index < before).then_some(before)
     }
 
-    /// The kept snapshots and the chunks that are read for others, with their limits.
+    /// Returns the number of kept snapshots and the number of chunk reads in flight for others,
+    /// each with its limit.
     pub(super) fn queues(&self) -> [Queue; 2] {
         [
             Queue::new("snapshots", self.kept.len(), KEPT_MAX),
@@ -387,8 +414,8 @@ impl Snapshots {
 
 /// Taking snapshots.
 impl Snapshots {
-    /// Asks for a snapshot of the entries up to `dispatched`. Returns false if it would contain
-    /// nothing new.
+    /// Schedules a snapshot that covers the log up to `dispatched`, the last index handed to the
+    /// service for execution. Returns false if the newest snapshot already covers that index.
     pub(super) fn want(&mut self, dispatched: LogIndex) -> bool {
         let is_new = dispatched > self.newest();
         if is_new {
@@ -432,7 +459,8 @@ impl Snapshots {
         cx.out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
     }
 
-    /// The minimum indexes of the snapshots that this node or a member wants.
+    /// The minimum indexes of the pending snapshot requests: that of this node or an operator, and
+    /// that of other members.
     fn wishes(&self) -> impl Iterator<Item = LogIndex> {
         self.wanted.into_iter().chain(self.fetched)
     }
@@ -460,8 +488,8 @@ impl Snapshots {
         self.remove_unused(now, execution, out);
     }
 
-    /// Notes that the snapshot that is being taken has this length so far, in bytes. An export goes on
-    /// with its next step, while there is room.
+    /// Notes that `written` bytes of the snapshot that is being taken are written. An export of a
+    /// checkpoint continues with its next step, or is cancelled if the disk is short of space.
     pub(super) fn handle_progress(&mut self, written: u64, out: &mut Outbox) {
         self.progress.1 = written;
         if self.progress.0 {
@@ -509,19 +537,23 @@ impl Snapshots {
     }
 }
 
-/// Checkpoints, for a service with tables.
+/// Handling of checkpoints, which save the changed rows of a service's key-value tables to disk,
+/// together with the other replicated state.
 impl Snapshots {
     /// Notes the [growth](crate::applier::ApplyReport::table_growth) of the tables.
     pub(super) fn handle_table_growth(&mut self, growth: u64) {
         self.checkpoints.set_growth(growth);
     }
 
-    /// Whether the applier may get further entries, or must wait for a checkpoint.
+    /// Returns whether further committed entries may be executed now. If not, execution waits for a
+    /// checkpoint (an incremental save of the service's state), which bounds the unsaved changes in
+    /// memory.
     pub(super) fn permits_execution(&mut self, execution: &Execution, out: &mut Outbox) -> bool {
         self.checkpoints.permits_execution(execution.halted().is_some(), out)
     }
 
-    /// Takes a checkpoint if enough has changed, or for any reason that would demand a snapshot.
+    /// Takes a checkpoint, which saves the changed state to the service's on-disk tables, if enough
+    /// has changed. It also takes one whenever a service without such tables would need a snapshot.
     fn save_if_due(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         let (log, index) = (cx.raft.log(), execution.dispatched());
         let unsaved = self.checkpoints.index() + 1..=index;
@@ -543,8 +575,9 @@ impl Snapshots {
         }
     }
 
-    /// Exports the checkpoint if another node or an operator wants a snapshot that it contains.
-    /// That needs neither the applier nor the log.
+    /// Exports the newest checkpoint (the incrementally saved state on disk) as a snapshot that can
+    /// be copied. Does so if another node or an operator wants a snapshot and the checkpoint is new
+    /// enough. An export needs neither the applier nor the log.
     pub(super) fn export_if_wanted(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let wanted = self.wishes().filter(|wanted| *wanted > self.newest()).min();
         if let Some(saved) = wanted.and_then(|wanted| self.exportable(now, wanted, execution))
@@ -556,15 +589,16 @@ impl Snapshots {
         }
     }
 
-    /// The checkpoint, if it reaches the index `min` and this node may export it now.
+    /// Returns the latest checkpoint of the on-disk tables, if its log index is at least `min` and
+    /// this node may offer it to others as a snapshot now.
     fn exportable(&self, now: Instant, min: LogIndex, execution: &Execution) -> Option<SnapshotInfo> {
         let is_paused =
             self.retry_at.is_some_and(|at| now < at && at < Instant::FAR_FUTURE) || self.budget.missing() > 0;
         execution.trusted(self.checkpoints.saved().into_iter()).find(|saved| saved.index >= min && !is_paused)
     }
 
-    /// Handles the report that a checkpoint is safe, with the `growth` of the tables that it
-    /// contains.
+    /// Handles the report that the checkpoint `info`, a save of the service's tables to disk, is
+    /// persisted. `growth` is the total bytes of table changes up to that checkpoint.
     pub(super) fn handle_saved(
         &mut self,
         now: Instant,
@@ -579,7 +613,8 @@ impl Snapshots {
         self.remove_unused(now, execution, out);
     }
 
-    /// Handles the report that a checkpoint was not written. Without an `error` it was outdated.
+    /// Handles the report that a checkpoint was not written. If `error` is `None`, the checkpoint
+    /// was merely outdated.
     pub(super) fn handle_not_saved(&mut self, now: Instant, error: Option<&StorageError>, out: &mut Outbox) {
         if let Some(error) = error {
             tracing::warn!(
@@ -593,7 +628,7 @@ impl Snapshots {
     }
 }
 
-/// Damage on the disk.
+/// Methods that handle damaged data on this node's disk, such as an unreadable snapshot.
 impl Snapshots {
     /// Stops using a snapshot that cannot be read, and takes another one in its place.
     pub(super) fn handle_damaged(&mut self, id: u64, error: &StorageError, out: &mut Outbox) {
@@ -607,15 +642,17 @@ impl Snapshots {
         self.replace(info, out);
     }
 
-    /// Takes a snapshot in place of a damaged one, which is not among the kept ones.
+    /// Records the snapshot `info` as damaged, and requests a new one in its place. `info` must not
+    /// be among the kept snapshots.
     pub(super) fn replace(&mut self, info: SnapshotInfo, out: &mut Outbox) {
         out.counters_mut().snapshots_damaged += 1;
         self.damaged.push(info);
         self.want(info.index);
     }
 
-    /// Takes a snapshot in place of a damaged journal, whose log ends at `last`. Returns whether
-    /// the damage is news, so that the journal must start afresh.
+    /// Requests a snapshot to replace a damaged journal (write-ahead log), whose last index is
+    /// `last`. Returns true if the caller must start the journal afresh, and false if a replacement
+    /// is already under way.
     pub(super) fn handle_damaged_journal(&mut self, last: LogIndex, error: &StorageError, out: &mut Outbox) -> bool {
         if self.compacted < self.journal_obsolete {
             return false;
@@ -631,13 +668,13 @@ impl Snapshots {
     }
 }
 
-/// The room on the disk.
+/// Management of disk space.
 impl Snapshots {
     pub(super) fn budget(&self) -> &Budget {
         &self.budget
     }
 
-    /// Notes that the log has grown by so many bytes, which the journal will get.
+    /// Subtracts `bytes` of new log entries from the free disk space, before the journal gets them.
     #[inline]
     pub(super) fn spend_ahead(&mut self, bytes: usize) {
         self.budget.spend_ahead(bytes);
@@ -650,17 +687,21 @@ impl Snapshots {
         self.checkpoints.limit_segment(room.segment_max());
     }
 
-    /// Notes that the tables of the `checkpoint` are lost.
+    /// Notes that the service's on-disk tables, last saved as `checkpoint`, are lost. Their size
+    /// determines how much disk space is reserved for a replacement.
     pub(super) fn lose_tables(&mut self, checkpoint: SnapshotInfo) {
         self.lost_bytes = checkpoint.len;
     }
 
-    /// Keeps room for new tables, of which so many bytes are `received`; `None` if the node has tables.
+    /// Reserves disk space for a copy of the service's tables that replaces this node's lost ones.
+    /// `received` is the number of the copy's bytes that have arrived, or `None` if the node's
+    /// tables are not lost.
     pub(super) fn await_tables(&mut self, received: Option<u64>) {
         self.budget.promise(received.map_or(0, |bytes| (self.lost_bytes + self.lost_bytes / 4).saturating_sub(bytes)));
     }
 
-    /// Takes the report of a member about its disk.
+    /// Records a member's report about its disk, and notes whether the member asks for a newer
+    /// checkpoint.
     pub(super) fn handle_report(&mut self, now: Instant, from: MemberId, report: DiskReport) {
         self.budget.handle_report(now, from, report);
         if report.asks {
@@ -668,7 +709,9 @@ impl Snapshots {
         }
     }
 
-    /// Returns the report about this disk, if one is due. `needs` has the fields of the node's own transfer.
+    /// Returns the report on this node's disk space and saved state, if one is due to be sent to
+    /// the other members. `needs` supplies the fields that describe this node's own snapshot
+    /// transfer.
     pub(super) fn report(&mut self, now: Instant, needs: DiskReport, execution: &Execution) -> Option<DiskReport> {
         let is_sound = execution.divergence().diverged_at().is_none() && execution.is_verified();
         let intact = execution.trusted(self.checkpoints.saved().into_iter()).find(|_| is_sound);
@@ -677,11 +720,12 @@ impl Snapshots {
         self.budget.is_due(now, report).then_some(report)
     }
 
-    /// Whether this node may remove its tables to find the `missing` room for newer ones. They go only if a
-    /// majority of the voters without this node has newer ones, and intact ones only if that may suffice.
+    /// Whether this node may delete its tables, because it lacks `missing` bytes to receive newer
+    /// ones. A majority of the voters, not counting this node, must have newer tables. Intact
+    /// tables are deleted only if that may free enough space.
     pub(super) fn may_discard_tables(&self, now: Instant, missing: u64, raft: &Consensus) -> bool {
-        /// Ratio between the files and their pairs that is assumed. It exceeds the usual 2, because a full
-        /// disk stops the compaction.
+        /// Assumed ratio of the size of the table files to the size of their key-value pairs. It
+        /// exceeds the usual 2, because a full disk stops compaction.
         const AMPLIFICATION: u64 = 4;
         let own_index = self.checkpoints.newest_begun();
         // A received snapshot that the applier has may be in the store, although it is no checkpoint yet.
@@ -693,8 +737,9 @@ impl Snapshots {
         helps && raft.membership().is_quorum(has_newer)
     }
 
-    /// Gives up what this node keeps for others if it is short of room, at every tick. Returns whether
-    /// the journal must start afresh, so that the entries up to `last` can leave the disk.
+    /// If the disk is short of space, drops the data that this node keeps only for snapshot
+    /// transfers and backups. Called at every tick. Returns whether the write-ahead log must begin
+    /// afresh, so that the entries up to `last` can be deleted.
     pub(super) fn watch_room(&mut self, now: Instant, last: LogIndex, execution: &Execution, out: &mut Outbox) -> bool {
         let is_read = self.is_read(now, &self.config.limits.snapshots);
         let is_lent = |kept: &Kept| kept.is_export || kept.info.index < self.newest();
@@ -726,10 +771,12 @@ impl Snapshots {
         starts_afresh
     }
 
-    /// Makes entries wait before they take the room of the snapshot that frees the journal. The node would
-    /// then stay full for ever. Returns whether that snapshot is due, which is a little earlier.
+    /// Reserves disk space for the snapshot that lets the journal shrink, so that new entries wait
+    /// instead of using that space. Otherwise the disk would stay full for ever. Returns whether
+    /// that snapshot is due, which happens a little before entries must wait.
     fn keep_room_for_snapshot(&mut self, now: Instant, dispatched: LogIndex) -> bool {
-        /// Time without progress after which entries no longer wait. The snapshot may need some to begin.
+        /// Time without progress of the snapshot after which new entries are accepted again. The
+        /// snapshot may need further entries before it can begin.
         const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
         let can_take = !self.checkpoints.are_used() && self.retry_at.is_none();
         // The measurements of the room include the part of a snapshot that is written.
@@ -748,25 +795,25 @@ impl Snapshots {
     }
 }
 
-/// Giving chunks to other nodes and to operators.
+/// Serving snapshot chunks to other nodes, and to operators for backups.
 impl Snapshots {
-    /// Position of the newest snapshot that answers a request: the one with its id, or with id 0
-    /// any that is new enough.
+    /// Position in `kept` of the newest snapshot that satisfies `fetch`: the snapshot with the
+    /// requested id, or for id 0 any that is new enough.
     fn find(&self, fetch: &SnapshotFetch, execution: &Execution) -> Option<usize> {
         let trusted_from = execution.divergence().trusted_from();
         self.kept.iter().rposition(|kept| kept.info.index >= trusted_from && answers(&kept.info, fetch))
     }
 
-    /// A damaged snapshot that answers a request, while this node can take no other one. Its intact
-    /// chunks may complete those of other members.
+    /// Returns a damaged snapshot that satisfies `fetch`, but only while this node cannot take a
+    /// new one. Its intact chunks may complete the copies of other members.
     fn find_damaged(&self, fetch: &SnapshotFetch) -> Option<SnapshotInfo> {
         let is_suspended = self.retry_at == Some(Instant::FAR_FUTURE);
         self.damaged.iter().copied().find(|info| is_suspended && answers(info, fetch))
     }
 
-    /// Whether a request needs a snapshot behind the end of the log, so that a leader must propose
-    /// an entry first. A diverged node asks for a later snapshot than its own, also in an idle
-    /// group.
+    /// Whether `fetch` asks for a snapshot just beyond the end of the log, so that the leader must
+    /// first propose an entry. A diverged node asks for a later snapshot than its own, even in an
+    /// idle group.
     pub(super) fn needs_entry(&self, fetch: &SnapshotFetch, raft: &Consensus, execution: &Execution) -> bool {
         fetch.id == 0 && fetch.min == raft.log().last() + 1 && self.find(fetch, execution).is_none()
     }
@@ -831,7 +878,8 @@ impl Snapshots {
         out.snapshot_store(SnapshotStoreWork::Read { to, id, number });
     }
 
-    /// Sends a chunk that the snapshot store has read.
+    /// Sends a snapshot chunk, just read from the snapshot store, to the node or admin client that
+    /// requested it.
     pub(super) fn send_chunk(
         &mut self,
         to: Reader,
@@ -885,7 +933,8 @@ impl Snapshots {
     }
 }
 
-/// Whether this node may save the state after the entries that the applier was given.
+/// Whether this node may take a snapshot or checkpoint of the state after the last entry given to
+/// the applier.
 fn may_freeze(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
     let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
@@ -897,7 +946,8 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
     is_in_memory && is_sound && execution.is_verified() && knows_skips && !log.precedes_version(index)
 }
 
-/// Whether a snapshot is the one that a request names, or new enough for a request with id 0.
+/// Whether the snapshot `info` satisfies `fetch`: it has the requested id, or is new enough if that
+/// id is 0.
 fn answers(info: &SnapshotInfo, fetch: &SnapshotFetch) -> bool {
     if fetch.id == 0 { info.index >= fetch.min } else { info.id == fetch.id }
 }

@@ -2,14 +2,15 @@
 //! a window of chunks at a time.
 //!
 //! A [`ChunkWindow`] limits the chunks on the network, and a fixed limit also counts those that the
-//! snapshot store is writing. A chunk is asked for again when later ones overtake it, or after a
-//! timeout. A source that stays silent or does not have the snapshot is replaced. The transfer of
-//! the same snapshot goes on with the next source; another one begins only if no source has the
-//! snapshot any longer, or if the one that has it stays silent for long. The snapshot store checks
-//! the contents when the snapshot is complete.
+//! snapshot store is writing. A chunk is requested again when later ones overtake it, or after a
+//! timeout. A source that stays silent or does not have the snapshot is replaced, and the transfer
+//! continues with the next source. A transfer of another snapshot begins only if no source has the
+//! current snapshot any longer, or if the source that has it stays silent for long. The snapshot
+//! store checks the contents when the snapshot is complete.
 //!
-//! A snapshot is received only if the disk has room for it. While the transfer and the catching up after
-//! it make progress, all members keep the log behind it, so a change of the leader loses nothing.
+//! A snapshot is received only if the disk has room for it. While the transfer and the subsequent
+//! catch-up make progress, all members keep the log after the snapshot, so a leader change loses
+//! nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,15 +37,14 @@ const PROBE: usize = 2;
 /// Maximum number of failed attempts in a row before another source is asked.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// Maximum number of questions to a source that says it is taking a snapshot: about seven seconds.
-/// Then another source is asked, because the disk of this one may hang. The count begins again
-/// whenever the source reports progress.
+/// Maximum number of times that this node polls a member which says that it is still taking the
+/// requested snapshot: about seven seconds. Then another member is asked, because the first one's
+/// disk may hang. The count is set back whenever the member reports progress.
 const SOONS_MAX: u32 = 32;
 
-/// Upper bound on the number of questions to a source that is taking a snapshot. That number begins
-/// at [`SOONS_MAX`] and doubles in every round in which all sources were too slow, up to about a
-/// minute. Otherwise the snapshot that a source has taken would be too old when its turn comes
-/// again.
+/// Upper bound on the number of polls of a source that is taking a snapshot: about a minute. The
+/// limit begins at [`SOONS_MAX`], and doubles in every round in which all sources were too slow.
+/// Otherwise a source's snapshot would be outdated by the time that source is asked again.
 const SOONS_CEILING: u32 = 8 * SOONS_MAX;
 
 /// Minimum time to wait for a chunk.
@@ -53,25 +53,26 @@ const WAIT_MIN: Duration = Duration::from_millis(4);
 /// Maximum time to wait for a chunk.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum time between two questions to a source that is taking a snapshot.
+/// Maximum time between two polls of a source that is taking a snapshot.
 const SOON_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// Pause after all sources were asked in vain.
+/// Pause after all sources were asked for the snapshot without success.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
-/// Minimum time for which a transfer waits for the silent source of its snapshot, if the other sources
-/// lack that snapshot. An older transfer waits as long as it has taken, because a new one would cost as
-/// much. `keep_after_use` bounds both.
+/// Minimum time to wait for a silent source, if the other sources lack the snapshot that is being
+/// received. A transfer that has run for longer waits as long as it has run, because starting over
+/// would cost as much. `keep_after_use` bounds both waits.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
 
-/// Time without any progress after which a search for a snapshot counts as in vain.
+/// Time without any progress after which the search for a snapshot counts as failed.
 const IN_VAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// Time between two ticks from which on the process counts as paused.
+/// A gap of at least this length between two ticks means that the process was paused.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Factor between the pause after a lack of room, and that until a node asks whether a smaller snapshot
-/// fits. The source must read its whole state for that.
+/// After it lacked disk space to receive a snapshot, a node waits this many times `retry_after`
+/// before it asks whether a smaller one is available. To answer, the sending member must read its
+/// whole state.
 const SIZE_ASKED_AFTER: u32 = 6;
 
 /// The transfer of a snapshot to this node, if one is under way.
@@ -79,16 +80,18 @@ const SIZE_ASKED_AFTER: u32 = 6;
 pub(crate) struct Transfer {
     config: Arc<NodeConfig>,
     receiver: Option<Receiver>,
-    /// When the last transfer has ended, and the commit index, until the node has caught up from there.
+    /// When the last snapshot transfer ended, and the commit index reached since. `None` once the
+    /// node has caught up with the log.
     catching_up: Option<(Instant, LogIndex)>,
-    /// When the transfer or the catching up has last made progress.
+    /// When the snapshot transfer, or the catch-up after it, last made progress.
     progress_at: Instant,
-    /// Since when this process has run without a long pause, and its last tick.
+    /// The time since which this process has run without a long pause, and the time of its last
+    /// tick.
     awake: (Instant, Instant),
 }
 
 impl Transfer {
-    /// Creates the part without a transfer.
+    /// Creates the state with no transfer under way.
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         let (config, awake) = (Arc::clone(config), Default::default());
         Self { config, receiver: None, catching_up: None, progress_at: Instant::ZERO, awake }
@@ -129,8 +132,9 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Receives a snapshot of at least this index, because the state of this node has diverged or `is_lost`.
-    /// In the latter case no leader is needed, and this node may be the leader.
+    /// Receives a snapshot of at least the index `min`, because this node's state has diverged or,
+    /// if `is_lost`, is lost. For a lost state no leader is needed, and this node may itself be the
+    /// leader.
     pub(crate) fn fetch(&mut self, now: Instant, min: LogIndex, members: &[MemberId], is_lost: bool, raft: &Consensus) {
         let sources = match raft.other_leader() {
             Some(leader) => self.sources(leader, members, raft),
@@ -143,8 +147,8 @@ impl Transfer {
         }
     }
 
-    /// Receives a snapshot of at least this index from any of `members`, because the disk has lost
-    /// that part of the log. The group may have no leader.
+    /// Receives a snapshot of at least the index `min` from any of `members`, because the disk has
+    /// lost that part of the log. This works without a leader.
     pub(crate) fn repair(&mut self, now: Instant, min: LogIndex, members: &[MemberId]) {
         if !members.is_empty() {
             let receiver = self.receiver.get_or_insert_with(|| Receiver::new(now, min, Vec::new()));
@@ -158,8 +162,8 @@ impl Transfer {
         self.receiver.as_ref()?.next_due()
     }
 
-    /// Asks for missing chunks as far as the window allows, and lets the snapshot store check a
-    /// complete snapshot.
+    /// Requests missing chunks of the snapshot from another member, as far as the limit on chunks
+    /// in flight allows. Once all have arrived, has the snapshot store verify the snapshot.
     pub(crate) fn advance(&mut self, execution: &Execution, cx: &mut Context<'_>) {
         let (now, raft) = (cx.now, cx.raft);
         if self.is_needless(raft, execution) {
@@ -172,7 +176,8 @@ impl Transfer {
         self.fill_window(now, raft.term(), cx.out);
     }
 
-    /// Takes a chunk from a source, and gives it to the snapshot store.
+    /// Checks a snapshot chunk that the member `from` has sent, and passes it to the snapshot
+    /// store.
     pub(crate) fn handle_chunk(
         &mut self,
         from: MemberId,
@@ -318,7 +323,7 @@ impl Transfer {
         self.receiver.as_ref().and_then(|it| it.chunks.as_ref()).map_or(0, |chunks| chunks.next * CHUNK_LEN as u64)
     }
 
-    /// Whether the sources have sent nothing for so long that none of them may have a snapshot.
+    /// Whether the sources have sent nothing for so long that possibly none of them has a snapshot.
     pub(crate) fn is_in_vain(&self, now: Instant) -> bool {
         let is_idle =
             |it: &Receiver| it.needed_room.is_none() && it.chunks.is_none() && now >= it.began + IN_VAIN_AFTER;
@@ -327,7 +332,9 @@ impl Transfer {
         self.receiver.as_ref().is_some_and(is_idle) && now >= self.progress_at + IN_VAIN_AFTER && has_asked
     }
 
-    /// Follows the room and the progress, at every tick. Returns what this node needs of the members.
+    /// Tracks the free disk space and the progress of the incoming snapshot, at every tick. Returns
+    /// the report for the other members. It says which log entries they should keep for this node,
+    /// and whether it asks for reports about their disks.
     pub(crate) fn tick(&mut self, budget: &Budget, execution: &Execution, cx: &mut Context<'_>) -> DiskReport {
         let (now, commit, missing) = (cx.now, cx.raft.commit(), self.missing_room(budget));
         self.awake = (if now.since(self.awake.1) < PAUSE_MIN { self.awake.0 } else { now }, now);
@@ -393,8 +400,9 @@ impl Transfer {
         Ok(())
     }
 
-    /// The order in which to ask `members`. The leader comes last, because it has the most work.
-    /// The first one depends on the seed, so that not all nodes ask the same member.
+    /// Returns the order in which to ask `members` for a snapshot. The leader comes last, because
+    /// it has the most work. The first member depends on this node's random seed, so that not all
+    /// nodes ask the same one.
     fn sources(&self, leader: MemberId, members: &[MemberId], raft: &Consensus) -> Vec<MemberId> {
         let mut sources: Vec<MemberId> = members.iter().copied().filter(|source| *source != leader).collect();
         if !sources.is_empty() {
@@ -412,7 +420,8 @@ impl Transfer {
         }
     }
 
-    /// Whether this node already knows everything that the snapshot contains, or must keep its state.
+    /// Whether the transfer can be abandoned, because this node already has everything that the
+    /// snapshot contains, or must keep its state.
     fn is_needless(&self, raft: &Consensus, execution: &Execution) -> bool {
         let Some(receiver) = &self.receiver else { return false };
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
@@ -423,8 +432,7 @@ impl Transfer {
         is_needless && !is_sealing
     }
 
-    /// Begins the next attempt: the last one has failed, or the receiver has rested for long
-    /// enough.
+    /// Begins the next attempt to get the snapshot, after a timeout or at the end of a pause.
     fn attempt(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else { return };
         if !std::mem::take(&mut receiver.is_resting) {
@@ -450,8 +458,8 @@ impl Transfer {
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
     }
 
-    /// Asks the source for as many chunks as the window has room for, or lets the snapshot store
-    /// check a complete snapshot.
+    /// Asks the member that sends the snapshot for as many chunks as the congestion window has room
+    /// for. If all chunks have arrived, lets the snapshot store verify the snapshot instead.
     fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else { return };
         if receiver.is_resting && now >= receiver.ask_at {
@@ -484,8 +492,8 @@ impl Transfer {
         }
     }
 
-    /// Goes on with another source. If no source has this snapshot any longer, the transfer begins
-    /// anew.
+    /// Switches to the next source. `is_missing` says that the current source lacks the snapshot.
+    /// If no source has the snapshot any longer, the transfer starts over.
     fn change_source(&mut self, now: Instant, is_missing: bool, out: &mut Outbox) {
         out.counters_mut().snapshot_sources_changed += 1;
         let Some(receiver) = &mut self.receiver else { return };
@@ -523,40 +531,47 @@ struct Receiver {
     min: LogIndex,
     /// Members that may have a snapshot, in the order in which they are asked.
     sources: Vec<MemberId>,
-    /// Position of the source that is being asked.
+    /// Position in `sources` of the member that is being asked.
     at: usize,
     /// Number of times that the transfer has begun anew.
     restarts: usize,
-    /// Number of sources in a row that were asked in vain.
+    /// Number of members in a row that were asked for the snapshot without success.
     vain: usize,
-    /// Whether a source in this round has said that it does not have this snapshot.
+    /// Whether any source in this round over the sources has replied that it lacks the requested
+    /// snapshot.
     is_missing: bool,
     /// Number of attempts in a row that the current source has not answered.
     attempts: u32,
     /// Number of times that the current source has said that it is taking a snapshot.
     soons: u32,
-    /// Highest number of bytes that the current source has reported of that snapshot.
+    /// The most bytes that the current source has reported as written, of the snapshot that it is
+    /// taking.
     written: u64,
-    /// Maximum of `soons` in this round.
+    /// Number of times that a node may answer that it is still taking its snapshot, before the
+    /// receiver asks the next node. It applies to the current round over the possible sources.
     soons_max: u32,
-    /// Number of sources in this round that have reached `soons_max`.
+    /// Number of members that were too slow to take a snapshot, in the current pass over all
+    /// members that could supply one. Each has answered `soons_max` times that it is still taking
+    /// it.
     slow: usize,
     rtt: RoundTrip,
     wait: Duration,
     /// When the next attempt begins, if nothing arrives before.
     ask_at: Instant,
-    /// Time of the last question for any snapshot.
+    /// When this node last sent a request for any sufficiently new snapshot, rather than for a
+    /// specific one.
     asked_at: Instant,
-    /// Whether a question to this source has timed out, so that a reply may belong to an earlier
-    /// question than the last.
+    /// Whether a request to the current source has timed out, so that a reply may belong to an
+    /// earlier request than the last.
     has_retransmitted: bool,
-    /// Whether nothing may be asked for before `ask_at`.
+    /// Whether the transfer is pausing, and sends no request before `ask_at`.
     is_resting: bool,
     /// When the search for a snapshot has begun.
     began: Instant,
-    /// The bytes for which the node waits, because the disk had no room for them.
+    /// Bytes of disk space that the snapshot needs, while the node waits for that much to be free.
     needed_room: Option<u64>,
-    /// Time from which on enough room ends that wait.
+    /// Earliest time at which a snapshot download that waits for `needed_room` bytes of disk space
+    /// may resume, if that space is free.
     room_checked_from: Instant,
     /// State of the chunks, once a source has said which snapshot it has.
     chunks: Option<Chunks>,
@@ -597,20 +612,22 @@ impl Receiver {
         waits.then_some(self.ask_at)
     }
 
-    /// Replaces the sources, because the membership may have changed since the transfer began. The
-    /// current source stays the current one if it is among them.
+    /// Replaces the list of members that may be asked for the snapshot, because the membership may
+    /// have changed since the transfer began. The member that is being asked remains the source if
+    /// it is in the new list.
     fn set_sources(&mut self, sources: Vec<MemberId>) {
         let source = self.source();
         self.at = sources.iter().position(|other| Some(*other) == source).unwrap_or(0);
         self.sources = sources;
     }
 
-    /// The source that is being asked.
+    /// The member from which this node is currently requesting the snapshot.
     fn source(&self) -> Option<MemberId> {
         self.sources.get(self.at).copied()
     }
 
-    /// Starts to wait for a reply.
+    /// Starts the timeout for a request that was just sent to the member from which this node
+    /// fetches a snapshot.
     fn asked(&mut self, now: Instant) {
         self.ask_at = now + self.wait;
     }
@@ -626,8 +643,8 @@ impl Receiver {
         self.asked(now);
     }
 
-    /// Notes that the source is taking a snapshot. Returns whether to wait for it, or else to ask
-    /// another source.
+    /// Notes that the source is still taking a snapshot, of which it has `written` bytes. Returns
+    /// true to wait for it, false to ask another source.
     fn waits_for_source(&mut self, now: Instant, written: u64) -> bool {
         if written > self.written {
             // The questions stay as rare as they have become.
@@ -666,11 +683,11 @@ impl Receiver {
         }
     }
 
-    /// Moves on to the next source. `is_missing` says that the last one does not have this
-    /// snapshot.
+    /// Moves on to the next member to fetch the snapshot from. `is_missing` says that the previous
+    /// member does not have the requested snapshot.
     ///
-    /// Returns whether all sources were asked in vain and at least one of them does not have the
-    /// snapshot.
+    /// Returns whether all candidate members were asked without success and at least one of them
+    /// does not have the snapshot.
     fn next_source(&mut self, now: Instant, is_missing: bool) -> bool {
         self.at = (self.at + 1) % self.sources.len().max(1);
         (self.vain, self.attempts, self.soons, self.written) = (self.vain + 1, 0, 0, 0);
@@ -694,7 +711,7 @@ impl Receiver {
     }
 }
 
-/// The estimate for a source that has not answered yet.
+/// The round-trip estimate for a source that has not replied yet.
 fn initial_rtt() -> RoundTrip {
     RoundTrip::new(WAIT_MIN * 8, WAIT_MIN, WAIT_MAX)
 }
@@ -717,13 +734,14 @@ struct Chunks {
     is_sealing: bool,
     /// When the first chunk was asked for.
     began: Instant,
-    /// The source of the last chunk and its arrival, until that source says that it lacks the snapshot.
+    /// The member that sent the last chunk, and when it arrived. Cleared when that member says that
+    /// it lacks the snapshot.
     last_received: Option<(MemberId, Instant)>,
 }
 
 impl Chunks {
-    /// State after the first reply to a question for any snapshot, which has also asked for the
-    /// chunks of a first window.
+    /// Creates the state when the first chunk arrives. The initial request, sent at `asked_at`, has
+    /// already asked for the first window of chunks, so they count as in flight.
     fn new(asked_at: Instant, has_retransmitted: bool, info: SnapshotInfo, max: usize) -> Self {
         let mut window = ChunkWindow::new(max);
         let next = info.chunks().min(window.room() as u64);

@@ -36,7 +36,8 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         Needs::one(0)
     }
 
-    /// Declares the partitions that learn of the beginning or the end of a session.
+    /// Declares the partitions that receive a session callback: `session_opened` if `end` is
+    /// `None`, and otherwise `session_closed`.
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         let _ = (client, end);
         Needs::ALL

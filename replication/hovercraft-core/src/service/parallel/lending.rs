@@ -12,57 +12,69 @@ use super::{Needs, Parallel, PartitionSet};
 use crate::service::table::InForce;
 use crate::service::{Class, ClientId, Context, Reply, SessionEnd, Timers};
 
-/// The partitions of a service, which the node lends to its workers. Only [`Parallel`] implements
-/// it.
+/// Access to the partitions of a service's state, which the node lends to its worker threads for
+/// parallel execution. Only [`Parallel`] implements it.
 pub trait Partitions {
     /// Estimated time for a request.
     #[doc(hidden)]
     fn cost(&self, request: &[u8]) -> Duration;
 
-    /// Whether each of these `items` of the bundle `body` takes less time than `limit`.
+    /// Whether the estimated execution time of each of `items`, the operations of the bundled
+    /// request `body`, is below `limit`.
     #[doc(hidden)]
     fn are_shorter(&self, body: &[u8], items: Items<'_>, limit: Duration) -> bool;
 
-    /// The partitions of a request. `None` if no worker can execute it, because it has an
-    /// idempotency key or the version in force does not know it.
+    /// Returns the partitions of the service's state that a request needs. `None` if no worker
+    /// thread can execute it, because it has an idempotency key or the cluster's active service
+    /// version does not know it.
     #[doc(hidden)]
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet>;
 
-    /// Lets workers execute only the requests that `filter` accepts, or with `None` all again.
+    /// Lets workers execute only the requests that `filter` accepts. `None` removes the
+    /// restriction.
     #[doc(hidden)]
     fn restrict(&mut self, filter: Option<Filter>);
 
-    /// The partitions that learn of the beginning or the end of a session.
+    /// The partitions that receive the callback for the start (`end` is `None`) or the end of a
+    /// session.
     #[doc(hidden)]
     fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
 
-    /// Lends partitions. Returns `None` only if a view is wanted and the service offers none.
+    /// Lends the partitions in `set` to a job on a worker thread. Returns `None` only if `access`
+    /// asks for a copy (`View`) and the service offers none.
     #[doc(hidden)]
     fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>>;
 
-    /// Ends an exclusive loan. Other loans end when they are dropped.
+    /// Returns exclusively borrowed partitions to the service. Shared loans and copies are simply
+    /// dropped instead.
     #[doc(hidden)]
     fn take_back(&mut self, loan: Box<dyn Loan>);
 
-    /// Records in `of_job` when the next timer of a partition is due, after a write on a worker has
-    /// returned that partition without a panic.
+    /// Records in `of_job` when the next timer of `partition`, one part of the service's state, is
+    /// due. It is called after a worker thread has executed a write on that partition without a
+    /// panic, and has given it back.
     #[doc(hidden)]
     fn follow_timers(&mut self, partition: u64, of_job: &mut Timers);
 
-    /// Time of the next timer of a partition that no write has borrowed.
+    /// Time of the next timer of `partition`, if it has one. No write may currently have borrowed
+    /// the partition.
     #[doc(hidden)]
     fn next_timer(&self, partition: u64) -> Option<Instant>;
 
-    /// Time of the next timer that needs several partitions, borrowed or not.
+    /// Time of the earliest timer whose callback needs several partitions of the service's state.
+    /// It includes the timers of partitions that worker threads are currently using.
     #[doc(hidden)]
     fn next_timer_across(&self) -> Option<Instant>;
 
-    /// Drops the next timer of a partition, because its entry is skipped.
+    /// Drops the next timer of this partition of the service's state, because the log entry at
+    /// which it would fire is excluded from execution. Updates the partition's due time in
+    /// `of_applier`, the timers of the thread that executes the log.
     #[doc(hidden)]
     fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers);
 }
 
-/// The rules of an older version in force, as far as workers need them.
+/// The restrictions on worker threads while an older service version is in force: which requests
+/// they may execute, and which table layouts they write.
 #[derive(Clone)]
 pub struct Filter {
     accepts: Arc<Accepts>,
@@ -72,7 +84,9 @@ pub struct Filter {
 type Accepts = dyn Fn(&[u8]) -> bool + Send + Sync;
 
 impl Filter {
-    /// `accepts` decides whether a worker may execute an encoded request.
+    /// Creates the restrictions on worker threads while the cluster still executes an older service
+    /// version. `accepts` decides whether a worker may execute an encoded request, and `tables`
+    /// gives the table layouts to write.
     pub(in crate::service) fn new(accepts: Arc<Accepts>, tables: &Arc<InForce>) -> Self {
         Self { accepts, tables: Arc::clone(tables) }
     }
@@ -84,20 +98,24 @@ impl std::fmt::Debug for Filter {
     }
 }
 
-/// The way in which a request borrows its partitions.
+/// The way in which a request borrows the partitions of the service's state that it needs, for
+/// example exclusively for a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// For a write. All other calls on these partitions wait.
+    /// A write borrows partitions of the service's state exclusively. All other calls on these
+    /// partitions wait.
     Exclusive,
-    /// For a read. Writes to these partitions wait.
+    /// A read shares partitions of the service's state with other reads. Writes to these partitions
+    /// wait.
     Shared,
-    /// For a read, which gets a copy. No call waits.
+    /// A read gets its own copy of the state partitions that it needs, so no other call waits for
+    /// it.
     View,
 }
 
 /// Partitions that a job has borrowed from the service.
 pub trait Loan: Any + Send {
-    /// Executes a request that needs only these partitions.
+    /// Executes a request that needs only the borrowed partitions of the service's state.
     fn execute(&mut self, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
 }
 
@@ -112,9 +130,10 @@ pub trait Layer<S>: Sized + 'static {
     fn cost(request: &[u8]) -> Duration;
     /// The partitions of an encoded request; `None` if no worker can execute it.
     fn needs(request: &[u8]) -> Option<Needs>;
-    /// The partitions that learn of the beginning or the end of a session.
+    /// Returns the partitions of the service's state that receive the callback for the start (`end`
+    /// is `None`) or the end of this client's session.
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs;
-    /// Returns a view of a partition.
+    /// Returns a cheap copy of a partition for a long read, or `None` if the service offers none.
     fn read_view(state: &S) -> Option<S>;
     /// Executes an encoded request on borrowed partitions.
     fn execute(on: &mut Parallel<S, Self>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);

@@ -44,10 +44,11 @@ pub use valuewise::ParallelService;
 /// [`ParallelMachine`].
 pub struct Parallel<S, Kind = Valuewise> {
     parts: Parts<S>,
-    /// By partition: the time of its next timer that needs several partitions. The scheduler needs
-    /// this time even while a write has borrowed the partition with its timers.
+    /// For each partition of the service, the time of its next timer that needs several partitions.
+    /// The scheduler needs this time even while a write has borrowed the partition with its timers.
     across: Timers,
-    /// Set while an older version is in force, which does not know all requests.
+    /// Restricts the requests that worker threads may execute. It is set while the cluster still
+    /// runs an older version of the service, which does not know all requests.
     filter: Option<Filter>,
     kind: PhantomData<fn(Kind)>,
 }
@@ -132,7 +133,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Calls `each` for the partitions of a request that no write has borrowed.
+    /// Calls `each` for every partition of the service's state that `needs` names, except those
+    /// that a write on a worker thread currently owns.
     fn for_present(&self, needs: Needs, each: impl Fn(&S)) {
         needs.of_request(Kind::COUNT).iter().filter_map(|number| self.parts.state(number)).for_each(each);
     }
@@ -150,7 +152,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Makes a call that may change one partition and its timers.
+    /// Runs `call` with exclusive access to the partition `number` of the service's state, and to
+    /// that partition's timers.
     #[inline]
     fn change_one<E, R>(
         &mut self,
@@ -167,7 +170,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
-    /// Makes a call that may change several partitions, and the timers of the first one.
+    /// Runs `call` with write access to the state partitions in `set`. Timers that the call sets or
+    /// cancels belong to the first of these partitions.
     fn change_several<E, R>(
         &mut self,
         set: PartitionSet,
@@ -181,7 +185,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
-    /// Fires the next timer of a partition.
+    /// Fires the next timer of the state partition `number`. Calls `in_one` if the timer needs only
+    /// that partition, and `across` if it needs several.
     fn fire<E>(
         &mut self,
         number: u64,
@@ -198,8 +203,9 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Removes the next timer of a partition. Returns its id, and its partitions if it has declared
-    /// any.
+    /// Removes the next timer of the state partition `number`. Returns the timer's id, and the
+    /// partitions that the timer has declared it needs. That set is empty for an ordinary timer,
+    /// which uses only its own partition.
     fn take_timer(&mut self, number: u64, of_applier: &mut Timers) -> Option<(u64, PartitionSet)> {
         let timers = &mut self.parts.partition_mut(number).timers;
         let (_, id, partitions) = timers.with_partitions().next()?;
@@ -209,7 +215,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Some((id, PartitionSet(partitions)))
     }
 
-    /// Records the time of a partition's next timer that needs several partitions.
+    /// Records when the state partition `number` next has a timer due that needs access to several
+    /// partitions.
     fn follow_across(&mut self, number: u64) {
         self.across.follow(number, self.parts.partition(number).timers.next_across());
     }
@@ -221,8 +228,9 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 }
 
-/// Makes a call whose context has the timers of partition `number`. Then sets the applier's timer
-/// with that number to the time of the partition's next timer.
+/// Runs `call` with a context that holds `timers`, the timers of the service's partition `number`.
+/// Then sets the outer context's timer with the id `number` to the time of that partition's next
+/// timer.
 #[inline]
 fn with_timers<E, R>(
     number: u64,

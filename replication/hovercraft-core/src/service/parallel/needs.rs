@@ -10,19 +10,20 @@ pub const PARTITIONS_MAX: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Needs {
     bits: u64,
-    /// Whether the request goes to `apply` or `query`, and not to their variants for several
-    /// partitions.
+    /// Whether `apply` or `query` executes the request, rather than `apply_across` or
+    /// `query_across`.
     pub(super) is_one: bool,
 }
 
 impl Needs {
     /// All partitions.
     pub const ALL: Self = Self { bits: u64::MAX, is_one: false };
-    /// No partition, for callbacks that the service ignores. A request that declares this gets
-    /// partition 0.
+    /// Declares that a call needs no partition of the service's state. It is meant for callbacks
+    /// that the service ignores. A request that declares this gets partition 0.
     pub const NONE: Self = Self { bits: 0, is_one: false };
 
-    /// One partition, whose `apply` or `query` executes the request.
+    /// Declares that a request needs only this partition of the service's state. That partition's
+    /// `apply` or `query` executes the request.
     #[inline]
     pub const fn one(partition: u64) -> Self {
         Self { bits: 1 << (partition % PARTITIONS_MAX as u64), is_one: true }
@@ -34,8 +35,9 @@ impl Needs {
         Self { bits: partitions.into_iter().fold(0, |bits, partition| bits | Self::one(partition).bits), is_one: false }
     }
 
-    /// The partitions that a callback gets. `count` is the service's number of partitions, a power
-    /// of two.
+    /// Returns the partitions of the service's state that a callback with these needs may access,
+    /// such as a session callback. The set may be empty. `count` is the service's number of
+    /// partitions, a power of two.
     #[inline]
     pub(super) const fn of_callback(self, count: usize) -> PartitionSet {
         let (mut bits, mut width) = (self.bits, PARTITIONS_MAX);
@@ -46,8 +48,8 @@ impl Needs {
         PartitionSet(bits)
     }
 
-    /// The partitions that a request gets. It gets at least one, which keeps the timers that it
-    /// sets.
+    /// The partitions that a request gets, in a service with `count` partitions. It gets at least
+    /// one, because some partition must hold the timers that it sets.
     #[inline]
     pub(super) fn of_request(self, count: usize) -> PartitionSet {
         PartitionSet(self.of_callback(count).0.max(1))

@@ -19,7 +19,8 @@ use crate::service::{Context, Timers, TooManyTimers};
 pub struct Parts<S> {
     /// Number of partitions of the whole service.
     count: usize,
-    /// The partitions for which `partitions` has an element.
+    /// Numbers of the partitions of the service's state that have an element in the field
+    /// `partitions`.
     held: PartitionSet,
     declared: PartitionSet,
     /// Ordered by number; `None` while a write has borrowed the partition.
@@ -44,7 +45,8 @@ impl<S> Parts<S> {
         self.declared.iter().map(|number| &self[number])
     }
 
-    /// The declared partitions, ordered by number.
+    /// Iterates over the partitions of the service's state that the current call has declared it
+    /// will access, ordered by number.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut S> {
         let declared = self.declared;
         let places =
@@ -52,16 +54,18 @@ impl<S> Parts<S> {
         places.map(|(_, place)| place.as_mut().expect(PRESENT).exclusive().0)
     }
 
-    /// Takes all partitions apart. No request may have borrowed one.
+    /// Consumes the partitions, and yields the state and the timers of each. No request may have
+    /// borrowed a partition.
     pub(super) fn into_states(self) -> impl Iterator<Item = (S, Timers)> {
         let partitions = self.partitions.into_iter().map(|place| place.expect(PRESENT));
         partitions.map(|of| (Arc::into_inner(of.state).expect("no read shares the partition"), of.timers))
     }
 
-    /// Sets a timer that declares these same partitions. It fires in `timer_across`.
+    /// Sets a timer that declares the same partitions as the current call. It fires in
+    /// `timer_across`.
     ///
-    /// In all else it is a [timer](Context::set_timer) of the lowest of these partitions. That
-    /// partition can cancel it, or replace it by a timer of its own with the same id.
+    /// In all other respects it is a [timer](Context::set_timer) of the lowest of these partitions.
+    /// That partition can cancel it, or replace it by a timer of its own with the same id.
     ///
     /// # Errors
     /// [`TooManyTimers`] if that partition has no room for another timer.
@@ -80,7 +84,8 @@ impl<S> Parts<S> {
         self
     }
 
-    /// Returns partitions for a read, each made by `copy`.
+    /// Returns the state partitions in `set` for use by a read request, each duplicated by the
+    /// function `copy`. `None` if `copy` returns `None` for any of them.
     pub(super) fn copy(&self, set: PartitionSet, copy: impl Fn(&Arc<S>) -> Option<Arc<S>>) -> Option<Self> {
         let of =
             |number| Some(Some(Partition { state: copy(&self.partition(number).state)?, timers: Timers::default() }));
@@ -136,7 +141,8 @@ impl<S> Parts<S> {
     }
 }
 
-/// A list of the declared partitions, so that they can be the state of a [transaction](Context::transaction).
+/// Serializes, as a list, the state partitions that the request has declared it needs. So they can
+/// be the state of a [transaction](Context::transaction).
 impl<S: Serialize> Serialize for Parts<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
         self.iter().collect::<Vec<_>>().serialize(serializer)

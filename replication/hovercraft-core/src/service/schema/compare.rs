@@ -14,27 +14,30 @@ use serde::{Deserialize, Serialize};
 
 use super::{Field, Names, Primitive, Schema, Shape, ShapeId, UNIT, Variant};
 
-/// Maximum number of parts that one comparison looks at.
+/// Maximum number of fields, variants and elements that one comparison of schemas examines.
 const PARTS_MAX: usize = 1 << 16;
 
-/// The kind of value that two schemas describe.
+/// The kind of value that two compared schemas describe. It determines which changes are allowed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rules {
-    /// A request or a reply. Its receiver does not know the sender's layout, so it cannot get
-    /// further fields.
+    /// A request or a reply. Its receiver does not know the sender's layout, so it cannot get new
+    /// fields.
     Message,
-    /// An event. The rules are those of a message, and a service without events may begin to have
-    /// some.
+    /// An event. The rules are those of requests and replies, except that a service without events
+    /// may introduce them.
     Event,
-    /// A state. A snapshot has the schema in which it was written.
+    /// The compared schemas describe the state of a service. Its structs may get new fields with
+    /// defaults, because a snapshot records the schema in which it was written.
     State,
 }
 
-/// The differences between two schemas that agree on all that they have in common. The catalog of a table
-/// stores its steps. The default is that between equal schemas.
+/// The differences between an old and a new schema that are compatible, as needed to convert values
+/// between them. A table's catalog stores the `steps`. The default value maps between equal
+/// schemas.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
-    /// One step for each pair of shapes, beginning with the roots.
+    /// One step for each pair of an old and a new shape that correspond, beginning with the roots
+    /// of the schemas.
     steps: Vec<Step>,
     /// The first field or variant that only the new schema has.
     #[serde(skip)]
@@ -44,18 +47,20 @@ pub(crate) struct Mapping {
     /// The first variant that only the old schema has.
     #[serde(skip)]
     removed: Option<String>,
-    /// The first new field of which the schema does not know whether it has a default.
+    /// The first field that only the new schema has, and for which it is unknown whether the field
+    /// has a default value.
     #[serde(skip)]
     unproven: Option<String>,
-    /// The old shape of each table, by its new one.
+    /// For each table, the id of its shape in the old schema, by the id in the new schema.
     #[serde(skip)]
     tables: BTreeMap<ShapeId, ShapeId>,
 }
 
-/// A shape of the new schema, seen from the old one.
+/// How one shape (the structure of one serde type) in the new schema corresponds to its counterpart
+/// in the old schema.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Step {
-    /// Whether this shape or one inside it has a new field or variant.
+    /// Whether this type, or one nested in it, has a field or variant that the old schema lacks.
     differs: bool,
     parts: Vec<Part>,
 }
@@ -65,13 +70,16 @@ struct Step {
 struct Part {
     /// Name of a field; empty for other parts.
     name: String,
-    /// Index of its step; `None` if the old schema lacks this part.
+    /// Index in `Mapping::steps` of the step that relates this field, element or variant to its
+    /// counterpart in the old schema. `None` if the old schema lacks it.
     step: Option<usize>,
-    /// The encoded value of a new field, and the step that leads from its layout to the new schema.
+    /// For a new field: its encoded default value, and the index of the step that maps this
+    /// encoding to the new schema.
     default: Option<(Vec<u8>, usize)>,
 }
 
-/// Stands for the step between equal shapes.
+/// Special index into the steps of a mapping between two schemas. It means that the old and the new
+/// type are equal at this position, so no conversion is needed.
 const SAME: usize = u32::MAX as usize;
 
 impl Part {
@@ -87,17 +95,20 @@ impl Part {
 /// The treatment of a variant that the older schema lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NewVariants {
-    /// A value with such a variant is an error.
+    /// Encoding a value for the older schema fails if the value has an enum variant that this
+    /// schema lacks.
     Refused,
-    /// The variant keeps its new layout. Only this program can read the result.
+    /// An enum variant that the older schema lacks is encoded as in the new schema. Only this
+    /// program can read the result.
     Kept,
 }
 
-/// A place in a [`Mapping`], which follows a value while it is encoded or decoded.
+/// A position in a [`Mapping`]. It moves through the mapping while a value is encoded or decoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor<'a> {
     steps: &'a [Step],
-    /// `None` if both schemas are equal from here on.
+    /// How the new type at the cursor's position corresponds to the old one. `None` if both schemas
+    /// are equal from here on.
     step: Option<&'a Step>,
     new_variants: NewVariants,
 }
@@ -113,7 +124,8 @@ impl Mapping {
         self.removed.as_deref()
     }
 
-    /// Names the first new field that was accepted although it may lack a default.
+    /// Names the first field that the new schema adds without it being known whether the field has
+    /// a default value. The comparison with the old schema accepts such a field.
     pub(in crate::service) fn unproven(&self) -> Option<&str> {
         self.unproven.as_deref()
     }
@@ -124,12 +136,14 @@ impl Mapping {
         self.has_new_fields
     }
 
-    /// The shape that the table with the shape `new` has in the old schema.
+    /// Given the id `new` of a table's type in the new schema, returns the id of the same table's
+    /// type in the old schema.
     pub(crate) fn old_table(&self, new: ShapeId) -> Option<ShapeId> {
         self.tables.get(&new).copied()
     }
 
-    /// The step of a part of this `step`; `None` if the old schema lacks it.
+    /// Returns the index of the step (the conversion rule for one type) for the field, element or
+    /// variant at `position` within `step`. `None` if the old schema lacks that part.
     pub(super) fn step_of_part(&self, step: usize, position: usize) -> Option<usize> {
         self.steps.get(step).and_then(|step| step.parts.get(position)).map_or(Some(SAME), |part| part.step)
     }
@@ -138,16 +152,18 @@ impl Mapping {
         self.steps[step].parts[position].default = Some((bytes, SAME));
     }
 
-    /// Returns the name of the first new field for which this mapping has no default value. Only
-    /// a program can supply that value.
+    /// Returns the name of the first field that the newer schema adds and for which this mapping
+    /// has no default value. Only a program that contains the new type can supply that value.
     pub(crate) fn field_without_default(&self) -> Option<&str> {
         let mut parts = self.steps.iter().flat_map(|step| &step.parts);
         parts.find(|part| part.is_new_field() && part.default.is_none()).map(|part| part.name.as_str())
     }
 
-    /// The mapping from the old schema of this one to the new schema of `next`, which begins where this one
-    /// ends. Both are joined by positions, so a field may have had any names on the way. The defaults of `next`
-    /// must have the layout of its new schema.
+    /// Composes two mappings: returns the mapping from the old schema of `self` to the new schema
+    /// of `next`. The new schema of `self` must be the old schema of `next`.
+    ///
+    /// Fields are matched by position, so they may have been renamed in between. The defaults of
+    /// `next` must have the layout of its new schema.
     pub(crate) fn then(&self, next: &Self) -> Self {
         let (mut pairs, mut known, mut steps) = (vec![(0, 0)], BTreeMap::from([((0, 0), 0)]), Vec::new());
         while let Some(&(first, second)) = pairs.get(steps.len()) {
@@ -203,12 +219,14 @@ impl<'a> Cursor<'a> {
         Self { step: self.steps.get(step).filter(|step| step.differs), ..self }
     }
 
-    /// Whether both schemas are equal from here on.
+    /// Whether the old and the new schema are equal for the type at this cursor, including all
+    /// types nested in it.
     pub(super) fn is_same(self) -> bool {
         self.step.is_none()
     }
 
-    /// The part at `position` of the new shape; `None` if the old shape lacks it.
+    /// Returns the cursor for the field or variant at `position` of the type in the new schema.
+    /// `None` if the type in the old schema lacks that part.
     pub(super) fn part(self, position: usize) -> Option<Self> {
         match self.parts().get(position) {
             Some(part) => part.step.map(|step| self.at(step)),
@@ -216,28 +234,32 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Like [`part`](Self::part), but a part that the old shape lacks keeps its new layout.
+    /// Like [`part`](Self::part), returns the cursor for the field or variant at `position`. If the
+    /// old schema lacks it, the cursor uses the new schema's encoding for it.
     pub(super) fn kept(self, position: usize) -> Self {
         self.part(position).unwrap_or(Self { step: None, ..self })
     }
 
-    /// The contents of the variant with this index; `None` if it is refused.
+    /// Returns the position in the schema mapping for the contents of the enum variant `index`.
+    /// `None` if the old schema lacks that variant and new variants are refused.
     pub(super) fn variant(self, index: u32) -> Option<Self> {
         let position = index as usize;
         if self.new_variants == NewVariants::Kept { Some(self.kept(position)) } else { self.part(position) }
     }
 
-    /// Name of the field at `position`; `None` behind the last one.
+    /// Name of the field at `position`; `None` after the last field.
     pub(super) fn name(self, position: usize) -> Option<&'a str> {
         self.parts().get(position).map(|part| part.name.as_str())
     }
 
-    /// The encoded default of a new field, if the mapping has it, and its place.
+    /// Returns the encoded default value of the field at `position`, which the old schema lacks,
+    /// and the cursor with which to decode it. `None` if no default is recorded for that field.
     pub(super) fn default(self, position: usize) -> Option<(&'a [u8], Self)> {
         self.parts().get(position)?.default.as_ref().map(|(bytes, step)| (&bytes[..], self.at(*step)))
     }
 
-    /// Whether the new struct itself has a field whose value neither the input nor the mapping has.
+    /// Whether the struct at this cursor has a field that the old schema lacks, and for which the
+    /// schema mapping has no default. Serde must then supply the default.
     pub(super) fn needs_defaults(self) -> bool {
         self.parts().iter().any(|part| part.step.is_none() && part.default.is_none())
     }
@@ -290,7 +312,8 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
     Ok(mapping)
 }
 
-/// Marks every step from which a marked one can be reached.
+/// Propagates the flag `differs` from nested types to all types that contain them, at any depth.
+/// Each step compares one type of the new schema with its counterpart in the old schema.
 fn spread_differences(steps: &mut [Step]) {
     let mut holders = vec![Vec::new(); steps.len()];
     for (holder, step) in steps.iter().enumerate() {
@@ -306,7 +329,8 @@ fn spread_differences(steps: &mut [Step]) {
     }
 }
 
-/// Two shapes that hold the same values, and the innermost field or variant that has them.
+/// A type in the old schema and its counterpart in the new one, with the innermost field or variant
+/// and the table that contain them.
 #[derive(Clone, Copy)]
 struct Pair<'a> {
     old: ShapeId,
@@ -315,26 +339,30 @@ struct Pair<'a> {
     table: Option<InTable>,
 }
 
-/// The new shape of a table, and whether a shape is a part of its keys.
+/// The table that contains a shape: the table's shape id in the new schema, and whether the shape
+/// is part of its keys rather than its rows.
 type InTable = (ShapeId, bool);
 
-/// A comparison in progress.
+/// The state of a comparison that decides whether a new schema is compatible with an old one.
 struct Walk<'a> {
     old: &'a Schema,
     new: &'a Schema,
     rules: Rules,
     /// Names of the newtypes in the new schema.
     newtypes: BTreeSet<&'a str>,
-    /// The pair of each step, including those that are still to be compared.
+    /// The pairs of an old and a new type that the schema comparison has reached, including those
+    /// still to be compared. There is one for each step of the resulting mapping.
     pairs: Vec<Pair<'a>>,
     known: BTreeMap<(ShapeId, ShapeId, bool), usize>,
-    /// The table to which the parts belong that are being compared.
+    /// The table whose key or row types are currently being compared between the two schemas;
+    /// `None` outside of tables.
     table: Option<InTable>,
     mapping: Mapping,
 }
 
 impl<'a> Walk<'a> {
-    /// Returns the index of the step for two shapes, and queues them if they are new.
+    /// Returns the index of the step that maps the type `old` of the old schema to the type `new`
+    /// of the new schema. A pair of types that was not seen before is queued for comparison.
     fn step_of(&mut self, old: ShapeId, new: ShapeId, within: Option<(&'a str, &'a Names)>) -> usize {
         *self.known.entry((old, new, self.is_in_key())).or_insert_with(|| {
             self.pairs.push(Pair { old, new, within, table: self.table });
@@ -346,7 +374,9 @@ impl<'a> Walk<'a> {
         self.table.is_some_and(|(_, is_key)| is_key)
     }
 
-    /// Notes that a table has these shapes. A program knows the layout of a table by its type alone.
+    /// Records that the table with the shape `new` had the shape `old`. Fails if tables of one new
+    /// type had different row types, because a program knows the layout of a table only by its
+    /// type.
     fn note_table(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
         let other = *self.mapping.tables.entry(new).or_insert(old);
         let rows = |table| self.old.pair_of(table).map(|[_, row]| row);
@@ -487,7 +517,7 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// Describes a named type by its contents.
+/// Describes a named type by its contents, for an error message.
 fn kind(schema: &Schema, id: ShapeId) -> String {
     match schema.shape(id) {
         Shape::Enum(..) => "an enum".to_owned(),
@@ -507,7 +537,8 @@ fn gone(kind: &str, name: &str, names: &Names) -> String {
     )
 }
 
-/// The shape inside all newtypes. A client may send a cycle of them, which is left as it is.
+/// Returns the shape inside all newtype wrappers. The depth is limited, because a client may send a
+/// schema with a cycle of newtypes.
 fn unwrapped(schema: &Schema, id: ShapeId) -> ShapeId {
     newtypes(schema, id).last().map_or(id, |(inner, _)| inner)
 }

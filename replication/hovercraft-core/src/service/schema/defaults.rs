@@ -1,8 +1,8 @@
-//! Finds the defaults of new fields, so that a state can keep them: [`Defaults`].
+//! Finds the default values of new fields, so that they can be stored with the state: [`Defaults`].
 //!
-//! Serde shows a default only within a whole value. So the type reads made-up and stored values of the
-//! older schema, and the defaults are cut out of what it writes. These values follow from the log alone, so all programs
-//! find the same fields.
+//! Serde reveals a default only within a whole value. So the type decodes generated and stored
+//! values of the older schema and encodes them again, and the defaults are extracted from the
+//! result. These values depend only on the log, so all programs find the same fields.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,22 @@ use super::made_up::made_up_older;
 use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, encode_older};
 use crate::service::Message;
 
-/// The values that the new fields of a `change` have in rows that were written without them.
+/// Collects the default values that the new fields of a schema change get, in rows that were
+/// written without these fields.
 #[derive(Clone, Debug)]
 pub(crate) struct Defaults {
     change: Mapping,
     found: Found,
 }
 
-/// The encoded defaults by step and position; `None` if a field has got different values.
+/// The encoded default value of each field that a newer schema adds. The key is the index of the
+/// struct's step in the old-to-new mapping, and the field's position in that struct. `None` if the
+/// field had different values in different rows.
 type Found = BTreeMap<(usize, usize), Option<Vec<u8>>>;
 
 impl Defaults {
-    /// Looks at made-up values. `change` leads from the schema `before` to `after`, and `to_own` lead from
-    /// these to the schema of `T`.
+    /// Collects defaults from generated values of `T`. `change` maps the schema `before` to
+    /// `after`, and the two mappings in `to_own` map `before` and `after` to the schema of `T`.
     pub(crate) fn of<T: Message>(change: Mapping, [before, after]: [&Schema; 2], to_own: [&Mapping; 2]) -> Self {
         let mut defaults = Self { change, found: Found::new() };
         for sample in made_up_older::<T>(before, to_own[0]) {
@@ -33,13 +36,15 @@ impl Defaults {
         defaults
     }
 
-    /// Looks at an old `row`, which the type has read and then written with the schema `after`.
+    /// Collects the default values of newly added fields from `row`. It is an old table row that
+    /// was decoded, and then encoded again with the new schema `after`.
     pub(crate) fn add(&mut self, after: &Schema, row: &[u8]) {
         Walk { schema: after, change: &self.change, rest: row, found: &mut self.found }.pass(Schema::ROOT, Some(0));
     }
 
-    /// Returns the change with its defaults. A field has none if no row has shown it, or if the type computes it
-    /// from other fields.
+    /// Returns the mapping from the old schema to the new one, with the default values found for
+    /// the new fields. A field gets no default if no examined value contained it, or if the type
+    /// computes it from other fields.
     pub(crate) fn into_mapping(mut self) -> Mapping {
         for (field, default) in self.found {
             default.into_iter().for_each(|default| self.change.set_default(field, default));
@@ -48,7 +53,8 @@ impl Defaults {
     }
 }
 
-/// Passes over a value in postcard.
+/// Walks through a postcard-encoded value, and records the bytes of the fields that a new version
+/// of the schema has added. Those bytes reveal the fields' default values.
 struct Walk<'a> {
     schema: &'a Schema,
     change: &'a Mapping,
@@ -63,7 +69,9 @@ impl Walk<'_> {
         Some(value)
     }
 
-    /// `step` is `None` within a part that the older schema lacks.
+    /// Consumes one encoded value of the type `id`, and records the bytes of the fields that the
+    /// older schema lacks. `step` is the index of the type's entry in the mapping between the
+    /// schemas, or `None` within a part that the older schema lacks.
     fn pass(&mut self, id: ShapeId, step: Option<usize>) -> Option<()> {
         let (shape, change) = (self.schema.shape(id), self.change);
         let step_of = |position| change.step_of_part(step?, position);

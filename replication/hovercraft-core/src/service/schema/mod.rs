@@ -63,7 +63,8 @@ pub enum Shape {
     Map(ShapeId, ShapeId),
     /// A tuple, an array, or the fields of a tuple struct or a tuple variant.
     Tuple(Vec<ShapeId>),
-    /// A name for another shape, which adds nothing to the encoding.
+    /// A newtype struct: its name and the type that it wraps. The wrapper adds nothing to the
+    /// encoding.
     Newtype(String, ShapeId),
     /// A struct, or the fields of a struct variant.
     Struct(String, Vec<Field>),
@@ -97,12 +98,12 @@ pub enum Primitive {
 /// A field of a struct.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Field {
-    /// The name and its aliases.
+    /// The name of the field, and its serde aliases.
     pub names: Names,
     /// The type of the field.
     pub shape: ShapeId,
-    /// Whether the struct can be decoded without the field. `None` if the fields before it accept
-    /// no made-up value, so that this could not be tried.
+    /// Whether the struct can be decoded without the field. `None` if this could not be tested,
+    /// because the fields before it accept no generated value.
     pub has_default: Option<bool>,
 }
 
@@ -121,17 +122,19 @@ pub struct Variant {
 pub struct Names(Vec<String>);
 
 impl Names {
-    /// Iterates over the names.
+    /// Iterates over the name and the serde aliases of this field or variant.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
 
-    /// One of the names.
+    /// Returns one name of the field or variant. It may be an alias, because serde does not tell
+    /// which name is the primary one.
     pub fn first(&self) -> &str {
         self.iter().next().unwrap_or_default()
     }
 
-    /// Whether both have a name in common, and so stand for the same field or variant.
+    /// Whether `self` and `other` have a name in common, and so stand for the same field or
+    /// variant.
     fn meets(&self, other: &Self) -> bool {
         self.iter().any(|name| other.iter().any(|same| name == same))
     }
@@ -143,28 +146,31 @@ impl fmt::Display for Names {
     }
 }
 
-/// Stands for the contents of a unit variant.
+/// Special shape id for the contents of a unit variant, which is `()`.
 const UNIT: ShapeId = ShapeId::MAX;
 
 /// Maximum number of aliases of a field or variant. It bounds the time to compare two schemas.
 const NAMES_MAX: usize = 32;
 
-/// Number of shapes after which the text of a type leaves further ones out.
+/// Maximum number of nested types (shapes) that the printed form of a type shows. Further ones
+/// appear as `…`.
 const TEXT_SHAPES_MAX: usize = 12;
 
 impl Schema {
-    /// The shape of the type itself.
+    /// Id of the root of a schema: the description (shape) of the top-level type, rather than of a
+    /// type nested in it.
     pub const ROOT: ShapeId = 0;
 
-    /// Finds the schema of `T` in postcard.
+    /// Finds the schema of `T` as postcard encodes it.
     ///
     /// # Errors
-    /// A sentence that names the part of `T` that postcard cannot carry, and the remedy.
+    /// A sentence that names the part of `T` that postcard cannot encode, and the remedy.
     pub fn of<T: Message>() -> Result<Self, String> {
         trace::binary::<T>(false).map(|(schema, _)| schema)
     }
 
-    /// Like [`of`](Self::of), for a state. It also checks the types of its tables, and returns them.
+    /// Like [`of`](Self::of), for the state of a service. Also checks the types of its tables, and
+    /// returns them with their shape ids.
     pub(super) fn of_state<T: Message>() -> Result<(Self, Vec<(ShapeId, TableType)>), String> {
         trace::binary::<T>(true)
     }
@@ -189,13 +195,14 @@ impl Schema {
         Some([key, row].map(rooted))
     }
 
-    /// The id of each table, and the schema of its rows.
+    /// The shape id of each table, and the schema of its rows.
     pub(super) fn rows(&self) -> impl Iterator<Item = (ShapeId, Self)> {
         let tables = (0..self.shapes.len()).filter(|id| self.shapes[*id].is_table());
         tables.filter_map(|id| self.pair_of(id).map(|[_, rows]| (id, rows)))
     }
 
-    /// Names the fields that have the shape with this id, or else its type.
+    /// Names the fields whose type is the shape `id`, for messages to users. If there are none,
+    /// names the type itself.
     pub(crate) fn place_of(&self, id: ShapeId) -> String {
         let (mut inside, mut places) = (vec![id], Vec::new());
         let mut at = 0;
@@ -218,7 +225,8 @@ impl Schema {
         if places.is_empty() { self.text(id) } else { places.join("` or `") }
     }
 
-    /// Finds the schema of `T` in formats for people, such as JSON. A UUID is a string there.
+    /// Finds the schema of `T` in human-readable formats, such as JSON. A UUID, for example, is a
+    /// string there.
     pub fn of_text<T: DeserializeOwned>() -> Self {
         trace::text::<T>()
     }
@@ -239,8 +247,9 @@ impl Schema {
     /// Names the types that have a part that could not be examined, so that changes of that part go
     /// unnoticed.
     ///
-    /// The elements of a tuple are decoded in order. So the element after a type that accepts no
-    /// made-up value, such as a product code with a check digit, is out of reach.
+    /// Types are examined by decoding generated values, and the elements of a tuple are decoded in
+    /// order. So an element cannot be reached if it follows a type that accepts no generated value,
+    /// such as a product code with a check digit.
     pub fn gaps(&self) -> Vec<String> {
         let has_gap = |id: ShapeId| self.shapes[id].parts().any(|part| self.shapes[part] == Shape::Unknown);
         let name = |id: ShapeId| {
@@ -322,7 +331,8 @@ impl Shape {
         }
     }
 
-    /// Iterates over the shapes that this one contains directly.
+    /// Iterates over the types that this type contains directly, such as those of its fields or
+    /// elements.
     fn parts(&self) -> Box<dyn Iterator<Item = ShapeId> + '_> {
         match self {
             Self::Unknown | Self::Primitive(_) => Box::new([].into_iter()),

@@ -38,15 +38,17 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     }
 }
 
-/// Whether `bytes` begin with a `T` that has no variant which the older schema lacks.
+/// Whether `bytes` begin with a `T` that uses only variants of the older schema.
 ///
-/// The bytes count, and not the decoded value: a map forgets the first value of a repeated key.
+/// This checks the bytes, not the decoded value, because a map drops the first value of a duplicate
+/// key.
 pub(crate) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
     let from = &mut postcard::Deserializer::from_bytes(bytes);
     read(from, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()
 }
 
-/// Like [`decode_older`], but the error is the number of bytes that were read up to it.
+/// Like [`decode_older`], but the error is the number of bytes that were consumed before decoding
+/// failed.
 pub(super) fn try_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, usize> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
     let value = read(&mut from, mapping.root(NewVariants::Kept), PhantomData);
@@ -59,7 +61,7 @@ fn read<'de, T: DeserializeSeed<'de>>(from: &mut Input<'de>, at: Cursor<'de>, se
     if at.is_same() { seed.deserialize(from).map_err(Error::custom) } else { seed.deserialize(Reader { from, at }) }
 }
 
-/// Deserializer for a value that has a difference somewhere inside.
+/// Deserializer for a value whose old and new layout differ somewhere inside.
 struct Reader<'a, 'de> {
     from: &'a mut Input<'de>,
     at: Cursor<'de>,
@@ -186,28 +188,30 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 }
 
-/// The relation between the parts of a value and those of its shape.
+/// Whether the parts of a value are items that share one shape, or fields that each have their own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// Any number of items or entries, all of one shape.
     Items,
-    /// One value for each element or field.
+    /// The value is a tuple or a struct: it has a fixed number of fields, each with its own type.
     Fields,
 }
 
-/// The parts of one value.
+/// Serde's access to the items, entries or fields of one value that is read from an older layout.
 struct Parts<'a, 'de> {
     from: &'a mut Input<'de>,
     at: Cursor<'de>,
     kind: Kind,
-    /// Position in the shape of the part that is read next.
+    /// Position of the next field or element to read, within the schema's description of the
+    /// enclosing type.
     next: usize,
     /// Number of the items, entries or elements that are still to come.
     left: usize,
 }
 
 impl<'de> Parts<'_, 'de> {
-    /// Reads the part at `position` from the input, or from its default.
+    /// Decodes the field or element at `position` of a compound value from the input. If the older
+    /// schema of the input lacks it, decodes its default value instead.
     fn read<T: DeserializeSeed<'de>>(&mut self, position: usize, seed: T) -> Result<T::Value, Error> {
         match self.at.default(position) {
             Some((bytes, at)) => read(&mut postcard::Deserializer::from_bytes(bytes), at, seed),

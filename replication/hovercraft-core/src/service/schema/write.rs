@@ -25,21 +25,25 @@ pub(crate) fn encode_older<T: Serialize>(
     })
 }
 
-/// The position of a value in the mapping.
+/// The position of the value being encoded, within the mapping between the current schema and an
+/// older one.
 #[derive(Clone, Copy)]
 struct Place<'a> {
     cursor: Cursor<'a>,
-    /// Names of the enum and the variant that was refused. Postcard's errors carry no text.
+    /// Names of the enum and the variant that the older schema lacks, if one was met. They are kept
+    /// here because postcard's errors carry no text.
     refused: &'a Cell<Option<(&'static str, &'static str)>>,
 }
 
 impl Place<'_> {
-    /// The place of a part; `None` if the older schema lacks it.
+    /// Descends to the field or variant at `position`, in the mapping between the new and the older
+    /// schema. `None` if the older schema lacks that part.
     fn part(self, position: usize) -> Option<Self> {
         self.cursor.part(position).map(|cursor| Self { cursor, ..self })
     }
 
-    /// The place of a part that is written in any case.
+    /// Descends to the field or variant at `position`, in the mapping between the new and the older
+    /// schema. If the older schema lacks that part, it is encoded in its new layout.
     fn kept(self, position: usize) -> Self {
         Self { cursor: self.cursor.kept(position), ..self }
     }
@@ -53,7 +57,7 @@ impl Place<'_> {
     }
 }
 
-/// A value that is serialized in the older layout.
+/// Wrapper that serializes a value as an older version of its type's schema would encode it.
 struct Older<'a, T: ?Sized>(&'a T, Place<'a>);
 
 impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
@@ -63,11 +67,12 @@ impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
     }
 }
 
-/// Passes a value or its parts on to `to`, and leaves new fields out.
+/// A serializer that forwards a value to the serializer `to`, and omits the fields that the older
+/// schema lacks.
 struct Writer<'a, S> {
     to: S,
     at: Place<'a>,
-    /// Position of the next element or field.
+    /// Position of the next element or field within the value that is being serialized.
     next: usize,
 }
 
@@ -76,17 +81,20 @@ impl<'a, S> Writer<'a, S> {
         Self { to, at, next: 0 }
     }
 
-    /// The place of the next element or field; `None` if the older schema lacks it.
+    /// Advances to the next element or field of the value being encoded. Returns its position in
+    /// the mapping between the current and the older schema; `None` if the older schema lacks it.
     fn advance(&mut self) -> Option<Place<'a>> {
         self.next += 1;
         self.at.part(self.next - 1)
     }
 }
 
-/// Passes the items of a sequence or a map on to `to`. They all have the same places.
+/// Serializes the items of a sequence or a map to `to`, in the layout of an older schema. All items
+/// have the same type, so they use the same part of the mapping between the two schemas.
 struct Collection<'a, S> {
     to: S,
-    /// The place of an item, or those of a key and a value.
+    /// Positions in the mapping between the new and the older schema: that of a sequence's item
+    /// type, or those of a map's key and value types.
     parts: [Place<'a>; 2],
 }
 
@@ -194,8 +202,9 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     }
 }
 
-/// Implements the trait for the parts of one kind of value. Each method names the place of its
-/// part.
+/// Implements serde's traits for serializing the fields and elements of compound values. Each
+/// method is given an expression for the position of its field or element in the mapping to the
+/// older schema.
 macro_rules! parts {
     ($writer:ident: $type:ident; $($kind:ident { $($method:ident($($key:ident)?) => $place:expr;)* })*) => {
         $(impl<S: ser::$kind> ser::$kind for $type<'_, S> {

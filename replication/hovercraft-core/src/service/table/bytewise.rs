@@ -14,12 +14,14 @@ use super::scope::{self, Read};
 use super::{Scan, undo};
 use crate::small_bytes::SmallBytes;
 
-/// Number of pairs that an iterator reads first. Most ranges are short, or are not read to the end.
+/// Number of pairs in the first page that an iterator reads. Most ranges are short, or are not read
+/// to the end.
 const PAGE_MIN: usize = 4;
 /// Maximum number of pairs that an iterator reads at a time.
 const PAGE_MAX: usize = 256;
 
-/// Number of layers from which on there is no [view](ByteTable::read_view).
+/// A table with this many layers of changes in memory, or more, offers no
+/// [view](ByteTable::read_view).
 const VIEW_DEPTH_MAX: usize = 4;
 
 /// A [`Table`](super::Table) whose keys and values are bytes, and whose keys sort byte by byte.
@@ -30,11 +32,12 @@ const VIEW_DEPTH_MAX: usize = 4;
 #[derive(Default)]
 pub struct ByteTable(Arc<Shared>);
 
-/// The contents of a table, which its checkpoints refer to as well.
+/// The contents of a table, shared by all its handles, including those of checkpoints.
 #[derive(Default)]
 struct Shared {
     layers: RwLock<Layers>,
-    /// Copies of two sums in `layers`, so that a service can check a quota without the lock.
+    /// Number of pairs. This field and `size` duplicate the totals in `layers`, so that a service
+    /// can check a quota without the lock.
     len: AtomicU64,
     size: AtomicU64,
 }
@@ -62,8 +65,8 @@ impl ByteTable {
         self.read().get(key)
     }
 
-    /// Sets the value of a key. It overwrites the old value in place, unless a view, a checkpoint or a
-    /// caller still has that.
+    /// Sets the value of a key. The old value is overwritten in place, unless a view, a checkpoint
+    /// or a caller still refers to it.
     pub fn set(&mut self, key: &[u8], value: &[u8]) {
         self.change(key, Some(value), |_| ());
     }
@@ -191,7 +194,8 @@ impl ByteTable {
         WeakTable(Arc::downgrade(&self.0))
     }
 
-    /// Only a failed read unwinds with the lock, and the node then stops. So poison means nothing.
+    /// Locks the table for reading. Poisoning is ignored: only a failed disk read unwinds while
+    /// holding the lock, and the node then stops.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Layers> {
         self.0.layers.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -251,17 +255,20 @@ impl<'de> Deserialize<'de> for ByteTable {
 #[derive(Debug)]
 pub struct Pairs<'a> {
     table: &'a ByteTable,
-    /// The keys between `front` and `back`; `None` if there are none.
+    /// The range of keys that this iterator has not read from the table yet, between the pairs
+    /// buffered in `front` and in `back`. `None` if no keys are left.
     unread: Option<(End, End)>,
     front: VecDeque<(Bytes, Bytes)>,
-    /// In descending order.
+    /// Pairs that were read from the end of the range and are not returned yet, in descending
+    /// order.
     back: VecDeque<(Bytes, Bytes)>,
-    /// Number of pairs for the next page.
+    /// Number of key-value pairs to read from the table when the iterator next refills its buffer.
     count: usize,
 }
 
 impl Pairs<'_> {
-    /// Leaves out `key` and all keys beyond it, at the start or at the end.
+    /// Narrows the key range that this iterator has yet to return. Excludes `key` and all higher
+    /// keys if `is_end`, otherwise `key` and all lower keys.
     pub(super) fn cut(&mut self, key: &[u8], is_end: bool) {
         let is_left = |other: &[u8]| if is_end { other < key } else { other > key };
         [&mut self.front, &mut self.back].into_iter().for_each(|read| read.retain(|(other, _)| is_left(other)));
@@ -295,7 +302,8 @@ impl Pairs<'_> {
     }
 }
 
-/// Whether a range may contain a key. Ordered maps panic on some of the others.
+/// Whether the range from `start` to `end` can contain a key. Ordered maps panic on some ranges
+/// that cannot.
 fn has_keys(start: &End, end: &End) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Included(end)) => start <= end,

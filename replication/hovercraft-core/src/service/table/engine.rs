@@ -1,4 +1,5 @@
-//! The needs of tables on a storage engine. The runtime has one engine, and the simulator another.
+//! The traits that a storage engine implements for tables. The runtime has one engine, and the
+//! simulator another.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -9,8 +10,8 @@ use bytes::Bytes;
 
 use crate::storage::StorageError;
 
-/// Number of a table in one file. It is never used again there. Other nodes have other numbers for the
-/// same table.
+/// Number of a table within one engine file, where it is never reused. Other nodes have other
+/// numbers for the same table.
 pub type TableId = u64;
 
 /// The numbered files of an [`Engine`] in one directory. An engine may make each file a directory.
@@ -24,16 +25,19 @@ pub trait EngineFiles: Debug + Send + Sync {
     /// Removes a file that no engine has open.
     fn remove(&self, number: u64) -> Result<(), StorageError>;
 
-    /// Gives a file a name that [`list`](Self::list) leaves out, also after a power loss. Returns its path.
+    /// Sets a file aside: renames it durably, so that [`list`](Self::list) no longer returns it.
+    /// Returns its new path.
     fn set_aside(&self, number: u64) -> Result<String, StorageError>;
 
-    /// Removes the file that was set aside, if there is one.
+    /// Removes the file that `set_aside` has renamed to hide it from the list of table files, if
+    /// there is one.
     fn remove_set_aside(&self) -> Result<(), StorageError>;
 
-    /// Replaces the *label*, a small value beside the files, in one step, and syncs it.
+    /// Atomically replaces the *label*, a small value stored beside the files, and syncs it.
     fn put_label(&self, label: &[u8]) -> Result<(), StorageError>;
 
-    /// Returns the label; `None` if it is missing or damaged.
+    /// Returns the label, a small value stored beside the engine's files; `None` if it is missing
+    /// or damaged.
     fn label(&self) -> Option<Vec<u8>>;
 }
 
@@ -42,14 +46,15 @@ pub trait Engine: Debug + Send + Sync {
     /// Returns the contents after the last commit. Later commits do not change the result.
     fn version(&self) -> Arc<dyn Version>;
 
-    /// Makes all changes of `write` or none, and syncs them.
+    /// Applies the changes that `write` makes atomically, and syncs them.
     ///
     /// # Errors
-    /// After [`StorageError::Full`] nothing has changed, and the call may be repeated.
+    /// After [`StorageError::Full`] nothing has changed, and the call may be retried.
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError>;
 
-    /// Compares the next [`SCRUB_STEP_BYTES`](crate::storage::journal::SCRUB_STEP_BYTES) on the disk with
-    /// their checksums, past all caches. Returns whether that has ended a pass over all contents.
+    /// Verifies the checksums of the next
+    /// [`SCRUB_STEP_BYTES`](crate::storage::journal::SCRUB_STEP_BYTES) on the disk, bypassing all
+    /// caches. Returns whether this step has completed a pass over all contents.
     fn scrub(&self) -> Result<bool, StorageError>;
 
     /// Whether recent reads have waited for the disk, so that reading ahead is worth its cost.
@@ -87,22 +92,23 @@ pub trait Batch {
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError>;
 
-    /// States all tables that later versions have. The engine may drop the pairs of the others.
+    /// Tells the storage engine which tables exist after this commit. The engine may drop the
+    /// key-value pairs of all other tables.
     fn retain(&mut self, tables: &[TableSize]);
 }
 
 /// The size of a table after a commit, by which an engine knows how much of its file is garbage.
 #[derive(Clone, Copy, Debug)]
 pub struct TableSize {
-    /// The table.
+    /// Id of the table whose size this is.
     pub id: TableId,
-    /// Number of its pairs.
+    /// Number of key-value pairs in the table.
     pub len: u64,
-    /// Length of their keys and values in bytes.
+    /// Total length in bytes of all keys and values in the table.
     pub bytes: u64,
 }
 
-/// A range of keys, and the direction in which it is read. The start is never behind the end.
+/// A range of keys, and the direction in which it is read. The start is never greater than the end.
 #[derive(Clone, Copy, Debug)]
 pub struct Scan<'a> {
     /// The lower and the upper bound.
@@ -112,7 +118,7 @@ pub struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    /// All keys from `key` on, or all keys, in ascending order.
+    /// An ascending scan of all keys from `key` on, or of all keys if it is `None`.
     pub(crate) fn from(key: Option<&'a [u8]>) -> Self {
         Self { keys: (key.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded), is_reversed: false }
     }
@@ -124,7 +130,8 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Contents in memory, on which a simulated engine builds. It is also the model of the real one.
+/// An engine's contents, held in memory. The simulated engine builds on it, and it is the reference
+/// model for the real engine.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryVersion(BTreeMap<TableId, Arc<BTreeMap<Bytes, Bytes>>>);
 

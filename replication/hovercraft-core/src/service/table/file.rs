@@ -1,4 +1,4 @@
-//! One file of the engine, and the place of a table in it.
+//! An open file of the storage engine, and the part of a table that is stored in it.
 
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,7 +12,8 @@ use crate::storage::StorageError;
 /// The message with which a failed read unwinds through the service.
 pub const UNREADABLE: &str = "the file of the tables cannot be read";
 
-/// The reason why a node stops that has made room for the tables of another member.
+/// The error text with which a node stops after it has discarded its own tables, to make room for
+/// newer ones from another member.
 pub const GIVEN_UP: &str = "this node has given up the file of its tables, because newer ones do not fit beside it";
 
 /// The files of a node's tables, and the first failure to read one.
@@ -20,20 +21,23 @@ pub const GIVEN_UP: &str = "this node has given up the file of its tables, becau
 pub(crate) struct Directory {
     pub(crate) files: Box<dyn EngineFiles>,
     pub(crate) failure: OnceLock<StorageError>,
-    /// Held while a file is set aside, until `failure` says so.
+    /// Lock held while an unusable table file is renamed to take it out of use, until `failure`
+    /// records the reason.
     pub(crate) setting_aside: Mutex<()>,
 }
 
-/// An open file of the engine.
+/// An open file of the storage engine, which holds the service's key-value tables.
 #[derive(Debug)]
 pub(crate) struct TableFile {
     engine: Arc<dyn Engine>,
     last_id: AtomicU64,
-    /// The last field, so that the engine closes before its file is removed.
+    /// Removes an obsolete file when it is dropped. It must be the last field, so that the engine
+    /// closes first.
     name: Name,
 }
 
-/// The name of an open file.
+/// Identifies an open file by its directory and number, and removes the file on drop if it is
+/// obsolete.
 #[derive(Debug)]
 struct Name {
     directory: Arc<Directory>,
@@ -76,18 +80,19 @@ impl TableFile {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// The highest id so far.
+    /// The highest table id used in this file so far.
     pub(crate) fn last_id(&self) -> TableId {
         self.last_id.load(Ordering::Relaxed)
     }
 
-    /// Notes that the ids up to this one were used.
+    /// Notes that the table ids up to `id` have been used, so that `new_id` returns none of them.
     pub(crate) fn reserve(&self, id: TableId) {
         self.last_id.fetch_max(id, Ordering::Relaxed);
     }
 
-    /// Records a failed read, and returns the error with which the node stops. A damaged file
-    /// is set aside, because the next start would otherwise open it and fail in the same way.
+    /// Records a failed read of the file with the service's tables, and returns the error with
+    /// which the node stops. A damaged file is renamed, because the next start would otherwise open
+    /// it and fail in the same way.
     #[cold]
     pub(crate) fn fail(&self, error: &StorageError) -> StorageError {
         match error {
@@ -97,7 +102,8 @@ impl TableFile {
         }
     }
 
-    /// Sets intact tables aside, and returns the error with which the node stops.
+    /// Sets this file aside although it is intact, to make room for newer tables. Returns the error
+    /// with which the node stops.
     pub(crate) fn give_up(&self) -> StorageError {
         self.set_aside(GIVEN_UP.to_owned())
     }
@@ -115,12 +121,13 @@ impl TableFile {
     }
 }
 
-/// The part of a table that is in a file.
+/// The part of a key-value table that is stored in a file, beneath the table's changes in memory.
 #[derive(Clone)]
 pub(crate) struct Base {
     id: TableId,
-    /// The contents that a copy of a table reads. The table itself reads the newest ones, because
-    /// an old version keeps the room of its pairs.
+    /// The fixed version of the file that a copy of a table reads. It is `None` for the table
+    /// itself, which reads the newest version, because an old version keeps its disk space
+    /// occupied.
     pinned: Option<Arc<dyn Version>>,
     file: Arc<TableFile>,
 }
@@ -131,12 +138,13 @@ impl Base {
         Self { file: Arc::clone(file), id, pinned: None }
     }
 
-    /// Returns the present contents, which later checkpoints do not change.
+    /// Returns a handle that keeps reading the current contents, whatever later checkpoints write.
     pub(super) fn pin(&self) -> Self {
         Self { pinned: Some(self.version()), ..Self::new(&self.file, self.id) }
     }
 
-    /// The id of the table, if the checkpoints in `file` keep it up to date.
+    /// Returns the table's id in `file`, if this table reads the newest contents of that file.
+    /// `None` if it is in another file, or is pinned to an earlier version.
     pub(crate) fn id_in(&self, file: &Arc<TableFile>) -> Option<TableId> {
         (Arc::ptr_eq(&self.file, file) && self.pinned.is_none()).then_some(self.id)
     }
@@ -160,8 +168,9 @@ impl Base {
         self.pinned.clone().unwrap_or_else(|| self.file.engine.version())
     }
 
-    /// A service that saw the error could answer differently from the other replicas. The unwinding
-    /// bypasses the panic hook, because the service has no bug.
+    /// Returns the result of a read, or unwinds if it has failed. A service that saw the error
+    /// could answer differently from the other replicas. The unwinding bypasses the panic hook,
+    /// because the service has no bug.
     fn or_unwind<T>(&self, read: Result<T, StorageError>) -> T {
         read.unwrap_or_else(|error| {
             self.file.fail(&error);

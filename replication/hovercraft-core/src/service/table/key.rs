@@ -2,25 +2,27 @@
 
 use std::cmp::Ordering;
 
-/// Number of a key's first bytes that it keeps as numbers.
+/// Number of leading bytes of a key that are stored as integers, for fast comparison.
 const HEAD_LEN: usize = 16;
-/// Maximum number of further bytes that need no allocation.
+/// Maximum number of key bytes after the first `HEAD_LEN` that are stored inline, without an
+/// allocation.
 const TAIL_LEN: usize = 22;
 
-/// Bytes in their usual order, with their beginning as numbers.
+/// A byte string that sorts lexicographically, and whose first 16 bytes are stored as integers.
 ///
-/// The numbers decide most comparisons, so a search reads only the nodes of its tree. PostgreSQL
+/// The integers decide most comparisons, so a search reads only the nodes of its tree. PostgreSQL
 /// calls this an abbreviated key. A key of up to 38 bytes needs no allocation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Key {
-    /// The first bytes, padded with zeros.
+    /// The first 16 bytes of the key as two big-endian integers, padded with zeros.
     head: (u64, u64),
     tail: Tail,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Tail {
-    /// The bytes are padded with zeros. `len` is that of the whole key.
+    /// The bytes of the key after its first 16, stored inline and padded with zeros. `len` is the
+    /// length of the whole key.
     Short {
         len: u8,
         bytes: [u8; TAIL_LEN],
@@ -29,7 +31,8 @@ enum Tail {
 }
 
 impl Tail {
-    /// Numbers that sort like a short tail. Equal padded bytes leave only the lengths to compare.
+    /// Returns the trailing bytes of a key as integers that sort as those bytes do; `None` if there
+    /// are too many to store inline. If the padded bytes are equal, the length decides.
     #[inline]
     fn as_numbers(&self) -> Option<(u64, u64, u64)> {
         let Self::Short { len, bytes } = self else { return None };
@@ -59,7 +62,8 @@ impl Key {
         [&head.as_flattened()[..head_len], tail].concat()
     }
 
-    /// The number of bytes in the head, and the bytes behind them.
+    /// Returns the number of key bytes in `head`, the fixed-size prefix that is stored as integers,
+    /// and the remaining bytes of the key.
     fn rest(&self) -> (usize, &[u8]) {
         match &self.tail {
             Tail::Short { len, bytes } => {

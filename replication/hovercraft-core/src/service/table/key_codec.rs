@@ -1,7 +1,8 @@
 //! The stored form of keys, whose bytes sort as the keys do, and the check of that order.
 //!
-//! The format is that of MyRocks, as the crate `memcomparable` writes it. Its own deserializer claims to
-//! be a format for people, and lends no strings or bytes, so it reads only the parts without structure.
+//! The format is that of MyRocks, as the crate `memcomparable` writes it. That crate's deserializer
+//! claims to be human-readable, and cannot supply borrowed strings or bytes. So it is used only for
+//! primitive values.
 
 use std::cell::Cell;
 
@@ -23,9 +24,10 @@ pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
     with_key(key, |key| key.clone())
 }
 
-/// Calls `using` with an encoded key, in a buffer that the thread keeps for its next call.
+/// Encodes `key`, and calls `using` with the bytes. The buffer is thread-local, and reused by the
+/// next call.
 pub(super) fn with_key<K: Serialize + ?Sized, R>(key: &K, using: impl FnOnce(&mut Vec<u8>) -> R) -> R {
-    /// Maximum size in bytes of a buffer that is kept.
+    /// Maximum capacity in bytes of the buffer that a thread keeps for reuse.
     const KEPT_MAX: usize = 64 << 10;
     thread_local! {
         static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
@@ -51,8 +53,8 @@ fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
     if from.0.has_remaining() { Err(Error::TrailingCharacters) } else { Ok(key) }
 }
 
-/// Checks on made-up keys that a table with these keys has the order of `K`. The error completes a
-/// sentence that begins with the table's name.
+/// Checks with generated keys that the stored form of `K` sorts as its `Ord` does. The error
+/// completes a sentence that begins with the table's name.
 pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
     let keys = made_up::<K>(schema);
     if keys.is_empty() {
@@ -200,7 +202,8 @@ impl<'de> VariantAccess<'de> for &mut Reader<'de> {
     }
 }
 
-/// The elements of a tuple, of which so many are `left`; or the items of a list, each behind a flag.
+/// Serde's access to a tuple or a list within a key. For a tuple, `left` counts the remaining
+/// elements. For a list it is `None`, and a flag precedes each item.
 struct Items<'a, 'de> {
     from: &'a mut Reader<'de>,
     left: Option<usize>,

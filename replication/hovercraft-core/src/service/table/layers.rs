@@ -17,18 +17,20 @@ use super::pair_hash::pair_hash;
 use super::{Scan, scope};
 use crate::small_bytes::SmallBytes;
 
-/// Number of earlier changes that are merged with every further change. It must exceed 1, so that
-/// the merge catches up.
+/// Number of changes that each write to a table moves from one in-memory layer into the layer
+/// below. It must exceed 1, so that merging catches up with the writes.
 const MERGES_PER_CHANGE: usize = 4;
 
-/// Maximum number of changes in the top layer that a copy duplicates instead of sharing them. A
-/// series of overlapping copies thus adds few layers.
+/// Maximum size, in changes, up to which a copy of a table duplicates the newest in-memory layer of
+/// changes instead of sharing it. Sharing makes the next write start another layer, so this keeps a
+/// series of overlapping copies from adding many layers.
 const COPIED_CHANGES_MAX: usize = 128;
 
-/// Memory for a change beside its key and its value, in bytes.
+/// Memory overhead in bytes of one write or deletion that a table holds in memory, in addition to
+/// its key and value.
 const CHANGE_OVERHEAD: usize = 128;
 
-/// Length in bytes after which a page takes no further pair from the file.
+/// Size in bytes at which one page of a range scan stops reading pairs from the file.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Changes by key; `None` for a deleted key.
@@ -41,17 +43,18 @@ struct Value {
     hash: u64,
 }
 
-/// Sums over all pairs of a table.
+/// The number, the size and the combined hash of all pairs of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Totals {
     pub(crate) len: u64,
-    /// Length of all keys and values.
+    /// Length of all keys and values in bytes.
     pub(crate) bytes: u64,
     pub(crate) hash: u64,
 }
 
 impl Totals {
-    /// Adds a pair, and returns its hash.
+    /// Adds a key-value pair to a table's totals (number of pairs, bytes and hash). Returns the
+    /// hash of the pair.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> u64 {
         let hash = pair_hash(key, value);
         self.len += 1;
@@ -67,18 +70,20 @@ impl Totals {
     }
 }
 
-/// The pairs at one end of a range.
+/// One batch of a range scan: the first pairs in the direction of the scan.
 pub(super) struct Page {
-    /// In the direction of the scan.
+    /// The keys and values, ordered in the direction of the scan.
     pub(super) pairs: Vec<(Bytes, Bytes)>,
-    /// The last key that the page covers; `None` if it covers the whole range.
+    /// The last key of the scanned range that this batch of results covers; `None` if it covers the
+    /// whole range.
     pub(super) until: Option<Vec<u8>>,
 }
 
-/// See the [module](self).
+/// The contents of one table: layers of changes in memory, on top of an optional file. See the
+/// [module](self).
 #[derive(Default)]
 pub(crate) struct Layers {
-    /// The newest one comes last.
+    /// The layers of changes in memory, the newest last.
     layers: Vec<Arc<Layer>>,
     base: Option<Base>,
     totals: Totals,
@@ -117,7 +122,8 @@ impl Layers {
         }
     }
 
-    /// Sets or deletes the value of a key. `see_old` gets the old one before it is overwritten.
+    /// Sets the value of the key `bytes`, or deletes it if `value` is `None`. `see_old` is called
+    /// with the old value before that is overwritten.
     #[inline(always)]
     pub(super) fn change(&mut self, bytes: &[u8], value: Option<&[u8]>, mut see_old: impl FnMut(&SmallBytes)) {
         let (key, at) = (Key::new(bytes), self.writable());
@@ -160,14 +166,17 @@ impl Layers {
         }
     }
 
-    /// Returns the position of the lowest layer from which on none is shared, and merges a few
-    /// changes into that layer.
+    /// Returns the index of the in-memory layer that takes the table's next write. It is the lowest
+    /// layer above all those shared with a copy of the table. Also merges a few changes from the
+    /// layer above into it.
     #[inline]
     fn writable(&mut self) -> usize {
         if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) { 0 } else { self.merge() }
     }
 
-    /// Like [`writable`](Self::writable), for any number of layers.
+    /// The slow path of [`writable`](Self::writable): returns the index of the in-memory layer that
+    /// takes the table's next write, for any number of layers. Adds a layer if a copy of the table
+    /// shares the top one.
     #[inline(never)]
     fn merge(&mut self) -> usize {
         let at = self.layers.iter().rposition(|layer| Arc::strong_count(layer) > 1).map_or(0, |shared| shared + 1);
@@ -188,7 +197,8 @@ impl Layers {
         at
     }
 
-    /// Returns the first pairs of a range, from at most `count` changes of each layer.
+    /// Returns the first key-value pairs of the range `scan`, merged from the table's file and its
+    /// layers of changes in memory. Reads at most `count` items from each of these.
     pub(super) fn page(&self, scan: Scan<'_>, count: usize) -> Page {
         // Each source is cut off somewhere. The merged pairs are complete up to the first such key.
         let (mut merged, mut cuts) = (BTreeMap::new(), Vec::new());
@@ -226,23 +236,27 @@ impl Layers {
         copy
     }
 
-    /// Like [`copy`](Self::copy), but shares all layers, so that [`settle`](Self::settle) finds
-    /// them.
+    /// Returns a copy of the table that shares all in-memory layers of changes, whereas
+    /// [`copy`](Self::copy) may duplicate the top one. [`settle`](Self::settle) can thus recognise
+    /// and drop these layers once they are saved on disk.
     pub(crate) fn share(&self) -> Self {
         Self { layers: self.layers.clone(), base: self.base.as_ref().map(Base::pin), totals: self.totals }
     }
 
-    /// Sets the sums of a table that a trial has loaded in part.
+    /// Overwrites the table's row count, size and hash. A test load of a snapshot needs this,
+    /// because it keeps only some of the rows.
     pub(crate) fn set_totals(&mut self, totals: Totals) {
         self.totals = totals;
     }
 
-    /// Keeps the present contents of the file, because a checkpoint is about to remove them.
+    /// Makes the table keep reading the current contents of its file, because a checkpoint is about
+    /// to remove these contents from the file.
     pub(crate) fn pin(&mut self) {
         self.base = self.base.as_ref().map(Base::pin);
     }
 
-    /// The newest change of each key, in the order of the keys.
+    /// Returns the newest in-memory change of each key of the table, in key order. `None` stands
+    /// for a deletion.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
         let mut layers: Vec<_> = self.layers.iter().map(|layer| layer.iter().peekable()).collect();
         std::iter::from_fn(move || {
@@ -253,7 +267,9 @@ impl Layers {
         })
     }
 
-    /// Drops the layers that `saved` shares, because `base` now has the contents of `saved`.
+    /// Drops the in-memory layers of changes that this table shares with `saved`, a copy of it that
+    /// has been written to disk. The file `base` now has the contents of `saved`, and replaces
+    /// those layers.
     pub(crate) fn settle(&mut self, saved: &Self, base: Base) {
         let is_saved = |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));
         self.layers.retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
@@ -261,7 +277,8 @@ impl Layers {
     }
 }
 
-/// Returns the newest change of a key, if a layer has one.
+/// Looks up `key` in `layers`, a table's in-memory sets of changes, from the newest to the oldest.
+/// Returns `Some(None)` for a deletion, and `None` if no layer has changed the key.
 fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
     layers.iter().rev().find_map(|layer| layer.get(key)).map(Option::as_ref)
 }

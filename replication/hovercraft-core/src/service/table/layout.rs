@@ -25,12 +25,14 @@ use crate::service::schema::{
 };
 use crate::service::{Message, decode, encode, without_paths};
 
-/// Number of the first rows of each layout that are read when a table is restored or changes its layout.
+/// Number of rows of each layout that are decoded as a check when a table is restored or its row
+/// layout changes.
 pub(crate) const ROWS_CHECKED: usize = 64;
 
 const FITS: &str = "the state of this program extends that of the version in force";
 
-/// A type `Table<K, V>`, without its parameters.
+/// The type-erased description of a `Table<K, V>`: its identity, and functions that know `K` and
+/// `V`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TableType {
     id: TypeId,
@@ -41,7 +43,8 @@ pub(crate) struct TableType {
     rewrite: Rewrite,
 }
 
-/// Reads a row through the first mapping, and writes it through the second.
+/// A function that re-encodes a table row for another service version. It decodes the row with the
+/// first schema mapping, and encodes it with the second.
 type Rewrite = fn(&[u8], [&Mapping; 2]) -> Result<Vec<u8>, String>;
 
 impl TableType {
@@ -56,14 +59,15 @@ impl TableType {
         }
     }
 
-    /// Checks that a table can store these types. The error completes a sentence that begins with the
-    /// table's name.
+    /// Checks that a table can store keys and values of the types that `self` describes. The error
+    /// completes a sentence that begins with the table's name.
     pub(crate) fn check(&self) -> Result<(), String> {
         (self.check_order)(&self.schemas().map_err(|why| format!("cannot store its pairs: {why}"))?[0])
     }
 
-    /// Reads the first of these stored `rows`, and returns them as the second mapping writes them. No made-up
-    /// row may fit a type that validates its input, so this is the last check of its new fields.
+    /// Decodes the first `ROWS_CHECKED` stored `rows` with the first mapping, and returns them
+    /// encoded with the second. A type that validates its input may accept no generated row, so
+    /// this is the last check of its new fields.
     fn rewrite_first(&self, rows: &ByteTable, mappings: [&Mapping; 2]) -> Result<Vec<Vec<u8>>, String> {
         let rewrite = |row: &[u8]| {
             let written = (self.rewrite)(row, mappings).map_err(|why| {
@@ -90,7 +94,8 @@ impl TableType {
     }
 }
 
-/// The pairs of one type of table in an older version, seen from this program.
+/// How an older version of the service encodes one type of table, with the mappings of its keys and
+/// rows to this program's types.
 #[derive(Debug)]
 struct Layout {
     table: TableType,
@@ -100,11 +105,13 @@ struct Layout {
     rows: Mapping,
 }
 
-/// The layouts of all types of tables in the version in force.
+/// The row layouts of all table types in the service version that the cluster currently runs, which
+/// may be older than this program's.
 #[derive(Debug, Default)]
 pub(crate) struct InForce {
     layouts: Vec<Arc<Layout>>,
-    /// At the change to this version: the types of tables whose rows get fields.
+    /// The table types whose rows get new fields. Set only while the upgrade to this version is
+    /// being executed.
     changes: Option<Vec<Change>>,
 }
 
@@ -116,7 +123,9 @@ struct Change {
 }
 
 impl Change {
-    /// Leads the mappings of a table's layouts on to the new one.
+    /// Applies this change of a table's row layout to `stored`, the table's rows grouped by the
+    /// layout in which they were written. Extends each group's mapping so that it converts the rows
+    /// to the new layout, including the defaults of new fields.
     fn make(&self, stored: &mut [(ByteTable, Mapping)]) -> Result<(), String> {
         let (Self { before, after, .. }, mut defaults) = (self, self.defaults.clone());
         for (rows, mapping) in &*stored {
@@ -140,7 +149,8 @@ thread_local! {
     static IN_FORCE: RefCell<Option<Arc<InForce>>> = const { RefCell::new(None) };
 }
 
-/// Keeps an [`InForce`] on its thread until it is dropped.
+/// Guard that keeps an [`InForce`], the table row layouts of the active service version, installed
+/// on the current thread. Dropping it restores the previous one.
 pub(crate) struct Entered(Option<Arc<InForce>>);
 
 impl Drop for Entered {
@@ -150,7 +160,9 @@ impl Drop for Entered {
 }
 
 impl InForce {
-    /// `mapping` leads from the state `old` in force to the state `own`, which has these `tables`.
+    /// Finds the row layouts of the tables in the older service version that the cluster still
+    /// runs. `old` is the schema of that version's state. `own` is this program's schema, which
+    /// contains `tables`. `mapping` maps `old` to `own`.
     pub(crate) fn new([old, own]: [&Schema; 2], mapping: &Mapping, tables: &[(ShapeId, TableType)]) -> Self {
         let layout = |&(id, table): &(ShapeId, TableType)| {
             let ([key_schema, row_schema], schemas) = (old.pair_of(mapping.old_table(id)?)?, table.schemas().ok()?);
@@ -161,12 +173,14 @@ impl InForce {
         Self { layouts: tables.iter().filter_map(layout).collect(), changes: None }
     }
 
-    /// Whether any pairs have another layout than in this program.
+    /// Whether any table's keys or rows have a different layout in this program than in the service
+    /// version that the cluster currently runs.
     pub(crate) fn differs(&self) -> bool {
         self.layouts.iter().any(|layout| self.find(layout.table.id).is_some())
     }
 
-    /// The change from this version to `next`. A table that is deserialized within it makes that change.
+    /// Returns the row layouts of the tables for the upgrade from this service version to `next`. A
+    /// table that is deserialized while the result is active on the thread moves to its new layout.
     pub(crate) fn change_to(&self, next: &Self) -> Self {
         let change = |before: &Arc<Layout>| {
             // Both schemas are from the log, so that all programs write the same catalog.
@@ -183,7 +197,8 @@ impl InForce {
         Entered(IN_FORCE.replace(Some(Arc::clone(self))))
     }
 
-    /// The layout of a type of table, unless it is that of this program.
+    /// Returns the row layout that the cluster's active service version uses for the table type
+    /// `id`. `None` if it equals this program's layout.
     fn find(&self, id: TypeId) -> Option<&Arc<Layout>> {
         self.layouts
             .iter()
@@ -191,34 +206,42 @@ impl InForce {
     }
 }
 
-/// Whether this thread makes a call of an older version.
+/// Whether this thread is executing a call of the service while the cluster still runs an older
+/// version of the service than this program has.
 #[inline]
 pub(super) fn is_older_in_force() -> bool {
     IN_FORCE.with_borrow(Option::is_some)
 }
 
-/// Everything that a table has beside its rows of the layout in force. Most tables need none of it.
+/// The extra state that a table needs when the row layout differs between service versions, such as
+/// rows in earlier layouts. Most tables need none of it.
 #[derive(Clone, Default)]
 pub(super) struct Layouts {
-    /// `None` if the layout in force is that of this program.
+    /// The table's row layout in the service version that the cluster currently runs; `None` if it
+    /// equals this program's own layout.
     in_force: Option<Arc<Layout>>,
-    /// The rows of earlier layouts, the newest first, each with its mapping to this program.
+    /// The table's rows that are stored in the layouts of earlier service versions, newest layout
+    /// first. Each group has the mapping that converts its rows to this program's layout.
     earlier: Vec<(ByteTable, Arc<Mapping>)>,
-    /// The mapping from each earlier layout to that in force, by its position.
+    /// The encoded mapping from each earlier row layout to that of the cluster's active service
+    /// version. The key is the layout's position in `earlier`.
     catalog: ByteTable,
-    /// The keys of the pairs that the version in force cannot decode, each with the reason.
+    /// Keys of the rows that the cluster's active service version cannot decode, each with the
+    /// reason.
     premature: ByteTable,
 }
 
 impl Layouts {
-    /// The layouts for a table that gets its first row now.
+    /// Returns the state that tracks the row layouts of a table that gets its first row now. `None`
+    /// if the service version that the cluster runs has the same row layout as this program.
     pub(super) fn of_new(table: TableType) -> Option<Box<Self>> {
         let in_force = IN_FORCE.with_borrow(|in_force| in_force.as_ref()?.find(table.id).cloned())?;
         Some(Box::new(Self { in_force: Some(in_force), ..Self::default() }))
     }
 
-    /// Puts a table together from the parts that [`Self::register`] has named. At the change of the
-    /// version, its rows become earlier ones if they lack new fields.
+    /// Reassembles a table from the parts that [`Self::register`] has recorded: its rows, grouped
+    /// by the layout in which they are encoded. During a service upgrade that adds fields to the
+    /// row type, the existing rows keep their bytes and count as an earlier layout.
     pub(super) fn restore(table: TableType, parts: scope::Parts) -> Result<(ByteTable, Option<Box<Self>>), String> {
         let scope::Parts { mut pairs, others, premature } = parts;
         let (mut others, thread) = (others.into_iter(), IN_FORCE.with_borrow(Option::clone).unwrap_or_default());
@@ -251,7 +274,9 @@ impl Layouts {
         Ok((pairs, Some(Box::new(layouts))))
     }
 
-    /// Names the parts of a table with these layouts to the [scope], if there is one.
+    /// Registers `pairs`, the table's rows, and its other stored parts with the thread-local
+    /// [scope] that collects tables while the service's state is serialized. Returns the number
+    /// that is serialized in place of the table, or `None` outside a scope.
     pub(super) fn register(&self, pairs: &ByteTable) -> Option<u64> {
         let name = self.in_force.as_ref().map_or("", |layout| &layout.name);
         scope::register(
@@ -261,30 +286,35 @@ impl Layouts {
         )
     }
 
-    /// The further tables that replicas compare.
+    /// The auxiliary tables that count in the state hash: the catalog and the rows of earlier
+    /// layouts, if there are any.
     pub(super) fn hashed(&self) -> impl Iterator<Item = &ByteTable> {
         (!self.earlier.is_empty()).then_some(&self.catalog).into_iter().chain(self.earlier.iter().map(|(rows, _)| rows))
     }
 
-    /// The mapping for the rows of the layout in force; `None` if this program has the same fields.
+    /// Returns the mapping between the row layout of the cluster's active service version and this
+    /// program's row type. `None` if both have the same fields.
     #[inline]
     pub(super) fn mapping(&self) -> Option<&Mapping> {
         self.in_force.as_ref().map(|layout| &layout.rows).filter(|rows| rows.has_new_fields())
     }
 
-    /// The rows of earlier layouts, with their mappings.
+    /// Returns the rows that are still encoded as in earlier versions of the service. Each group of
+    /// rows comes with the mapping from its schema to the current one.
     pub(super) fn earlier(&self) -> impl Iterator<Item = (&ByteTable, &Mapping)> {
         self.earlier.iter().filter(|(rows, _)| !rows.is_empty()).map(|(rows, mapping)| (rows, &**mapping))
     }
 
-    /// Returns a copy for a long read, like [`ByteTable::read_view`].
+    /// Returns a copy of the table's rows in earlier layouts and of their metadata, for a long read
+    /// that runs alongside writes. See [`ByteTable::read_view`].
     pub(super) fn read_view(&self) -> Option<Self> {
         let earlier = self.earlier.iter().map(|(rows, mapping)| Some((rows.read_view()?, Arc::clone(mapping))));
         let (in_force, catalog) = (self.in_force.clone(), self.catalog.clone());
         Some(Self { in_force, earlier: earlier.collect::<Option<_>>()?, catalog, premature: ByteTable::new() })
     }
 
-    /// Encodes a row in the layout in force, and notes if that version cannot decode the pair.
+    /// Encodes a row in the layout of the cluster's active service version. If that version could
+    /// not decode the key or the row, records the key in `premature`.
     pub(super) fn encode<K: serde::Serialize + ?Sized, V: Message>(
         &mut self,
         (key, bytes): (&K, &[u8]),
@@ -307,20 +337,23 @@ impl Layouts {
         }
     }
 
-    /// Returns the row of a key from the earlier layouts.
+    /// Looks up `key` among the rows that are still stored in the layout of an earlier service
+    /// version, and decodes its row.
     #[inline(never)]
     pub(super) fn get_earlier<V: Message>(&self, key: &[u8]) -> Option<V> {
         self.earlier().find_map(|(rows, mapping)| Some(decode_older_row(&rows.get_pinned(key)?, mapping)))
     }
 
-    /// Deletes the row of a key from the earlier layouts, and returns it with its mapping.
+    /// Deletes `key` from the rows that are still stored in the layout of an earlier service
+    /// version. Returns the encoded row, and the mapping that is needed to decode it.
     pub(super) fn delete_earlier(&mut self, key: &[u8]) -> Option<(bytes::Bytes, &Mapping)> {
         let mut filled = self.earlier.iter_mut().filter(|(rows, _)| !rows.is_empty());
         filled.find_map(|(rows, mapping)| Some((rows.delete(key)?, &**mapping)))
     }
 }
 
-/// Decodes a row, which has the layout of this program unless there is a `mapping`.
+/// Decodes a table row. Without a `mapping`, the row has this program's current type. With one, the
+/// row was written in an older layout, and `mapping` converts it.
 #[inline]
 pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) -> V {
     match mapping {

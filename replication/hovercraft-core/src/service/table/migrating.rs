@@ -13,11 +13,11 @@ use super::{ByteTable, Pairs, Range, StartsWith, Table, undo};
 use crate::mixing::mix;
 use crate::service::{Context, MIGRATION_TIMER, Message, encode};
 
-/// Maximum number of pairs in one step.
+/// Maximum number of pairs that one migration step converts.
 const STEP_PAIRS_MAX: usize = 256;
-/// Length in bytes after which a step takes no further pair.
+/// Size in bytes at which a migration step stops converting further pairs.
 const STEP_BYTES_MAX: usize = 256 << 10;
-/// Log time between two steps, in which the service executes requests.
+/// Pause between two migration steps, in log time. The service executes requests meanwhile.
 const STEP_PAUSE: Duration = Duration::from_millis(10);
 
 /// A [`Table`] whose values are changing from the type `Old` to the type `New` (docs/tables.md).
@@ -29,7 +29,8 @@ const STEP_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "K: Message + Ord, Old: Message, New: Message")]
 pub struct MigratingTable<K, Old, New> {
-    /// The pairs that are still to be converted. No key is in both tables.
+    /// The key-value pairs whose values are still to be converted from `Old` to `New`. No key is in
+    /// both `old` and `new`.
     old: Table<K, Old>,
     new: Table<K, New>,
     /// The last converted key, from which the next step searches.
@@ -84,7 +85,8 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         self.old.len()
     }
 
-    /// Whether all pairs are converted.
+    /// Whether all rows of the table have been converted from the `Old` value type to the `New`
+    /// one.
     pub fn is_complete(&self) -> bool {
         self.old.is_empty()
     }
@@ -143,7 +145,8 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         Range::new(self.new.sources(&select, decode_row).chain(old))
     }
 
-    /// Length of all encoded keys and values in bytes, converted or not; see [`Table::size`].
+    /// Length of all encoded keys and values in bytes, whether they still have the old value type
+    /// or the new one; see [`Table::size`].
     pub fn size(&self) -> u64 {
         self.old.size() + self.new.size()
     }

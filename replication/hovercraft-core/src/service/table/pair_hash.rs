@@ -1,9 +1,10 @@
 //! The hash of a key with its value: SipHash-1-3 of both, keyed by the length of the key.
 //!
-//! Every replica computes it for every write. A library's hasher buffers its input between calls, and so
-//! needs half as many instructions again for a short pair.
+//! It is written by hand because every replica computes it for every write. A library's hasher
+//! buffers its input between calls, and so needs 50 % more instructions for a short pair.
 
-/// Replicas compare this hash and backups contain it, so it must never change.
+/// Returns the hash of a key-value pair. Replicas compare this hash and backups contain it, so the
+/// function must never change.
 pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
     let k0 = key.len() as u64;
     let mut state =
@@ -24,7 +25,7 @@ pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
     state.into_iter().fold(0, |all, one| all ^ one)
 }
 
-/// Absorbs all whole words, and returns the bytes behind them.
+/// Feeds all whole 8-byte words of `bytes` into the hash state, and returns the remaining bytes.
 #[inline(always)]
 fn absorb_words<'a>(state: &mut [u64; 4], bytes: &'a [u8]) -> &'a [u8] {
     let (words, rest) = bytes.as_chunks();
@@ -48,7 +49,7 @@ fn round([a, b, c, d]: &mut [u64; 4]) {
     *c = c.rotate_left(32);
 }
 
-/// Fewer than eight bytes as a number, the first one lowest.
+/// Reads fewer than eight bytes as a little-endian number.
 #[inline(always)]
 fn word_of(bytes: &[u8]) -> u64 {
     bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte))

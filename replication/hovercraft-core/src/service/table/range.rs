@@ -42,12 +42,13 @@ starts_with!(A, B, C, D, E: A, (A, B), (A, B, C), (A, B, C, D));
 /// ```
 pub struct Range<'a, K, V> {
     first: Source<'a, V>,
-    /// No key is in two sources.
+    /// Further sources of rows, such as earlier layouts, which are merged with `first`. No key is
+    /// in two sources.
     others: Vec<Source<'a, V>>,
     key: PhantomData<fn() -> K>,
 }
 
-/// The rows of one layout.
+/// An iterator over the stored rows that share one layout, with the means to decode them.
 pub(super) struct Source<'a, V> {
     pairs: Pairs<'a>,
     mapping: Option<&'a Mapping>,

@@ -26,12 +26,14 @@ enum Scope {
     Inspecting(Summary),
 }
 
-/// The facts about all tables of a state that do not depend on the program.
+/// A summary of all tables in a service's state, which is the same whichever program computes it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
-    /// Hash of the pairs. The order of the tables does not count, because they may be in a hash map.
+    /// Hash of the key-value pairs of all tables. It does not depend on the order of the tables,
+    /// because the service may keep them in a hash map.
     pub hash: u64,
-    /// Names a pair that the version in force cannot decode, with the reason.
+    /// Describes a key-value pair in a table that the cluster's active service version cannot
+    /// decode, with the reason. `None` if there is no such pair.
     pub premature: Option<String>,
 }
 
@@ -42,7 +44,8 @@ thread_local! {
     static GROWTH: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Restores the surrounding scope, also after a panic of the service.
+/// Guard that restores the thread's previous mode of serializing tables (its scope) when dropped,
+/// also after a panic of the service.
 struct Outer(Scope);
 
 impl Drop for Outer {
@@ -51,7 +54,8 @@ impl Drop for Outer {
     }
 }
 
-/// Runs `write`, and returns handles of the tables that it has serialized.
+/// Runs `write`, which serializes a service's state. Returns its result, and handles of all
+/// key-value tables that it has met in that state.
 pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
     let _outer = Outer(SCOPE.replace(Scope::Collecting(Vec::new())));
     let written = write();
@@ -59,7 +63,8 @@ pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
     (written, tables)
 }
 
-/// Runs `write`, and returns the summary of the tables that it has serialized, unless it fails.
+/// Runs `write`, which serializes a service's state, and returns a summary with the hash of all
+/// key-value tables in that state. Returns `None` if `write` fails.
 pub(crate) fn inspect<T, E>(write: impl FnOnce() -> Result<T, E>) -> Option<Summary> {
     let _outer = Outer(SCOPE.replace(Scope::Inspecting(Summary::default())));
     write().ok()?;
@@ -67,8 +72,8 @@ pub(crate) fn inspect<T, E>(write: impl FnOnce() -> Result<T, E>) -> Option<Summ
     Some(summary)
 }
 
-/// Restores a [`Service`](crate::Service) from the state of another one, as a node would: its tables keep
-/// their bytes.
+/// Copies the state of the [`Service`](crate::Service) `from` into `to`, as a node does when it
+/// restores a snapshot. The tables keep their stored bytes.
 ///
 /// # Errors
 /// Why the state cannot be written or restored.
@@ -79,16 +84,17 @@ pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String
     provide(tables.clone(), || to.restore_from(&mut &state[..]))
 }
 
-/// Runs `read`, which deserializes what [`collect`] has written together with these `tables`.
-/// Without any, a view has written its tables later, as maps.
+/// Runs `read`, which deserializes a service's state that was serialized within [`collect`]. Such a
+/// state refers to its tables by position, and `tables` supplies them. If `tables` is empty, any
+/// tables are read as plain maps, which is how they are serialized outside that call.
 pub(crate) fn provide<R>(tables: Vec<ByteTable>, read: impl FnOnce() -> R) -> R {
     let scope = if tables.is_empty() { Scope::None } else { Scope::Providing(tables.into_iter().map(Some).collect()) };
     let _outer = Outer(SCOPE.replace(scope));
     read()
 }
 
-/// Bytes by which the changes in memory have grown, over all tables that this thread has written.
-/// The difference around a call of a service is the growth by that call.
+/// Running total of the bytes by which this thread's writes have grown the in-memory changes of all
+/// tables. The difference before and after a service call is the growth caused by that call.
 #[inline]
 pub(crate) fn growth() -> u64 {
     GROWTH.get()
@@ -99,19 +105,24 @@ pub(super) fn count_growth(bytes: usize) {
     GROWTH.set(GROWTH.get() + bytes as u64);
 }
 
-/// The tables that make up one table of the service.
+/// The byte tables that together store one `Table` of a service.
 pub(super) struct Parts {
     pub(super) pairs: ByteTable,
-    /// The catalog and the rows of earlier layouts, if there are any.
+    /// Auxiliary tables, if the row type has changed between versions. They hold the rows still in
+    /// earlier encodings, and the catalog that maps those encodings to the current one.
     pub(super) others: Vec<ByteTable>,
-    /// The keys of the pairs that the version in force cannot decode.
+    /// The keys of the table's rows that the service version that the cluster currently runs cannot
+    /// decode.
     pub(super) premature: Option<ByteTable>,
 }
 
-/// Names the [parts](Parts) of a table to the scope; `premature` has the table's name. Returns the number
-/// that stands for the table, or `None` outside a scope.
+/// Adds the [parts](Parts) of a table to the thread-local collection that finds all tables while
+/// the service's state is serialized. Returns the number that is serialized in place of the table,
+/// or `None` if no collection is under way. `premature` has the table's name, and the keys of the
+/// rows that the cluster's active service version cannot decode.
 ///
-/// Its low half is the position of the first part. Above are a flag for `premature`, and the number of `others`.
+/// The number's low 32 bits are the position of the first part in the collection. Above them are a
+/// flag for `premature`, and the number of `others`.
 pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Option<(&str, &ByteTable)>) -> Option<u64> {
     let compared = [pairs].into_iter().chain(others.iter().copied());
     SCOPE.with_borrow_mut(|scope| match scope {
@@ -132,7 +143,8 @@ pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Opti
     })
 }
 
-/// Takes the parts for a number of [`register`].
+/// Takes the byte tables that store one table of the service out of the thread-local context of the
+/// current deserialization. `number` is the value that [`register`] has returned for that table.
 fn take(number: u64) -> Option<Parts> {
     SCOPE.with_borrow_mut(|scope| {
         let Scope::Providing(tables) = scope else { return None };
@@ -143,7 +155,8 @@ fn take(number: u64) -> Option<Parts> {
     })
 }
 
-/// Serializes a table as its `number` in the scope, or without one as a map with `len` `pairs`.
+/// Serializes a table as just its `number`, its position in the thread's list of the service's
+/// tables. Without a number, serializes it as a map of its `len` key-value `pairs`.
 pub(super) fn serialize<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, S: Serializer>(
     number: Option<u64>,
     len: u64,
@@ -162,7 +175,9 @@ pub(super) enum Read<T> {
     Parts(Parts),
 }
 
-/// Deserializes a table of this type. `put` adds a key and a value of a map to it.
+/// Deserializes a key-value table. During a call of `provide`, the input is only the table's
+/// position in the provided list. Otherwise it is a map, whose pairs `put` inserts. `table`
+/// describes the key and value types, or is `None` for a `ByteTable`.
 pub(super) fn deserialize<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>, D: Deserializer<'de>>(
     table: Option<TableType>,
     put: fn(&mut T, K, V),
@@ -172,14 +187,16 @@ pub(super) fn deserialize<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'
     deserializer.deserialize_newtype_struct(TYPE_NAME, TableVisitor { put })
 }
 
-/// Returns the error of a table that cannot be restored. Postcard drops its text, so [`explain`] has it too.
+/// Returns the serde error for a table that cannot be restored. Postcard drops the text of errors,
+/// so `why` is also saved for [`explain`].
 pub(super) fn refuse<E: serde::de::Error>(why: String) -> E {
     let error = E::custom(&why);
     REFUSAL.set(Some(why));
     error
 }
 
-/// Returns why a table has [refused](refuse) to be restored, or else this `error` of the whole state.
+/// Returns the reason that `refuse` has saved for a table that could not be restored. If
+/// there is none, returns `error`.
 pub(crate) fn explain(error: impl Into<String>) -> String {
     REFUSAL.take().unwrap_or_else(|| error.into())
 }

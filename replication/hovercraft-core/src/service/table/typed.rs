@@ -41,7 +41,7 @@ use crate::service::{Message, encode, encode_behind, type_name};
 /// # Panics
 /// If a type fails to serialize a value, or cannot deserialize what it has serialized.
 pub struct Table<K, V> {
-    /// The rows that have the layout of the version in force.
+    /// The rows that are encoded with the schema of the cluster's active service version.
     pairs: ByteTable,
     layouts: Option<Box<Layouts>>,
     types: PhantomData<fn() -> (K, V)>,
@@ -92,7 +92,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         });
     }
 
-    /// Checks that a stored key is equal to itself, and lies between its neighbours.
+    /// Checks that a newly stored key survives encoding and decoding, and that its `Ord` puts it
+    /// between its stored neighbours.
     #[cold]
     fn audit_order(&self, key: &K) {
         let (stored, all) = (encode_key(key), || self.iter().map(|(key, _)| key));
@@ -136,8 +137,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         self.range(..)
     }
 
-    /// Iterates over the pairs whose keys [begin with](StartsWith) `prefix`, such as the orders of one
-    /// customer. [`Range::after`] continues behind a key.
+    /// Iterates over the pairs whose keys [begin with](StartsWith) `prefix`, such as the orders of
+    /// one customer. Use [`Range::after`] to continue after a given key.
     pub fn with_prefix<Q: ToOwned + Serialize + ?Sized>(&self, prefix: &Q) -> Range<'_, K, V>
     where
         K: StartsWith<Q::Owned>,
@@ -150,7 +151,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         Range::new(self.sources(&select, decode_row))
     }
 
-    /// The selected rows of each layout.
+    /// Returns one iterator over rows for each row layout in which the table has stored them, since
+    /// layouts differ between service versions. Each is limited to the keys that `select` chooses.
     pub(super) fn sources<'a, T>(
         &'a self,
         select: &impl Fn(&'a ByteTable) -> Pairs<'a>,
@@ -191,13 +193,15 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     }
 
     /// Returns a copy for a [long read](crate::service::ParallelService::read_view) in constant
-    /// time. It returns `None` while earlier copies have slowed the table down.
+    /// time. Returns `None` while earlier copies have left so many layers of changes that the table
+    /// is slow.
     pub fn read_view(&self) -> Option<Self> {
         let layouts = self.layouts.as_ref().map_or(Some(None), |layouts| Some(Some(Box::new(layouts.read_view()?))))?;
         Some(Self::of(self.pairs.read_view()?, layouts))
     }
 
-    /// The rows of each layout.
+    /// The byte tables that hold the rows: one for the current encoding of the row type, and one
+    /// for each encoding of an earlier service version.
     #[inline]
     fn parts(&self) -> impl Iterator<Item = &ByteTable> {
         let earlier = self.layouts.iter().flat_map(|layouts| layouts.earlier());

@@ -11,10 +11,11 @@ thread_local! {
     static LOG: RefCell<Vec<(ByteTable, SmallBytes, Option<SmallBytes>)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Maximum number of changes for which the log keeps its memory.
+/// Maximum capacity, in changes, that the undo log keeps allocated between transactions.
 const KEPT_MAX: usize = 1024;
 
-/// Records changes until it is dropped. Those of an inner one then belong to the one around it.
+/// Guard that records this thread's table changes until it is dropped, so that they can be undone.
+/// When a nested guard is dropped, its changes belong to the enclosing one.
 pub(crate) struct UndoLog {
     start: usize,
     is_inner: bool,

@@ -14,21 +14,26 @@ use crate::service::{Service, decode, encode};
 const DIFFERENCE_LEN_MAX: usize = 300;
 
 /// The name of the service that a client expects, and the schemas of its requests, replies and
-/// events. A client may leave out either. The default states nothing, and fits every service.
+/// events. A client may leave out either. The default states nothing, and is compatible with every
+/// service.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClientHello {
     name: Option<String>,
     messages: Option<[Schema; 3]>,
 }
 
-/// The relation of a client to the version in force.
+/// How compatible a client's request, reply and event types are with the version of the service
+/// that the cluster currently executes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Fit {
-    /// The version knows every request, reply and event that the client knows.
+    /// The service version that the cluster runs knows every request, reply and event that the
+    /// client knows.
     Covered,
-    /// The client knows further variants at the end of an enum. All other values mean the same.
+    /// The client knows additional variants at the end of an enum. All other values mean the same
+    /// to the client and the service.
     Ahead,
-    /// The same bytes may mean something else. The text states the first difference.
+    /// The client is incompatible: the same bytes may mean something else to the service. The text
+    /// states the first difference.
     Foreign(String),
 }
 
@@ -51,14 +56,16 @@ impl ClientHello {
         Self { name: Some(name.to_owned()), ..self }
     }
 
-    /// Whether the client has stated schemas. Without them its fit is the same for all versions.
+    /// Whether the client has stated the schemas of its types. If not, its compatibility is the
+    /// same for all service versions.
     pub fn is_typed(&self) -> bool {
         self.messages.is_some()
     }
 
-    /// Compares the client with the version in force.
+    /// Checks whether the client is compatible with the service version `in_force`.
     ///
-    /// A typed client fits a [`StateMachine`](crate::StateMachine) only if it states its name.
+    /// A client that states schemas is compatible with a [`StateMachine`](crate::StateMachine) only
+    /// if it also states the service's name.
     pub fn fit(&self, in_force: &Descriptor) -> Fit {
         let foreign = |difference: String| Fit::Foreign(difference.chars().take(DIFFERENCE_LEN_MAX).collect());
         if let Some(name) = self.name.as_ref().filter(|name| *name != in_force.name()) {
@@ -86,7 +93,7 @@ impl ClientHello {
         fit
     }
 
-    /// A hash of the name and the schemas.
+    /// Returns a hash of the service name and the message schemas that the client expects.
     pub fn fingerprint(&self) -> u64 {
         mix_bytes(&self.emit())
     }
@@ -98,12 +105,14 @@ impl ClientHello {
         named.fingerprint() == fingerprint || Self { name: None, ..named }.fingerprint() == fingerprint
     }
 
-    /// Encodes the ClientHello with postcard. One that states nothing has no bytes.
+    /// Encodes the ClientHello with postcard. The default value, which states nothing, is encoded
+    /// as zero bytes.
     pub fn emit(&self) -> Bytes {
         if *self == Self::default() { Bytes::new() } else { encode(self) }
     }
 
-    /// Decodes a ClientHello. Any bytes are safe.
+    /// Decodes a ClientHello; `None` if the bytes are malformed or too long. It is safe to call
+    /// with untrusted input.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         match bytes.len() {
             0 => Some(Self::default()),

@@ -19,7 +19,8 @@ use crate::service::{Service, encode};
 /// takes about 4 bytes beside its name.
 pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
 
-/// Precedes the number of a format in an encoded descriptor. No text of an engine has this byte.
+/// Marker byte that precedes the format number in an encoded descriptor. It cannot be confused with
+/// the `engine` text, because UTF-8 never contains this byte.
 const FORMAT_FOLLOWS: u8 = 0xff;
 
 /// The name and the version of a service, and for a [`Service`] the schemas of its types.
@@ -32,15 +33,18 @@ pub struct Descriptor {
     version: u32,
     /// Number of partitions; 0 unless the service is a parallel one.
     partitions: usize,
-    /// Version of the previous service in the program's migration; 0 without one.
+    /// The older service version whose state the program's migration converts; 0 if the program has
+    /// no migration.
     migrates_from: u32,
     schemas: Option<Schemas>,
-    /// See [`StateMachine::engine`](crate::StateMachine::engine). It follows the encoding of the
-    /// other fields, so it adds nothing to the descriptors of services without one.
+    /// The external program that executes the requests; see
+    /// [`StateMachine::engine`](crate::StateMachine::engine). It is encoded after the other fields,
+    /// so it takes no bytes if it is empty.
     #[serde(skip)]
     engine: String,
-    /// The format of HovercRaft's own messages and files. It is here because it changes by the same
-    /// rules as the version. It precedes the engine in the encoding, unless it is the first one.
+    /// The format of HovercRaft's own messages and files. It is here because it is upgraded by the
+    /// same rules as the service version. It is encoded before `engine`, and left out if it is
+    /// `Format::FIRST`.
     #[serde(skip)]
     format: Format,
 }
@@ -48,15 +52,16 @@ pub struct Descriptor {
 /// The schemas of a [`Service`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in crate::service) struct Schemas {
-    /// Those of [`MESSAGES`].
+    /// The schemas of the requests, replies and events, in the order of [`MESSAGES`].
     messages: [Schema; 3],
     state: Schema,
 }
 
-/// The schemas of a service, and the types of the tables in its state by their shapes.
+/// The schemas of a service, and the type of each table in its state with the table's shape id.
 type Traced = (Arc<Schemas>, Arc<[(ShapeId, TableType)]>);
 
-/// The values that clients and a service exchange: their names, and how they may change.
+/// The three kinds of values that clients and a service exchange, each with its name and the rules
+/// for changing its type.
 pub(super) const MESSAGES: [(&str, Rules); 3] =
     [("requests", Rules::Message), ("replies", Rules::Message), ("events", Rules::Event)];
 
@@ -74,21 +79,25 @@ impl Descriptor {
         Ok(Self { partitions: S::PARTITION_COUNT, migrates_from, schemas, ..Self::bytewise(name, S::VERSION) })
     }
 
-    /// This descriptor with another version.
+    /// Returns a copy of this description of a service, with its version number replaced by
+    /// `version`.
     #[must_use]
     #[doc(hidden)]
     pub fn with_version(&self, version: u32) -> Self {
         Self { version, ..self.clone() }
     }
 
-    /// This descriptor with another format.
+    /// Returns a copy of this description of a service with another `format`: the version of
+    /// HovercRaft's own message and file layouts.
     #[doc(hidden)]
     #[must_use]
     pub fn with_format(&self, format: Format) -> Self {
         Self { format, ..self.clone() }
     }
 
-    /// The format in force, or for a program the latest one that it knows.
+    /// The version of the format of HovercRaft's own messages and files. In a descriptor from the
+    /// log, this is the format that the cluster uses. In a program's descriptor, it is the latest
+    /// one that the program knows.
     #[doc(hidden)]
     pub fn format(&self) -> Format {
         self.format
@@ -159,13 +168,14 @@ impl Descriptor {
         ))
     }
 
-    /// A hash of the whole descriptor.
+    /// A hash of this whole description of a service, including its name, version and schemas.
     #[doc(hidden)]
     pub fn fingerprint(&self) -> u64 {
         mix_bytes(&self.emit())
     }
 
-    /// The ClientHello of a client that was built with this version, and states the name.
+    /// Returns the handshake with which a client built for this service version opens a session. It
+    /// states the service's name and message types.
     #[doc(hidden)]
     pub fn client_hello(&self) -> ClientHello {
         ClientHello::new(self.schemas.as_ref().map(|schemas| schemas.messages.clone())).named(&self.name)
@@ -178,7 +188,8 @@ impl Descriptor {
         [&encode(self), format, self.engine.as_bytes()].concat().into()
     }
 
-    /// Decodes a descriptor. Any bytes are safe.
+    /// Decodes a descriptor; `None` if the bytes are malformed or too long. It is safe to call with
+    /// untrusted input.
     #[doc(hidden)]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (descriptor, rest) =
@@ -211,7 +222,8 @@ impl Schemas {
         Self::with_tables::<S>().map(|(schemas, _)| schemas)
     }
 
-    /// Like [`of`](Self::of), with the types of the tables in the state.
+    /// Derives the schemas of the service's types like [`of`](Self::of), and also returns the types
+    /// of the key-value tables in its state.
     pub(in crate::service) fn with_tables<S: Service>() -> Result<Traced, String> {
         // The result depends only on the type. A simulation starts thousands of nodes, and an HTTP
         // server opens a client for each session.
@@ -250,7 +262,8 @@ impl Schemas {
         &self.state
     }
 
-    /// Iterates over the messages and then the state, each with its name and its rules.
+    /// Iterates over the schemas of the requests, replies, events and state, each with its name and
+    /// the rules for changing it.
     pub(super) fn all(&self) -> impl Iterator<Item = ((&'static str, Rules), &Schema)> {
         MESSAGES.into_iter().zip(&self.messages).chain([(("state", Rules::State), &self.state)])
     }

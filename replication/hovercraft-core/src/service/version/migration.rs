@@ -1,4 +1,4 @@
-//! The way from the state of a previous service to that of a new one: [`Migration`].
+//! The conversion of a previous service's state into that of a new service: [`Migration`].
 
 use std::fmt;
 
@@ -17,7 +17,8 @@ pub struct Migration<S> {
     migrate: Migrate<S>,
 }
 
-/// Makes the new state out of the previous service, which hands over its idempotency keys.
+/// Converts the previous service into the new state, and also returns its table of idempotency
+/// keys.
 type Migrate<S> = Box<dyn Fn(Box<dyn Machine>) -> (S, IdempotencyTable)>;
 
 impl<S: Service> Migration<S> {
@@ -37,12 +38,13 @@ impl<S: Service> Migration<S> {
         }
     }
 
-    /// The version of the previous service.
+    /// Number of the service version whose state this migration converts.
     pub(in crate::service) fn version(&self) -> u32 {
         self.version
     }
 
-    /// Classifies a request as the previous service does while `version` is in force.
+    /// Classifies a request as a read or a write, as the service before the migration does while
+    /// the cluster runs `version`.
     pub(in crate::service) fn classify(&self, version: u32, request: &[u8]) -> Class {
         (self.classify)(version, request)
     }
@@ -52,7 +54,9 @@ impl<S: Service> Migration<S> {
         (self.initial)()
     }
 
-    /// Runs the function on the previous service, which [`initial`](Self::initial) has created.
+    /// Converts the previous service's state `previous`, which [`initial`](Self::initial) has
+    /// created, into the new service's state. Also returns the idempotency keys that the previous
+    /// service has recorded.
     pub(in crate::service) fn run(&self, previous: Box<dyn Machine>) -> (S, IdempotencyTable) {
         (self.migrate)(previous)
     }

@@ -10,18 +10,20 @@ use crate::service::schema::{Rules, Schema, compare};
 /// The versions of a service that a program contains: its own, and the previous ones that it has
 /// for [migrations](super::Migration).
 ///
-/// A version in force is executed by the oldest contained version that is at least as high.
+/// To execute the version that the cluster currently runs, the program uses the oldest contained
+/// version that is at least as high.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Versions {
-    /// Oldest first, so the program's own version is the last one.
+    /// Descriptors of the service versions whose code this program contains, oldest first. The last
+    /// one is the program's own version.
     contained: Vec<Arc<Descriptor>>,
 }
 
-/// Reason why a program cannot execute the version that is in force in a log, a snapshot or a
-/// cluster.
+/// Reason why this program cannot execute the service version that a log, a snapshot or a running
+/// cluster uses.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Incompatibility {
-    /// The names differ.
+    /// The cluster and this program have services with different names.
     #[error(
         "the cluster has the service `{theirs}`, but this program has `{ours}`. Start the program of that service, or \
          give this one a cluster and a data directory of its own"
@@ -29,21 +31,24 @@ pub enum Incompatibility {
     OtherService {
         /// Name of the service in this program.
         ours: String,
-        /// Name of the service in force.
+        /// Name of the service that the cluster runs, according to its log or snapshot.
         theirs: String,
     },
-    /// The [engines](crate::StateMachine::engine) differ.
+    /// The cluster and this node use different [engines](crate::StateMachine::engine): external
+    /// programs that execute the requests, such as `Redis 7.0`.
     #[error(
         "the cluster executes its requests with `{theirs}`, but this node has `{ours}`. Replicas with different \
          versions could diverge. Install the cluster's version on this machine"
     )]
     OtherEngine {
-        /// The engine of this node.
+        /// Name and version of the external program with which this node executes requests, such as
+        /// `Redis 7.0`.
         ours: String,
-        /// The engine in force.
+        /// The engine with which the cluster executes its requests, as recorded in its log or
+        /// snapshot.
         theirs: String,
     },
-    /// The version in force is higher than that of the program.
+    /// The cluster runs a higher version of the service than this program has.
     #[error(
         "the cluster executes version {needed} of the service, but this program has only version {has}. Start the same \
          program as on the other nodes: an upgraded cluster never goes back to an earlier version"
@@ -51,34 +56,38 @@ pub enum Incompatibility {
     TooOld {
         /// The version of this program.
         has: u32,
-        /// The version in force.
+        /// The version of the service that the cluster executes, which is newer than this
+        /// program's.
         needed: u32,
     },
-    /// A later release of HovercRaft has brought its format into force.
+    /// The cluster has upgraded to the message and file formats of a later HovercRaft release,
+    /// which this program does not support.
     #[error(
         "the cluster has changed to {needed} of HovercRaft, but this program knows only up to {has}. Start the same \
          program as on the other nodes: an upgraded cluster never goes back to an earlier format"
     )]
     UnknownFormat {
-        /// The latest format of this program.
+        /// The latest version of HovercRaft's message and file formats that this program supports.
         has: Format,
-        /// The format in force.
+        /// Version of the data and message layouts that the cluster uses, which is newer than any
+        /// that this program knows.
         needed: Format,
     },
-    /// The program has extended a type, and has kept its version.
+    /// The program has extended a type of the service without raising its `VERSION`.
     #[error(
         "this program and the cluster both have version {version} of the service, but their {role} differ: \
          {difference}. A changed schema needs a higher `VERSION`: raise it in the program that has the change"
     )]
     SameVersion {
-        /// The version of both.
+        /// The service version that both the program and the cluster have.
         version: u32,
-        /// The kind of values that differ.
+        /// The kind of values whose types differ: requests, replies, events or states.
         role: &'static str,
-        /// The first difference.
+        /// Description of the first difference between the program's types and the cluster's.
         difference: String,
     },
-    /// The program would read values of the version in force with another meaning, or not at all.
+    /// This program would misread, or fail to decode, values of the service version that the
+    /// cluster currently runs.
     #[error(
         "this program does not fit the {role} of version {version} of the service: {difference}. To keep the change, \
          {}give the service a `migration` from version {version}. If an earlier program had that migration, use that \
@@ -86,16 +95,22 @@ pub enum Incompatibility {
         if *.is_raised { "" } else { "raise `VERSION` and " }
     )]
     Incompatible {
-        /// The version in force.
+        /// The version of the service that is active in the log, snapshot or cluster that the
+        /// program was checked against.
         version: u32,
-        /// The kind of values that differ.
+        /// The kind of values whose types differ between this program and the cluster: requests,
+        /// replies, events or state.
         role: &'static str,
-        /// The first difference, with a remedy if there is a simple one.
+        /// Describes the first difference between this program's types and those of the cluster's
+        /// service version, with a remedy if there is a simple one.
         difference: String,
-        /// Whether this program has a higher version.
+        /// Whether this program has a higher version of the service than the cluster, whose types
+        /// differ from its own.
         is_raised: bool,
     },
-    /// The program has dropped a migration that the log still needs, or has one that the log lacks.
+    /// The program and the log disagree about the state migration for a version change that this
+    /// node has yet to execute. The program has dropped a migration that the log still needs, or
+    /// has one that the log lacks.
     #[error(
         "this node has yet to execute the change from version {from} to version {to} of the service, and this program \
          does not have the same migration for it as the cluster had. Start the program of version {to} first, and \
@@ -104,7 +119,7 @@ pub enum Incompatibility {
     Migration {
         /// The version before the change.
         from: u32,
-        /// The version after it.
+        /// The version after the change.
         to: u32,
     },
     /// The numbers of partitions differ.
@@ -115,22 +130,25 @@ pub enum Incompatibility {
     Partitions {
         /// Number of partitions in this program.
         ours: usize,
-        /// Number of partitions in force.
+        /// Number of partitions into which the service version that the cluster runs splits its
+        /// state.
         theirs: usize,
     },
-    /// One is a `Service`, and the other a `StateMachine`.
+    /// One of the cluster's service and this program's is a `Service`, and the other a
+    /// `StateMachine`.
     #[error(
         "version {version} of the service, which the cluster has, and this program are not of one kind: one is a \
          `Service` and the other a `StateMachine`. Only a `StateMachine` with a higher `VERSION` can follow a `Service`"
     )]
     OtherKind {
-        /// The version in force.
+        /// The version of the service that the cluster currently executes.
         version: u32,
     },
 }
 
 impl Versions {
-    /// The single version of a [`StateMachine`](crate::StateMachine).
+    /// Creates the set of executable versions for a [`StateMachine`](crate::StateMachine), which
+    /// works on raw bytes. The set contains only `version`.
     pub fn bytewise(name: &str, version: u32) -> Self {
         Self::only(Descriptor::bytewise(name, version))
     }
@@ -139,8 +157,8 @@ impl Versions {
         Self { contained: vec![Arc::new(own)] }
     }
 
-    /// The versions of a service and of the services before its migrations. The error says why no
-    /// node can run the service.
+    /// Returns the versions that a program with the service `S` contains: that of `S`, and those of
+    /// the previous services in its migrations. The error says why no node can run the service.
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
         let own = Descriptor::of::<S>(name)?;
         let (version, len) = (own.version(), own.emit().len());
@@ -172,7 +190,8 @@ impl Versions {
         Self { contained: previous.cloned().chain([Arc::new(self.own().with_version(version))]).collect() }
     }
 
-    /// These versions in a program that knows the formats up to `format`.
+    /// Returns a copy of these service versions for a program that supports the message and file
+    /// formats up to `format`.
     #[must_use]
     pub fn with_format(&self, format: Format) -> Self {
         Self { contained: self.contained.iter().map(|version| Arc::new(version.with_format(format))).collect() }
@@ -193,8 +212,8 @@ impl Versions {
         self.own().version()
     }
 
-    /// Decides whether the program can execute entries and restore snapshots of a version. Every
-    /// program fits version 0, which stands for an empty log.
+    /// Decides whether the program can execute entries and restore snapshots of the version
+    /// `in_force`. Every program is compatible with version 0, which stands for an empty log.
     ///
     /// # Errors
     /// The first reason why it cannot.
@@ -248,9 +267,9 @@ impl Versions {
         }
     }
 
-    /// Decides whether the program can execute the entry that brings `to` into force, while the
-    /// version `from` is in force. It must run a migration there if and only if the program of `to`
-    /// did.
+    /// Decides whether the program can execute the entry that changes the service version from
+    /// `from` to `to`. It must run a migration at that entry if and only if the original program of
+    /// `to` did.
     ///
     /// # Errors
     /// The first reason why it cannot.
@@ -295,8 +314,9 @@ impl Versions {
     }
 }
 
-/// Whether the `previous` service of a migration has a type of row that has got fields since the version `to`. A
-/// table that the migration moves would then have a later layout than on the nodes with the program of `to`.
+/// Whether the `previous` service, whose state is migrated to version `to`, shares a table row type
+/// with this program that has gained fields since `to`. A table that the migration takes over would
+/// then have a newer layout here than on nodes whose program has version `to`.
 fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
     let Ok(tables) = compare(to, own, Rules::State) else { return false };
     own.rows().any(|(id, rows)| {

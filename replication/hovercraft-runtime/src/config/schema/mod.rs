@@ -74,7 +74,7 @@ pub(super) struct Field {
     is_common: bool,
     /// The permitted numbers, as "1 to 255".
     range: Option<String>,
-    /// The present value, if it is outside the range.
+    /// The field's current value, if it is outside the permitted range.
     violation: Option<String>,
 }
 
@@ -94,7 +94,8 @@ impl Field {
         Self { link: Some(link), ..self }
     }
 
-    /// Sets whether the first page of the documentation and every written file show the field.
+    /// Sets whether this configuration field is a common one. Common fields appear on the first
+    /// page of the configuration's documentation, and in every generated configuration file.
     pub(super) fn common(self, is_common: bool) -> Self {
         Self { is_common, ..self }
     }
@@ -107,7 +108,7 @@ impl Field {
 
 /// The description of one table of the configuration file.
 pub(super) struct Section {
-    /// Empty for the fields at the top of the file.
+    /// Name of the TOML table. It is empty for the fields at the top of the file.
     name: &'static str,
     /// Position in the list, for a table that the file repeats, such as `[[nodes]]`.
     index: Option<usize>,

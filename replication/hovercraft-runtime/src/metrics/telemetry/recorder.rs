@@ -12,10 +12,12 @@ use super::trace::Trace;
 
 /// The stages of an operation, in their order.
 pub const STAGES: [&str; 4] = ["order", "commit", "execute", "reply"];
-/// Name of the histogram of all stages together, in status reports.
+/// Name under which status reports list the histogram of an operation's total duration: ordering,
+/// commit, execution and reply together.
 pub const TOTAL: &str = "operation.duration";
 
-/// Name of the histogram of a stage, in status reports.
+/// Returns the name under which status reports list the histogram of the time that operations spend
+/// in the processing stage `stage`.
 pub fn stage_name(stage: &str) -> String {
     format!("operation.stage_duration.{stage}")
 }
@@ -31,13 +33,14 @@ r2p2::counters! {
     slow,
 }
 
-/// Records operations on the thread that executes them.
+/// Records the latencies and traces of operations, on the thread that executes them.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     node: NodeId,
     clock: Clock,
     slow_ns: u64,
-    /// Executed operations whose replies are in the batch that the thread sends next.
+    /// Executed operations whose replies are not sent yet, each with the time at which its
+    /// execution ended.
     unanswered: Vec<(StageTimes, Instant)>,
     stages: [Histogram; 4],
     total: Histogram,
@@ -59,7 +62,8 @@ impl Recorder {
         }
     }
 
-    /// Notes that the applier has executed a piece of work.
+    /// Records that an operation was executed at `now`, for its latency metrics. `stage_times` says
+    /// when it was received, ordered and committed; without them it is not measured.
     #[inline]
     pub(crate) fn executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
         if let Some(stage_times) = stage_times {
@@ -67,7 +71,8 @@ impl Recorder {
         }
     }
 
-    /// Notes that the replies of all executed work have left.
+    /// Records that the replies to all executed operations were sent at `now`, and updates the
+    /// histograms and traces.
     pub(crate) fn answered(&mut self, now: Instant) {
         for (stage_times, executed) in &self.unanswered {
             let times = [stage_times.received, stage_times.ordered, stage_times.committed, *executed, now];

@@ -1,4 +1,4 @@
-//! The times of an operation before its execution.
+//! Records when an operation was received, ordered and committed.
 
 use std::collections::VecDeque;
 
@@ -11,18 +11,19 @@ use r2p2::Instant;
 
 use super::trace::is_sampled;
 
-/// Maximum number of remembered times at which the log has grown. Entries beyond them get the last
-/// remembered time.
+/// Maximum number of appends to the log whose times the stopwatch remembers. Later entries get the
+/// time of the last remembered append.
 const ENDS_MAX: usize = 4096;
 
-/// The times of an operation that is ready to be executed, or of all operations of a bundle.
+/// When an operation was received, ordered and committed. The operations of a bundle (one request
+/// with several operations) share one value.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StageTimes {
     pub(super) received: Instant,
     pub(super) ordered: Instant,
     pub(super) committed: Instant,
     pub(super) cluster: u64,
-    /// Log index of the operation's entry; 0 for a direct read.
+    /// Log index of the operation's entry; 0 for a direct read, which has no entry.
     pub(super) index: LogIndex,
     pub(super) operations: u8,
     pub(super) is_replier: bool,
@@ -32,18 +33,18 @@ pub(crate) struct StageTimes {
 }
 
 impl StageTimes {
-    /// Returns the times of one operation of the bundle. The index names a trace, so only the last
-    /// operation has one.
+    /// Returns these times for a single operation of a bundle (a log entry with several
+    /// operations). Only the last operation is traced, because a trace is identified by the log
+    /// index, which the whole bundle shares.
     pub(crate) fn of_operation(self, is_last: bool) -> Self {
         Self { operations: 1, is_traced: self.is_traced && is_last, ..self }
     }
 }
 
-/// Notes times on the network thread.
+/// Records on the network thread when operations are received, ordered and committed.
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
-    /// For each growth of the log whose entries wait for their execution: the last index after it,
-    /// and its time.
+    /// For each append to the log whose entries are not yet executed: its last index, and its time.
     ends: VecDeque<(LogIndex, Instant)>,
     trace_one_in: u64,
 }
@@ -53,7 +54,8 @@ impl Stopwatch {
         Self { ends: VecDeque::new(), trace_one_in }
     }
 
-    /// Notes the last index of the log. Call it after each turn of the node core.
+    /// Records that the log ends at index `last` at the time `now`. Call it each time the node core
+    /// has handled its inputs.
     pub(crate) fn note_log(&mut self, now: Instant, last: LogIndex) {
         // Another leader may have replaced entries.
         let mut cut = None;
@@ -65,7 +67,8 @@ impl Stopwatch {
         }
     }
 
-    /// Returns the times of work that the node core hands out, if this node answers or traces it.
+    /// Returns when the operation in `work` was received, ordered and committed. `None` unless this
+    /// node replies to it or traces it.
     #[inline]
     pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<StageTimes> {
         let base = StageTimes { committed: now, operations: 1, is_replier: true, ..StageTimes::default() };
@@ -100,8 +103,8 @@ impl Stopwatch {
         }
     }
 
-    /// Returns the time at which an entry came into the log, or `None` if that was in this turn.
-    /// Forgets the times of earlier entries.
+    /// Returns the time at which the entry at `index` was appended to the log, or `None` if that
+    /// was in the current loop iteration. Forgets the times of earlier entries.
     #[inline]
     fn ordered(&mut self, index: LogIndex) -> Option<Instant> {
         while self.ends.front()?.0 < index {

@@ -39,7 +39,7 @@ fn scrambled(index: LogIndex) -> u64 {
 pub(super) struct Trace {
     id: String,
     index: LogIndex,
-    /// Time of day at which the clock of this process began.
+    /// Unix time in nanoseconds at which the monotonic clock of this process was zero.
     zero_unix_ns: u64,
 }
 
@@ -50,7 +50,8 @@ impl Trace {
         Self { id: format!("{cluster:016x}{:016x}", scrambled(index)), index, zero_unix_ns }
     }
 
-    /// Creates the span of a node, and in it one for each stage between two of the `times`.
+    /// Creates the tracing span for one node's work on the traced operation. It has a child span
+    /// for each of the `stages`, which lasts from one of the `times` to the next.
     pub(super) fn node(&self, node: NodeId, (leads, replies): (bool, bool), stages: &[&str], times: &[Instant]) {
         let id = u64::from(node.0) << 8;
         let role = if leads { "leader" } else { "follower" };
@@ -86,8 +87,8 @@ impl Trace {
 #[derive(Debug)]
 pub(crate) struct ClientTracer {
     one_in: u64,
-    /// The reads in flight, if the client uses direct reads. The reply to such a read names the
-    /// entry of another operation.
+    /// The reads in flight, if the client uses direct reads (reads without a log entry of their
+    /// own). They are not traced, because their replies carry the log index of another operation.
     direct_reads: Option<BTreeSet<Ticket>>,
 }
 

@@ -9,13 +9,15 @@ use crate::config::{ClusterConfig, FanOut};
 /// The multicast address of the group, or without multicast the other members and the aggregator.
 pub(super) struct Destinations {
     fan_out: FanOut,
-    /// With unicast, the last one is that of the aggregator, if the group has one.
+    /// The destinations of a message for all members. With unicast, the last address is that of the
+    /// aggregator, if the group has one.
     addresses: Vec<Address>,
     aggregator: Option<Address>,
 }
 
 impl Destinations {
-    /// With unicast, there are no destinations before [`Destinations::set_members`].
+    /// Creates the destinations from the configuration. With unicast, there are none until
+    /// [`Destinations::set_members`] is called.
     pub(super) fn new(config: &ClusterConfig) -> Self {
         let addresses = Vec::from_iter((config.fan_out == FanOut::Auto).then_some(config.peer_group));
         Self { fan_out: config.fan_out, addresses, aggregator: config.aggregator() }

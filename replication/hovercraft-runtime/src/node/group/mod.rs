@@ -39,8 +39,8 @@ use crate::config::{ClusterConfig, Durability, Threads};
 use crate::metrics::telemetry::{Recorder, Stopwatch};
 use crate::system::entropy;
 
-/// Maximum age of the time of day when a request arrives. An unreplicated node may have no
-/// timeouts.
+/// Maximum age of the node core's wall-clock reading when a request arrives. Updating it only at
+/// timeouts is not enough, because an unreplicated node may have none.
 const TIME_OF_DAY_EVERY: Duration = Duration::from_millis(100);
 
 /// This node's replica of one group.
@@ -57,14 +57,17 @@ pub(super) struct Group {
     stopwatch: Stopwatch,
     /// Name of the service, for status reports.
     service: String,
-    /// Says that this program fits the data of a durable node.
+    /// The stamp file, which records that this program is compatible with the data of a durable
+    /// node.
     stamp: Option<Stamp>,
     durability: Durability,
     /// Time that a stopping leader waits for another node to take over.
     resignation: Duration,
-    /// Time at which the node core needs its next timeout.
+    /// Time at which the protocol state machine (the node core) must next be called to handle its
+    /// timers.
     timeout: Instant,
-    /// Time at which the node core needs the time of day, if no timeout comes before.
+    /// Time at which the node core needs a new wall-clock reading, unless a timeout brings one
+    /// earlier.
     time_of_day_due: Instant,
 }
 
@@ -170,9 +173,9 @@ impl Group {
         self.node.consensus().is_leader()
     }
 
-    /// Hands the applier's progress to the node core, then datagrams, and then the members whose
-    /// processes have `ended`. The datagrams of clients come first, so that the core does not treat a
-    /// received body as missing.
+    /// Passes new inputs to the node's state machine: first the progress of execution, then
+    /// datagrams, then the members whose processes have `ended`. Datagrams of clients precede those
+    /// of peers, so that a request that has arrived is not treated as missing.
     pub(super) fn deliver(
         &mut self,
         now: Instant,
@@ -198,10 +201,10 @@ impl Group {
         }
     }
 
-    /// Tells the node core about timeouts and the news of other threads, carries out its decisions, and
-    /// executes committed work. Returns the time after that.
+    /// Passes timeouts and the events of other threads to the node core, carries out its outputs,
+    /// and executes committed work. Returns the time after that.
     ///
-    /// A turn with only datagrams does nothing but what they cause.
+    /// If only datagrams have arrived, it skips all work that they do not cause.
     pub(super) fn advance(&mut self, mut now: Instant, process: &mut Process) -> Result<Instant, NodeError> {
         // An unreplicated node may have no timeouts.
         let is_rare = process.has_news() || now >= self.timeout || process.is_network_check_due(now);
@@ -228,7 +231,8 @@ impl Group {
         Ok(now)
     }
 
-    /// Tells the node core about all that is no datagram and no progress of an operation.
+    /// Passes the infrequent events to the node core: network changes, free disk space, timeouts,
+    /// and results of the snapshot thread.
     #[inline(never)]
     fn report_news(&mut self, now: Instant, process: &mut Process) {
         if process.is_network_check_due(now) {
@@ -247,7 +251,8 @@ impl Group {
         }
     }
 
-    /// Answers the waiting status requests, if the applier has reported or they have waited enough.
+    /// Answers the waiting status requests, once the applier has delivered its part of the status
+    /// or the wait for it has timed out.
     #[inline(never)]
     fn answer_status_requests(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
         if !self.status_requests.are_due(now, self.execution.take_report()) {
@@ -260,7 +265,8 @@ impl Group {
         self.settle(now, process)
     }
 
-    /// Checks addresses, paths and readiness, which no operation changes.
+    /// Runs the checks that do not depend on operations: reports silent addresses, probes network
+    /// paths, and updates the node's readiness.
     #[inline(never)]
     fn look_around(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
         let fetched = self.node.consensus().leader().map(|_| self.node.counters().bodies_fetched);
@@ -283,18 +289,20 @@ impl Group {
         self.execution.resume();
     }
 
-    /// Latest time at which the group needs its next turn.
+    /// Latest time at which the network loop must run this group again.
     pub(super) fn deadline(&self) -> Instant {
         self.timeout.min(self.status_requests.deadline())
     }
 
-    /// Whether requests for all nodes need not wake this node, because an Append will follow them.
+    /// Whether multicast client requests may stay in the socket without waking this node, because
+    /// the leader's Append will follow and wake it.
     pub(super) fn can_bodies_wait(&mut self, now: Instant) -> bool {
         self.node.can_bodies_wait(now)
     }
 
-    /// Lets the node core store the hash of its last replies, because the node stops. Returns
-    /// whether that is done.
+    /// Before the node stops, has a quorum confirm the latest hash of the replicated state, and
+    /// stores that hash. The next start checks its replay of the log against it. Returns whether
+    /// that is done, or impossible.
     pub(super) fn store_last_hash(&mut self, now: Instant, process: &mut Process) -> Result<bool, NodeError> {
         let is_done = self.node.store_last_hash();
         self.settle(now, process).map(|()| is_done)
@@ -365,7 +373,8 @@ impl Group {
         }
     }
 
-    /// Tells the node core about changed addresses and routes.
+    /// Passes network changes to the node core: new addresses of other processes, and new limits on
+    /// the packet size.
     fn follow_network(&mut self, now: Instant, process: &mut Process) {
         let misses_a_member = self.node.misses_a_member(now);
         for change in process.take_network_changes(now, (self.node.me(), self.node.membership()), misses_a_member) {
@@ -426,7 +435,8 @@ impl Group {
     }
 }
 
-/// The time of day of this machine. The members agree on one before services see it.
+/// Returns the wall-clock time of this machine. The members agree on a common time of day before
+/// services see it.
 #[expect(clippy::disallowed_methods, reason = "the node core alone decides what enters replicated state")]
 fn time_of_day() -> UnixTime {
     SystemTime::now().into()

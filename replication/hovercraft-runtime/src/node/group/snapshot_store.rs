@@ -36,7 +36,8 @@ use crate::node::NodeError;
 use crate::node::failure::Failure;
 use crate::storage::{DiskJournal, Tables};
 
-/// Number of bytes of a snapshot after which the node core learns of the progress.
+/// While a snapshot is written, its progress is reported to the node core each time this many more
+/// bytes are done.
 const REPORT_EVERY: u64 = 4 << 20;
 
 /// The network thread's side of the snapshot thread.
@@ -176,17 +177,19 @@ impl Drop for SnapshotThread {
 }
 
 impl SnapshotStoreHandle {
-    /// Stores a snapshot of the frozen state.
+    /// Queues a job that writes a snapshot of the `frozen` state.
     pub(super) fn take(&self, wanted: SnapshotWanted, frozen: Frozen) {
         self.push(Job::Take(wanted, Box::new(frozen)));
     }
 
-    /// Stores a checkpoint of the frozen state.
+    /// Queues a job that writes a checkpoint of the `frozen` state, which saves only the changes to
+    /// the tables.
     pub(super) fn save(&self, wanted: SnapshotWanted, frozen: Frozen) {
         self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
     }
 
-    /// Checks that no read of a table has failed. Otherwise no further reply may leave the node.
+    /// Returns an error if a read of a table has failed. After such an error, the node must send no
+    /// further reply.
     pub(super) fn check_tables(&self) -> Result<(), StorageError> {
         self.tables.as_ref().map_or(Ok(()), |tables| tables.store().check())
     }
@@ -230,7 +233,8 @@ impl SnapshotStoreHandle {
         Ok(true)
     }
 
-    /// Whether the applier finds this snapshot in its tables, and need not read it.
+    /// Whether the node's tables on disk already contain the state of this snapshot, so that the
+    /// applier need not read a snapshot file.
     fn is_in_store(&self, info: &SnapshotInfo) -> bool {
         self.tables.as_ref().is_some_and(|tables| tables.store().has(info))
     }
@@ -240,7 +244,8 @@ impl SnapshotStoreHandle {
         self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// Starts a thread that does the `jobs` and reports through this handle.
+    /// Starts the snapshot thread, which writes, reads and stores snapshots as the `jobs` demand.
+    /// It reports the results through this handle.
     fn spawn(
         &self,
         name: String,
@@ -340,7 +345,8 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     done.unwrap_or_else(run)
 }
 
-/// A view of the state whose writing is cancelled when the node stops.
+/// Wraps a view of the service's state that is written as a snapshot, and cancels the writing when
+/// the node stops.
 struct Interruptible {
     view: Box<dyn SnapshotView>,
     handle: SnapshotStoreHandle,

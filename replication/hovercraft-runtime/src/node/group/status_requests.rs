@@ -49,8 +49,9 @@ impl StatusRequests {
         is_first
     }
 
-    /// Takes the applier's new `report`, if there is one. Returns whether the caller must answer
-    /// the waiting requests now, because of that report or because their deadline has come.
+    /// Stores the applier's new `report` (its part of the node's status), if there is one. Returns
+    /// whether the caller must answer the waiting status requests now, because that report has
+    /// arrived or their deadline has come.
     pub(super) fn are_due(&mut self, now: Instant, report: Option<Report>) -> bool {
         match report {
             Some(report) => self.report = report,
@@ -75,7 +76,8 @@ impl StatusRequests {
         self.deadline
     }
 
-    /// The applier's latest report. It has no hash of the state if a newer one is overdue.
+    /// The applier's latest part of the node's status. It has no state hash if a newer report is
+    /// overdue.
     pub(super) fn report(&self) -> &Report {
         &self.report
     }

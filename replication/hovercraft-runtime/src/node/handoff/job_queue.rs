@@ -75,7 +75,8 @@ impl<T> JobQueue<T> {
         None
     }
 
-    /// Hands back a finished job. Returns whether the caller must wake the owner.
+    /// Hands back a finished job. Returns whether the worker must wake the thread that collects
+    /// finished jobs.
     #[must_use = "without a wake-up the owner may never collect the job"]
     pub fn finish(&self, job: T) -> bool {
         let mut finished = self.finished.lock().expect(UNPOISONED);
@@ -83,7 +84,7 @@ impl<T> JobQueue<T> {
         finished.len() == 1
     }
 
-    /// Moves all finished jobs to `to`.
+    /// Moves all jobs that the worker threads have finished into `to`.
     pub fn collect(&self, to: &mut Vec<T>) {
         to.append(&mut self.finished.lock().expect(UNPOISONED));
     }

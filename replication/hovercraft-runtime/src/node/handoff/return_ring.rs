@@ -25,14 +25,15 @@ pub fn return_ring<T: Send>(slots: usize) -> (Returner<T>, Returns<T>) {
     (Returner { slots: Arc::clone(&slots), next: 0 }, Returns { slots, next: 0 })
 }
 
-/// The side that returns buffers.
+/// The end of the ring through which a thread hands used buffers back to the thread that allocates
+/// them.
 #[derive(Debug)]
 pub struct Returner<T> {
     slots: Arc<[Mutex<Option<T>>]>,
     next: usize,
 }
 
-/// The side that receives returned buffers.
+/// The receiving end of a ring through which used buffers return to the thread that allocated them.
 #[derive(Debug)]
 pub struct Returns<T> {
     slots: Arc<[Mutex<Option<T>>]>,

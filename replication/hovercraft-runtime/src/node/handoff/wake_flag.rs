@@ -33,13 +33,13 @@ use super::sync::{AtomicU8, Ordering};
 #[derive(Debug)]
 pub struct WakeFlag(AtomicU8);
 
-/// The thread sleeps or is about to.
+/// Flag bit: the thread sleeps or is about to.
 const ASLEEP: u8 = 1;
-/// Progress ends that sleep.
+/// Flag bit: a call of `note_progress` ends the thread's current sleep.
 const AWAITS_PROGRESS: u8 = 2;
 /// `wake` was called since the thread last processed its queues.
 const WOKEN: u8 = 4;
-/// `note_progress` was called since then.
+/// Flag bit: `note_progress` was called since the thread last processed its queues.
 const PROGRESS: u8 = 8;
 
 impl WakeFlag {
@@ -54,8 +54,8 @@ impl WakeFlag {
     }
 
     /// Returns whether the thread may sleep now. After `false`, it must process its queues again,
-    /// because something that ends this sleep has happened since it last did. Only the sleeping thread
-    /// may call this.
+    /// because a wake-up was requested since it last did. With `awaits_progress`, a call of
+    /// `note_progress` also counts as a wake-up. Only the sleeping thread may call this.
     #[must_use = "sleeping after `false` misses a wake-up"]
     pub fn prepare_sleep(&self, awaits_progress: bool) -> bool {
         let (sleep, ends) =
@@ -84,7 +84,9 @@ impl WakeFlag {
         self.0.fetch_or(WOKEN, Ordering::Release) & (ASLEEP | WOKEN) == ASLEEP
     }
 
-    /// The same for an item that ends a sleep only if the thread awaits progress.
+    /// Signals progress to a thread that may be asleep. This wakes it only if it has passed
+    /// `awaits_progress` to `prepare_sleep`. Returns `true` if the caller must write to the eventfd
+    /// to wake it.
     #[must_use = "if this returns `true`, the thread sleeps on without a write to the eventfd"]
     pub fn note_progress(&self) -> bool {
         self.0.fetch_or(PROGRESS, Ordering::Release) == ASLEEP | AWAITS_PROGRESS
@@ -145,8 +147,8 @@ mod loom_tests {
 
     struct Shared {
         flag: WakeFlag,
-        /// Like an eventfd, it remembers a notification. Like a wait with a deadline, it may also
-        /// return without one.
+        /// The event on which the test's sleeping thread blocks. Like an eventfd, it remembers a
+        /// notification. Like a wait with a deadline, it may also return without one.
         event: Notify,
         // One queue per waking thread, with the weakest ordering. Without the ordering of the flag,
         // the sleeping thread might not see the item for which it was woken.

@@ -14,7 +14,8 @@ use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
 /// Interval between two checks of the sockets' counters.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches whether datagrams arrive at the two addresses that a node shares with the other nodes.
+/// Watches whether datagrams arrive at the node's two group addresses: the one for client requests,
+/// and the one for messages between nodes.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
     next: Instant,
@@ -22,24 +23,29 @@ pub(super) struct Arrivals {
     messages: Shared,
 }
 
-/// Numbers of datagrams that have arrived at one shared address, and by other ways instead.
+/// Traffic counts of one group address: the datagrams that arrived at it (`here`), and those that
+/// reached the node in another way instead (`elsewhere`).
 #[derive(Debug, Default)]
 struct Shared {
     here: u64,
     elsewhere: u64,
-    /// Whether the node has known a leader ever since these numbers were taken.
+    /// Whether the interval since the last check can show that nothing arrives at this address. It
+    /// can only if the node has known a leader ever since the counts `here` and `elsewhere` were
+    /// recorded.
     is_judged: bool,
     silence: Recurring,
 }
 
 impl Shared {
-    /// Draws no conclusion from the present interval.
+    /// Ignores the current measuring interval when checking whether datagrams fail to arrive at
+    /// this address of the node.
     fn skip_interval(&mut self) {
         self.is_judged = false;
     }
 
-    /// Takes the present counts. Returns whether to warn that datagrams persistently arrive by
-    /// other ways, but not at this address.
+    /// Records how many datagrams have arrived so far at this address (`here`) and by other ways
+    /// (`elsewhere`). Returns whether to warn that datagrams persistently arrive by other ways, but
+    /// not at this address.
     fn is_silent(&mut self, now: Instant, here: u64, elsewhere: u64) -> bool {
         let is_silent = self.is_judged && here == self.here && elsewhere > self.elsewhere;
         (self.here, self.elsewhere, self.is_judged) = (here, elsewhere, true);

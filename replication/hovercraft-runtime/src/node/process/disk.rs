@@ -29,11 +29,12 @@ use crate::node::failure::Failure;
 
 /// The network thread's side of the disk thread.
 pub(super) struct Disk<S> {
-    /// The store, while this thread may write to it directly.
+    /// The log store, while the network thread may write to it directly instead of through the disk
+    /// thread.
     store: Option<S>,
-    /// Number of the last batch that the node core has handed over.
+    /// Number of the last batch of log writes that the node has handed over to be persisted.
     pushed: u64,
-    /// Number of the last batch that was reported to the node core as safe.
+    /// Number of the last batch that was reported to the node core as persisted.
     reported: u64,
     /// Number of the last batch that the network thread has written itself.
     written: u64,
@@ -47,7 +48,7 @@ pub(super) struct Disk<S> {
 
 struct Shared<S> {
     queue: Queue<S>,
-    /// Number of the last safe batch that the disk thread has written.
+    /// Number of the last batch that the disk thread has persisted.
     safe: AtomicU64,
     failure: Failure,
     batches: AtomicU64,
@@ -79,8 +80,8 @@ impl<S: Storage + Send + 'static> Disk<S> {
         Ok(Self { store: None, pushed: 0, reported: 0, written: 0, at_once: 0, shared, node, thread: Some(thread) })
     }
 
-    /// Hands over the next batch. [`Disk::progress`] reports when it is safe, which may be
-    /// immediately.
+    /// Queues the next batch for the journal, or writes it at once if that cannot block.
+    /// [`Disk::progress`] reports when it is persisted, which may be immediately.
     pub(super) fn push(&mut self, batch: Persist) {
         self.pushed = batch.number;
         let (mut store, batch) = match self.store.take() {
@@ -101,7 +102,7 @@ impl<S: Storage + Send + 'static> Disk<S> {
         }
     }
 
-    /// Returns the number of the last safe batch if it has changed since the last call.
+    /// Returns the number of the last persisted batch if it has changed since the last call.
     ///
     /// # Errors
     /// The disk thread has failed.
@@ -192,7 +193,8 @@ impl<S: Storage> Queue<S> {
         None
     }
 
-    /// Returns the store together with a batch that it cannot write without blocking.
+    /// Hands the store back to the disk thread, together with a batch that could not be written
+    /// without blocking.
     fn put_back(&self, store: S, batch: Persist) {
         self.change(|waiting| {
             waiting.store = Some(store);
@@ -200,7 +202,8 @@ impl<S: Storage> Queue<S> {
         });
     }
 
-    /// Offers the store to the network thread, unless a batch already waits.
+    /// Offers the log store to the network thread, which can then write to it directly. The disk
+    /// thread keeps the store if a batch already waits to be written, or if the queue is closed.
     fn lend(&self, store: &mut Option<S>) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.batches.is_empty() && !waiting.is_closed {
@@ -280,7 +283,7 @@ mod tests {
     struct TestStore {
         seen: Arc<Mutex<Vec<u64>>>,
         synced: u64,
-        /// Number of batches that it can still write without blocking.
+        /// Number of batches that the test store can still write without blocking.
         room: u64,
         fails_at: u64,
     }

@@ -41,9 +41,9 @@ use crate::log_output;
 use crate::metrics::{LoopCounters, of_part};
 use crate::storage::DiskStorage;
 
-/// Maximum number of datagrams read from one client socket before the other sockets have their
-/// turn. It exceeds [`PEER_BUDGET`] because the node must read request bodies before it reports
-/// them as missing (protocol.md §5.5).
+/// Maximum number of datagrams read from one client socket before the node reads its other sockets.
+/// It exceeds [`PEER_BUDGET`] because the node must read request bodies before it reports them as
+/// missing (protocol.md §5.5).
 const CLIENT_BUDGET: usize = 512;
 /// Maximum number of datagrams read from one peer socket before the other sockets have their turn.
 const PEER_BUDGET: usize = 256;
@@ -51,10 +51,11 @@ const PEER_BUDGET: usize = 256;
 /// The keys and the open sockets of a process that is starting.
 pub(super) struct Endpoint {
     entry: NodeEntry,
-    /// `None` if the configuration is insecure.
+    /// The keys from the cluster's key file. `None` if the configuration is insecure.
     keys: Option<Keys>,
     sockets: Sockets,
-    /// The multicast sockets, which have to follow their interface.
+    /// The multicast sockets, which must be attached to their groups again when their network
+    /// interface changes.
     attached: Vec<Attachment>,
     /// The packet protector for the replies that an apply thread sends, until that thread takes it.
     replies_protector: Option<ProtectorConfig>,
@@ -111,7 +112,8 @@ impl Endpoint {
     }
 }
 
-/// The sockets in which [`Process::receive`] may have left datagrams, because of its budget.
+/// Which sockets may still have unread datagrams, because [`Process::receive`] has reached its
+/// limit for one call.
 #[derive(Clone, Copy)]
 pub(super) struct Unread {
     pub(super) from_clients: bool,
@@ -120,8 +122,8 @@ pub(super) struct Unread {
 
 /// The sockets, the journal and the helper threads of a running process.
 pub(super) struct Process {
-    /// Declared before the sockets, because its thread uses their wake-up descriptor until it is
-    /// dropped.
+    /// Detects when the processes of other members end. It is declared before the sockets, because
+    /// its thread uses their wake-up descriptor until it is dropped.
     watch: Watch,
     sockets: Sockets,
     /// Writes the journal of a durable node.
@@ -132,7 +134,7 @@ pub(super) struct Process {
     clock: Clock,
     from_clients: ReceiveBatch,
     from_peers: ReceiveBatch,
-    /// Heartbeats and votes, which leave before `to_peers`.
+    /// Queued heartbeats and votes, which are sent before the datagrams in `to_peers`.
     urgent: TransmitBatch,
     to_peers: TransmitBatch,
     to_clients: TransmitBatch,
@@ -182,13 +184,13 @@ impl Process {
         self.clock.now()
     }
 
-    /// Returns the time at which [`Process::receive`] has read the datagrams of this turn.
+    /// Returns the time at which the last [`Process::receive`] read its datagrams.
     pub(super) fn received_at(&self) -> Instant {
         self.from_clients.read_at().or(self.from_peers.read_at()).unwrap_or_else(|| self.now())
     }
 
-    /// Whether other threads may have news. They wake this one for them, so there are none if a
-    /// datagram has ended its sleep.
+    /// Whether other threads may have events for the network thread. They wake it for each event,
+    /// so this is `false` if a datagram ended its last sleep.
     pub(super) fn has_news(&self) -> bool {
         self.has_news
     }
@@ -198,11 +200,12 @@ impl Process {
         if self.has_news { self.watch.ended().collect() } else { Vec::new() }
     }
 
-    /// Begins a turn by reading datagrams. Reads the sockets of peers first, so that every body
-    /// that arrived before an Append is read with it.
+    /// Reads datagrams at the start of a loop iteration. Reads the sockets of peers first, so that
+    /// every request body that arrived before an Append is read with it.
     ///
     /// Reads only sockets that the last wait reported as readable, or all of them with
-    /// `everything`. With `expects_appends`, a message of a peer also causes a look for bodies.
+    /// `everything`. With `expects_appends`, it also reads the socket for multicast requests
+    /// whenever a peer's message has arrived.
     pub(super) fn receive(&mut self, everything: bool, expects_appends: bool) -> Result<Unread, NodeError> {
         self.counters.iterations += 1;
         let sockets = &mut self.sockets;
@@ -247,8 +250,8 @@ impl Process {
         &mut self.to_clients
     }
 
-    /// Sends the queued datagrams: the urgent ones, the others for nodes, and those for clients.
-    /// Replies state the `load` of the node.
+    /// Sends the queued datagrams: first the urgent ones, then the others for nodes, then those for
+    /// clients. Replies to clients carry `load`, the node's congestion signal.
     pub(super) fn transmit(&mut self, load: Mark) -> Result<(), NodeError> {
         for (batch, is_urgent) in [(&mut self.urgent, true), (&mut self.to_peers, false)] {
             if !batch.is_empty() {
@@ -262,12 +265,12 @@ impl Process {
         Ok(())
     }
 
-    /// Ends a turn, and forgets the datagrams that it has read.
+    /// Ends a loop iteration, and discards the datagrams that were read in it.
     ///
     /// Blocks until a datagram arrives, another thread wakes this one, or `deadline` has come.
     /// Without a deadline, only finds out which sockets are readable.
     ///
-    /// With `can_bodies_wait`, requests for all nodes do not end the wait.
+    /// With `can_bodies_wait`, client requests sent to all nodes do not end the wait.
     pub(super) fn wait(&mut self, deadline: Option<Instant>, can_bodies_wait: bool) -> Result<(), NodeError> {
         self.counters.sleeps += u64::from(deadline.is_some());
         // The datapath may have lent their memory, and needs it for the next datagrams.
@@ -286,18 +289,19 @@ impl Process {
         }
     }
 
-    /// Returns the room on the disk, if it was measured since the last call.
+    /// Returns the free space and the size of the disk, if they were measured since the last call.
     pub(super) fn take_room(&mut self) -> Option<hovercraft_core::storage::Room> {
         self.vitals.take_room()
     }
 
-    /// Returns the number of the last safe batch of the journal, if it has changed since the last
-    /// call.
+    /// Returns the number of the last batch that the journal has persisted, if it has changed since
+    /// the last call.
     pub(super) fn take_persisted(&mut self) -> Result<Option<u64>, StorageError> {
         self.disk.as_mut().map_or(Ok(None), Disk::progress)
     }
 
-    /// Sets the members whose processes this one watches, and which share its multicast addresses.
+    /// Sets the group's members. This node watches their processes for exits, and shares its
+    /// multicast addresses with them.
     pub(super) fn set_members(&mut self, members: &Membership) {
         self.watch.set_members(members);
         self.sockets.set_members(members.members.len());
@@ -308,8 +312,9 @@ impl Process {
         self.network_changes.is_due(now)
     }
 
-    /// Returns the changes of host names and routes since the last call, and goes on to follow
-    /// those of `members`. While the node `misses_a_member`, names are looked up more often.
+    /// Returns the changes of host names and routes since the last call. From now on, the names and
+    /// routes of `members` are watched. While the node `misses_a_member`, names are looked up more
+    /// often.
     pub(super) fn take_network_changes(
         &mut self,
         now: Instant,

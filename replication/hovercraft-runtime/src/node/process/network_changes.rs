@@ -20,8 +20,9 @@ use crate::network::{Found, Names, Periodic};
 /// Number of periodic checks between two look-ups of names, while the node hears from all members.
 const LOOK_UP_EVERY: u32 = 8;
 
-/// Number of periodic checks between two looks at this machine, while the system announces no change.
-/// It does not announce the MTU that a router has reported for a path.
+/// Number of periodic checks between two scans of this machine's interfaces and routes, while the
+/// system announces no change. The scans are needed because the system does not announce a path MTU
+/// that a router has reported.
 const LOOK_AGAIN_EVERY: u32 = 16;
 
 /// Values that the network thread exchanges with the threads for names and interfaces. No thread
@@ -47,10 +48,11 @@ struct Machine {
     packet_max: usize,
 }
 
-/// Something about the network that a node core has to know.
+/// A change in the network that the node core has to know about.
 #[derive(Debug)]
 pub(crate) enum NetworkChange {
-    /// The routes to the other nodes carry `packet_max` bytes, of which a seal takes `seal_len`.
+    /// The routes to the other nodes carry UDP payloads of up to `packet_max` bytes. Encryption and
+    /// authentication take `seal_len` of these bytes.
     PacketLimit { packet_max: usize, seal_len: usize },
     /// The host name of a node has these addresses, the preferred ones first.
     Node { id: NodeId, addresses: Vec<Addresses> },
@@ -58,13 +60,15 @@ pub(crate) enum NetworkChange {
     Roles { aggregator: Option<Address>, forwarders: Vec<Address> },
 }
 
-/// The network thread's side of the threads that follow names and interfaces.
+/// The network thread's handle on the background threads that watch for changes of host name
+/// resolution and of this machine's network interfaces.
 #[derive(Debug)]
 pub(super) struct NetworkChanges {
-    /// The configuration, with the present addresses of the roles.
+    /// The configuration, updated with the current addresses of aggregator, gateway and router.
     config: Box<ClusterConfig>,
     entry: NodeEntry,
-    /// The addresses of this node's name, first those that it advertises.
+    /// The addresses to which this node's host name resolves. The first element is the one that the
+    /// node advertises.
     own: Vec<Addresses>,
     ips: Vec<IpAddr>,
     shared: Arc<Mutex<Shared>>,
@@ -120,8 +124,9 @@ impl NetworkChanges {
         now >= self.next
     }
 
-    /// Returns what the threads have seen since the last call, and tells `sockets` the present
-    /// addresses of this node. From now on, the threads follow the names and routes of `members`.
+    /// Returns the network changes that the helper threads have seen since the last call, and gives
+    /// `sockets` this node's current addresses. From now on, the threads watch the names and routes
+    /// of `members`.
     pub(super) fn take(
         &mut self,
         now: Instant,
@@ -197,7 +202,8 @@ fn listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec
 }
 
 impl Machine {
-    /// Whether `ip` is an address of this machine, or the system has not listed them.
+    /// Whether `ip` may be an address of this machine. It is true for any `ip` if the system has
+    /// listed no addresses.
     fn may_have(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || ip.is_unspecified() || self.ips.is_empty() || self.ips.contains(&ip)
     }

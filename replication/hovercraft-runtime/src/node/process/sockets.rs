@@ -25,7 +25,7 @@ pub(crate) const REQUESTS: SocketId = SocketId(0);
 pub(super) const GROUP_REQUESTS: SocketId = SocketId(1);
 /// Receives messages of other nodes for this node alone, and sends all messages to them.
 pub(super) const PEERS: SocketId = SocketId(2);
-/// Receives messages of other nodes for all nodes. It exists only with multicast.
+/// The socket that receives the multicast messages of other nodes. It exists only with multicast.
 pub(super) const PEER_GROUP: SocketId = SocketId(3);
 
 /// DSCP of heartbeats and votes: AF42. Linux puts it into the first band of its priority queues.
@@ -35,7 +35,8 @@ const URGENT_DSCP: u8 = 36;
 /// Names of the sockets in counters.
 const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 
-/// The datapath of a node. It opens and seals all datagrams, unless the configuration is insecure.
+/// The sockets of a node. They decrypt and encrypt all datagrams, unless the configuration is
+/// insecure.
 #[derive(Debug)]
 pub(crate) struct Sockets {
     queues: Protected<Network<Box<dyn Datapath>>>,
@@ -56,7 +57,8 @@ enum Network<D> {
     Faulty(Box<Faulty<D>>),
 }
 
-/// The configuration of the protectors of a node: of its network thread, and of its apply thread.
+/// Returns the configurations of a node's two packet protectors, which encrypt and authenticate
+/// datagrams: for the network thread, and for the apply thread.
 pub(crate) fn protectors(
     config: &ClusterConfig,
     entry: &NodeEntry,
@@ -76,8 +78,8 @@ pub(crate) fn protectors(
     Ok([protector()?, protector()?])
 }
 
-/// Opens all sockets of a node. Also returns the multicast attachments, which have to be renewed
-/// when their interface changes.
+/// Opens all sockets of a node. Also returns handles of the sockets that have joined or send to a
+/// multicast group. These must be set up again when their network interface changes.
 pub(crate) fn open(
     config: &ClusterConfig,
     entry: &NodeEntry,
@@ -226,7 +228,8 @@ impl Sockets {
         }
     }
 
-    /// Tells the protector how many members receive the multicast of this group.
+    /// Tells the packet protector (which encrypts and authenticates packets) how many members
+    /// receive this group's multicast.
     pub(super) fn set_members(&mut self, count: usize) {
         let has_multicast = self.has(PEER_GROUP);
         if let Some(protector) = self.queues.protector_mut().filter(|_| has_multicast) {
@@ -242,10 +245,12 @@ impl Sockets {
         self.queues.inner_mut().inner_mut().defer(socket, deferred);
     }
 
-    /// Sends datagrams from the socket [`PEERS`]. Urgent ones get a mark that asks the network for
-    /// priority. Others have none, or snapshots would displace the traffic of clients.
+    /// Sends datagrams from the socket [`PEERS`]. Urgent ones get a DSCP value that asks the
+    /// network for priority. Others get none, because snapshots would otherwise displace the
+    /// traffic of clients.
     ///
-    /// The socket keeps its mark until a batch needs the other one, so an idle node never changes it.
+    /// The socket keeps its DSCP value until a batch needs the other one, so an idle node never
+    /// changes it.
     pub(super) fn transmit_to_peers(&mut self, batch: &mut TransmitBatch, is_urgent: bool) -> io::Result<()> {
         if std::mem::replace(&mut self.is_marked, is_urgent) != is_urgent {
             // If the system refuses the mark, the datagrams are still worth sending.
@@ -267,8 +272,9 @@ impl Sockets {
         socket.0 < self.count
     }
 
-    /// Returns a second sender of replies for the apply thread. It uses the same socket, has the
-    /// same faults, and a protector of its own.
+    /// Returns a second sender of replies, for the thread that executes log entries. It uses the
+    /// same socket and the same settings for fault injection, but has its own packet encryption
+    /// state.
     pub(crate) fn answers(
         &self,
         config: &ClusterConfig,
@@ -296,7 +302,7 @@ impl Sockets {
     }
 }
 
-/// Adds part and socket to the names of counters.
+/// Expands the name of each counter to `part.name.socket`.
 fn of_socket(
     part: &'static str,
     socket: &'static str,

@@ -1,4 +1,5 @@
-//! Values of the process and its disk, for status reports and for the budget of the node core.
+//! Measures processor time, memory and free disk space, for status reports and for the node core's
+//! budget of disk space.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use r2p2_udp::wall_time;
 use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, of_part};
 use crate::storage::files;
 
-/// Interval between two measurements of the free disk space. The node core budgets with them.
+/// Interval between two measurements of the free disk space. The node core plans its use of the
+/// disk with them.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measures processor time, memory and free disk space for status reports. A separate thread asks
@@ -47,7 +49,7 @@ impl Vitals {
         Ok(vitals)
     }
 
-    /// Returns the room on the disk, if it was measured since the last call.
+    /// Returns the free space and the size of the disk, if they were measured since the last call.
     pub(super) fn take_room(&mut self) -> Option<Room> {
         self.rooms.try_recv().ok().inspect(|room| self.room = Some(*room))
     }

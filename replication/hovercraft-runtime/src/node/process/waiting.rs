@@ -1,4 +1,4 @@
-//! The sockets of a node that waits for its identity.
+//! The sockets of a starting node that waits to become a member of a cluster.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,8 +14,9 @@ use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS};
 use super::{Endpoint, PEER_BUDGET};
 use crate::config::ClusterConfig;
 
-/// Reads and writes the sockets of an [`Endpoint`] for a [start](hovercraft_core::start), and follows
-/// the addresses of the machine meanwhile.
+/// Reads and writes the sockets of an [`Endpoint`] while the node runs its
+/// [start](hovercraft_core::start) protocol. Meanwhile it tracks changes of the machine's
+/// addresses.
 pub(crate) struct WaitingSockets<'a> {
     endpoint: &'a mut Endpoint,
     network_changes: NetworkChanges,
@@ -44,7 +45,8 @@ impl<'a> WaitingSockets<'a> {
         self.addresses
     }
 
-    /// Reads what has arrived, without blocking. Requests for all nodes are dropped.
+    /// Reads the datagrams that have arrived, without blocking. Client requests that were multicast
+    /// to the whole group are dropped.
     pub(crate) fn read(&mut self) -> io::Result<()> {
         let (sockets, me) = (&mut self.endpoint.sockets, self.endpoint.entry.member());
         let now = sockets.clock().now();
@@ -71,7 +73,8 @@ impl<'a> WaitingSockets<'a> {
         Ok(())
     }
 
-    /// Takes the next datagram that was read.
+    /// Takes the next datagram that `read` has buffered: the socket, the sender's address and the
+    /// payload.
     pub(crate) fn take(&mut self) -> Option<(Socket, Address, Bytes)> {
         self.received.pop_front()
     }

@@ -1,5 +1,5 @@
-//! Checks that the program fits the node's data and its cluster, before the node votes or changes
-//! a file (protocol.md §7.11).
+//! Checks that the program is compatible with the node's data and its cluster, before the node
+//! votes or changes a file (protocol.md §7.11).
 //!
 //! The check of the data reads the journal and loads the snapshot, which the start then does again.
 //! So a [`Stamp`] remembers the program that has passed, and an ordinary restart skips the check.
@@ -22,26 +22,27 @@ use crate::client::Operator;
 use crate::config::{ClusterConfig, Durability};
 use crate::node::StartError;
 
-/// Name of the stamp in the node's data directory. The file is hidden, so that it does not count as
-/// data of the node.
+/// Name of the stamp file, which records the last program that was compatible with the node's data.
+/// The file is hidden, so that it does not count as data of the node.
 const STAMP: &str = ".program";
 
 /// The program cannot execute a version of the service that a node's stored data contains.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DataIncompatibility {
-    /// The program does not fit the latest version in the data.
+    /// The program is incompatible with the latest version of the service in the data.
     #[error(transparent)]
     Latest(Incompatibility),
-    /// The program fits the latest version, but the node has to execute an earlier one first.
+    /// The program is compatible with the latest version of the service, but not with an earlier
+    /// one that the node has to execute first.
     #[error(
         "the node has no snapshot of version {latest} yet, and must first execute its log with version {earlier}. \
          Run it with the previous program until `hovercraft cluster upgrade` shows that no member needs version \
          {earlier}. This program cannot execute that version: {incompatibility}"
     )]
     Earlier {
-        /// The latest version in the data.
+        /// The latest version of the service that the node's stored data contains.
         latest: u32,
-        /// The earlier version.
+        /// The earlier version of the service, which the program cannot execute.
         earlier: u32,
         /// Why the program cannot execute the earlier version.
         incompatibility: Incompatibility,
@@ -65,15 +66,18 @@ impl DataIncompatibility {
     }
 }
 
-/// A file in the data directory of a durable node that names the last program that fitted the data.
+/// A file in the data directory of a durable node that records the last program found compatible
+/// with the data. A restart of the same program then skips the check.
 pub(crate) struct Stamp {
     path: PathBuf,
-    /// The contents for this program.
+    /// The contents that the stamp file has for this program: the fingerprint of its service, and
+    /// its build id.
     text: String,
 }
 
 impl Stamp {
-    /// The stamp of this program for `node`; `None` if the node is not durable.
+    /// Returns the stamp that marks this program as compatible with the data of `node`, without
+    /// writing it. `None` if the node is not durable.
     pub(crate) fn new(config: &ClusterConfig, node: NodeId, versions: &Versions) -> Result<Option<Self>, StartError> {
         if config.durability() == Durability::Memory {
             return Ok(None);
@@ -85,12 +89,14 @@ impl Stamp {
     }
 
     /// Whether the stamp file exists, and has the fingerprint and the build id of this program.
+    /// That file names the last program that was found compatible with the node's data.
     fn is_present(&self) -> bool {
         let has_len = fs::metadata(&self.path).is_ok_and(|file| file.len() == self.text.len() as u64);
         has_len && fs::read(&self.path).is_ok_and(|text| text == self.text.as_bytes())
     }
 
-    /// Notes that this program fits the data. After a failure the next start checks again.
+    /// Writes the stamp file, to record that this program is compatible with the data. If that
+    /// fails, the next start repeats the check.
     pub(crate) fn write(&self) {
         let write = || {
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.path)?;
@@ -101,7 +107,9 @@ impl Stamp {
         }
     }
 
-    /// Notes that the node has stored a version that this program does not fit.
+    /// Removes the stamp file, which lets a restart of the same program skip the compatibility
+    /// check. Called when the node has stored a version of the service with which this program is
+    /// incompatible.
     pub(crate) fn remove(&self) {
         self.report(fs::remove_file(&self.path));
     }
@@ -113,7 +121,8 @@ impl Stamp {
     }
 }
 
-/// Returns what the program can execute, and logs the parts of its types that cannot be checked.
+/// Returns the versions of the service that this program can execute. Logs a warning for each part
+/// of its types that cannot be checked.
 pub(crate) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versions>, StartError> {
     let versions = service.versions(name).map_err(StartError::Types)?;
     for warning in versions.warnings() {
@@ -122,8 +131,9 @@ pub(crate) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versi
     Ok(Arc::new(versions))
 }
 
-/// Checks the stored data of a durable node, unless the `stamp` names this program. Changes no
-/// file, and returns the service in its initial state.
+/// Checks that this program is compatible with the stored data of a durable node, unless the
+/// `stamp` file already records that. Changes no file, and returns the service in its initial
+/// state.
 pub(crate) fn check_data(
     config: &ClusterConfig,
     node: NodeId,
@@ -150,12 +160,12 @@ fn other_nodes(config: &ClusterConfig, node: NodeId) -> Vec<Address> {
     others.map(|entry| entry.requests).collect()
 }
 
-/// Time for which the other nodes may take to name their service. None answers before the first start
-/// of a cluster.
+/// Time to wait for other nodes to report the service version in force. No node reports one before
+/// the first start of a cluster.
 const SERVICE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Asks the other nodes of the configuration once for the service in force; `None` if none names it
-/// at once.
+/// Asks the other configured nodes once for the service version that the cluster has in force.
+/// `None` if no node reports one promptly.
 pub(super) fn service_of_others(config: &ClusterConfig, node: NodeId) -> Option<Arc<Descriptor>> {
     let others = Some(other_nodes(config, node)).filter(|others| !others.is_empty())?;
     Operator::connect(&config.client_options()).ok()?.service_of(&others, SERVICE_TIMEOUT).ok()?

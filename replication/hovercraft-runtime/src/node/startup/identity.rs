@@ -31,10 +31,11 @@ use crate::system::entropy;
 /// Longest time for which a waiting node blocks for the replies of the members. It reads its own
 /// sockets in between.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Interval at which a waiting node looks whether its directory has got data.
+/// Interval at which a waiting node checks whether data has appeared in its data directory.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node that has read its data directory, and has no identity yet.
+/// A starting node that has read its data directory, but does not know its identity as a cluster
+/// member yet.
 pub(crate) struct Unidentified {
     start: StartConfig,
     found: Found,
@@ -43,7 +44,8 @@ pub(crate) struct Unidentified {
 
 /// The data directory of a starting node.
 struct Files {
-    /// The directory and its safety; `None` in memory mode.
+    /// The data directory, and whether writes to it are synced. `None` if the node keeps its data
+    /// in memory.
     directory: Option<(PathBuf, Safety)>,
     /// The store in the directory, if there is one, and its contents; or why it cannot be loaded.
     store: Result<Option<(DiskStorage, Stored)>, StorageError>,
@@ -52,8 +54,8 @@ struct Files {
 }
 
 impl Unidentified {
-    /// Reads the traces of earlier processes, and loads the store of a durable node. The node's
-    /// program has `versions`.
+    /// Reads what earlier processes have left in the data directory, and loads the store of a
+    /// durable node. `versions` are the service versions that this program can execute.
     pub(crate) fn read(
         config: &ClusterConfig,
         entry: &NodeEntry,
@@ -114,7 +116,8 @@ impl Unidentified {
         Ok(Self { start, found, files: Files { directory: Some((path, safety)), store, was_empty } })
     }
 
-    /// Returns the identity of a node that need not wait for one.
+    /// Returns the node's identity as a cluster member if it can start at once. `None` if it has to
+    /// wait for an identity.
     pub(crate) fn resume(&self) -> Result<Option<Startup>, StartError> {
         start::resume(&self.start, &self.found).or_else(|refusal| self.files.explain(refusal))
     }
@@ -149,7 +152,8 @@ impl Unidentified {
 }
 
 impl Files {
-    /// Turns the refusal of a start into its error. A node that was asked to stop has none.
+    /// Converts the reason why the start was refused into a `StartError`. Returns `Ok(None)` if the
+    /// node was merely asked to stop.
     fn explain(&self, refusal: Refusal<StartError>) -> Result<Option<Startup>, StartError> {
         Err(match refusal {
             Refusal::Stopped => match &self.directory {
@@ -202,7 +206,8 @@ fn has_only_manifest(path: &Path) -> bool {
     std::fs::read_dir(path).is_ok_and(|mut entries| entries.all(is_manifest))
 }
 
-/// The machine of a waiting node. Its futures block, so they are ready at the first poll.
+/// The files and sockets with which a node waits to become a cluster member. Its async methods
+/// block, so their futures are ready at the first poll.
 struct ThisHost<'a> {
     node: NodeId,
     files: &'a mut Files,
@@ -210,7 +215,8 @@ struct ThisHost<'a> {
     sockets: WaitingSockets<'a>,
     keeps_waiting: &'a mut dyn FnMut() -> bool,
     is_stopping: bool,
-    /// Time of the next look into the data directory, and whether the last one has found a store.
+    /// Time of the next check of the data directory, and whether the last check found a store
+    /// there.
     look_at: Instant,
     has_seen_data: bool,
 }

@@ -1,5 +1,5 @@
-//! The start of a node: it checks its program, determines its identity, and loads its data. Also
-//! the commands that try a start, and that prepare one from a backup.
+//! The start of a node: it checks its program, determines its identity, and loads its data. This
+//! module also has the dry run of a start, and the restore from a backup.
 
 mod fit;
 mod identity;
@@ -27,7 +27,8 @@ use crate::config::{ClusterConfig, NodeEntry};
 use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskJournal, DiskStorage, Tables};
 
-/// Checks the configuration for the start of `node`, and returns its entry.
+/// Checks that `node` can start with this configuration, and returns the node's own entry in the
+/// configured list of nodes.
 pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntry, StartError> {
     config.validate()?;
     config.check_own_name(node)?;
@@ -44,11 +45,13 @@ fn with_snapshot(
     Ok(stored)
 }
 
-/// What a node has stored, the snapshot store, the reader of its journal, and its tables.
+/// The data with which a node starts: its stored state, its snapshot store, and for a durable node
+/// the reader of its journal and its tables.
 pub(super) type Data = (Stored, Box<dyn SnapshotStore>, Option<(DiskJournal, Tables)>);
 
-/// Completes the `loaded` journal of a node with its snapshots, and returns the store too. Without
-/// a journal, the data is empty, and the snapshot store is in memory.
+/// Opens the snapshots and tables of a node, and combines them with its `loaded` journal. Returns
+/// this data, and the journal's writer. Without a journal, the data is empty, and the snapshot
+/// store is in memory.
 pub(super) fn load(
     config: &ClusterConfig,
     node: NodeId,

@@ -27,12 +27,13 @@ use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskStorage, Tables, data_in, files};
 use crate::trusted;
 
-/// A new copy of a service, which only tries to load a state.
+/// A fresh instance of a service, used only to test whether the program can load a node's stored
+/// state.
 #[derive(Debug)]
 pub struct TrialService(Box<dyn Machine>);
 
 impl TrialService {
-    /// Takes a service in its initial state.
+    /// Wraps a service, which must be in its initial state.
     pub fn new<Kind, S: IntoStateMachine<Kind>>(service: S) -> Self {
         Self(service.into_state_machine().into())
     }
@@ -45,11 +46,13 @@ pub struct StoredState {
     /// The node's snapshots, if it is durable. The node continues from the one with the highest
     /// index.
     snapshots: Option<FileSnapshotStore>,
-    /// The node's tables and their checkpoint, if it continues from that instead.
+    /// The service's on-disk tables and their checkpoint (the state last saved with them). Set if
+    /// the node restarts from that checkpoint instead of loading a snapshot.
     tables: Option<(Tables, SnapshotInfo)>,
-    /// The versions of the service in that snapshot and in the log behind it, the oldest first.
+    /// The versions of the service in the node's newest snapshot and in the log after it, oldest
+    /// first.
     stored: Vec<Arc<Descriptor>>,
-    /// The service that the running cluster has in force, if a node has named it.
+    /// The service version that the running cluster currently executes, if a node has reported it.
     running: Option<Arc<Descriptor>>,
     lost_data: Option<String>,
 }
@@ -64,7 +67,8 @@ impl StoredState {
         Ok(Self { snapshots: Some(backup), stored, ..Self::default() })
     }
 
-    /// The state of a node without data that joins a cluster with the service `in_force`.
+    /// The state of a node that has no data and joins a running cluster. `in_force` describes the
+    /// service version that this cluster runs.
     pub fn of_cluster(in_force: Arc<Descriptor>) -> Self {
         Self { running: Some(in_force), ..Self::default() }
     }
@@ -95,22 +99,25 @@ impl StoredState {
         })
     }
 
-    /// Names data that cannot be read, so that the node would have to fetch it from other members.
+    /// Describes the stored data that cannot be read, if any. The node would have to fetch it from
+    /// other members.
     pub fn lost_data(&self) -> Option<&str> {
         self.lost_data.as_deref()
     }
 
-    /// The latest version of the service; `None` if neither data nor a running cluster names one.
+    /// Returns the active version of the service: the one that the running cluster reports, or else
+    /// the latest in the node's data. `None` if neither names one.
     pub fn in_force(&self) -> Option<Arc<Descriptor>> {
         self.running.as_ref().or(self.stored.last()).cloned()
     }
 
-    /// Checks that `service`, under this `name`, fits all versions. Then loads the state into it,
-    /// changes the state to the service's own version, and drops both. This needs as much memory as
-    /// a node does. Returns the descriptor of `service`.
+    /// Checks that `service`, under this `name`, is compatible with the stored versions and that of
+    /// the running cluster. Then loads the state into it, upgrades the state to the service's own
+    /// version, and drops both. This needs as much memory as a node does. Returns the descriptor of
+    /// `service`.
     ///
     /// # Errors
-    /// Why a node with this service would not start, would stop, or would halt at the change.
+    /// Why a node with this service would not start, would stop, or would halt at the upgrade.
     pub fn try_with(
         &mut self,
         config: &ClusterConfig,
@@ -137,8 +144,8 @@ impl StoredState {
         Ok(own)
     }
 
-    /// Checks that `service`, which has `versions`, fits the stored versions and can load the
-    /// state. Returns the service in its initial state.
+    /// Checks that `service`, which can execute `versions`, is compatible with the stored versions
+    /// and can load the state. Returns the service in its initial state.
     pub(super) fn check_start(
         &mut self,
         config: &ClusterConfig,
@@ -162,15 +169,16 @@ impl StoredState {
     }
 }
 
-/// The origin of the state for a trial.
+/// The snapshot or checkpoint from which a trial run loads the service's state.
 enum Source {
     Snapshot(Opened),
     Checkpoint(Tables, SnapshotInfo),
 }
 
 impl Source {
-    /// Prepares a new applier for [`Self::restore`]. The tables of a snapshot may exceed the
-    /// memory.
+    /// Configures a new applier for [`Self::restore`]. For a checkpoint, it reads the node's
+    /// tables. For a snapshot, it does not keep the contents of tables, because they may not fit
+    /// into memory.
     fn applier(&self, applier: Applier) -> Applier {
         match self {
             Self::Snapshot(_) => applier.without_pairs(),
@@ -190,7 +198,8 @@ fn open_newest(snapshot_store: &mut FileSnapshotStore) -> Result<Option<Opened>,
     snapshot_store.list().last().map_or(Ok(None), |newest| snapshot_store.open(newest.id))
 }
 
-/// Returns the state with which `node` would start, and all reasons why it would not.
+/// Performs a dry run of the start of `node`. Returns the state with which it would start, and all
+/// errors that would prevent the start.
 pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
     let entry = match own_entry(config, node) {
         Ok(entry) => entry,

@@ -17,7 +17,7 @@ pub(super) use hovercraft_storage::directory::SNAPSHOTS;
 /// Reason why a node's data cannot be restored from a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreNodeError {
-    /// The program has no databases.
+    /// The program includes no storage engines.
     #[error(transparent)]
     NoEngines(#[from] NoEngines),
     /// The configuration is invalid or has no data directory.
@@ -32,7 +32,8 @@ pub enum RestoreNodeError {
          complete an interrupted one with `--resume`"
     )]
     Empty,
-    /// The snapshot store has several snapshots, which may be of different timelines.
+    /// The snapshot store has several snapshots, which may belong to different timelines (log
+    /// histories of different clusters).
     #[error("the snapshot store contains several backups; choose one with `backups::latest`")]
     Several,
     /// Another version of the program wrote the backup.
@@ -46,7 +47,8 @@ pub enum RestoreNodeError {
     HasData(NodeId),
 }
 
-/// Describes an error without the advice for a running node.
+/// Describes a storage error during a restore. The error's usual message has advice that applies
+/// only to a running node.
 fn explain(error: &StorageError) -> String {
     match error {
         StorageError::Full(what) => format!("the disk is full: {what}. Make room, and restore again"),

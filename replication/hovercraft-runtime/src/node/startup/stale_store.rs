@@ -19,14 +19,16 @@ use hovercraft_core::storage::{StorageError, io_error};
 
 use crate::storage::{Safety, create_directory, data_in, sync_directory};
 
-/// Name of the mark in the node's data directory. The file is hidden, so that it does not count as
-/// data of the node.
+/// Name of the marker file that flags a node's data directory as stale or damaged. The file is
+/// hidden, so that it does not count as data of the node.
 const MARK: &str = ".old-copy";
 
-/// The word that the mark of damaged data has in place of a proof.
+/// The word in the marker file that flags the data as damaged. For stale data, the file has the
+/// proof of staleness there instead.
 const DAMAGED: &str = "damaged";
 
-/// Keeps the mark in the data directory of a running node equal to what the node core knows.
+/// Keeps a marker file in a running node's data directory while the node core knows that the data
+/// is stale (has returned to an earlier state).
 pub(crate) struct StaleStoreMark {
     /// The node's data directory; `None` if it has none.
     directory: Option<PathBuf>,
@@ -34,13 +36,14 @@ pub(crate) struct StaleStoreMark {
 }
 
 impl StaleStoreMark {
-    /// Takes over the mark in `directory`, which exists if `stale_store` is set.
+    /// Creates the handle for the marker file in `directory`, which says that the node's data is
+    /// outdated or damaged. The file already exists if `stale_store` is set.
     pub(crate) fn new(directory: Option<PathBuf>, stale_store: Option<StaleStore>) -> Self {
         Self { directory, is_set: stale_store.is_some() }
     }
 
-    /// Sets or removes the mark if the node core has learnt that its data is old, or if an operator
-    /// has accepted that.
+    /// Writes the marker file when the node core has learnt that its data is stale. Removes the
+    /// file when an operator has accepted that data.
     pub(crate) fn follow(&mut self, node: &Node) {
         let stale_store = node.stale_store();
         let Some(directory) = self.directory.as_deref().filter(|_| stale_store.is_some() != self.is_set) else {
@@ -67,7 +70,8 @@ fn set(directory: &Path, me: MemberId, StaleStore { by, stored }: &StaleStore) -
     write(directory, &text)
 }
 
-/// Marks the data of this incarnation and of all earlier ones as damaged.
+/// Writes a marker file that flags the data of the incarnation `of`, and of all earlier ones, as
+/// damaged.
 pub(super) fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
     let text = format!("{of} {DAMAGED}\nThe data in this directory is damaged. The node is setting it aside.");
     write(directory, &text).map_err(io_error)
@@ -83,7 +87,8 @@ fn write(directory: &Path, text: &str) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Reads the mark. Returns the incarnation to which the data belongs, and the proof if it is old.
+/// Reads the marker file of stale or damaged data, if it exists. Returns the incarnation to which
+/// the data belongs, and the proof that it is stale (`None` for damaged data).
 pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)>, StorageError> {
     let bytes = match fs::read(directory.join(MARK)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -103,13 +108,14 @@ pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<Stale
     parse().map(Some).ok_or_else(damaged)
 }
 
-/// Removes the mark.
+/// Removes the marker file that flags the data in `directory` as stale or damaged.
 pub(super) fn remove(directory: &Path) -> io::Result<()> {
     fs::remove_file(directory.join(MARK))?;
     File::open(directory)?.sync_all()
 }
 
-/// Moves the data of this incarnation into a directory of its own, where nothing uses it.
+/// Moves the node's data, which belongs to the incarnation `of`, into a new subdirectory where
+/// nothing uses it. Returns the path of that subdirectory.
 pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Result<PathBuf, StorageError> {
     let mut names = data_in(directory)?;
     // Without its manifest, the rest of an interrupted move does not count as a store.
@@ -126,7 +132,8 @@ pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Re
     Ok(aside)
 }
 
-/// Prefix of directories with stale stores.
+/// Name prefix of the directories into which a node moves its data when that data has turned out to
+/// be outdated or damaged.
 const ASIDE: &str = crate::storage::STALE_STORE;
 
 #[cfg(test)]

@@ -46,15 +46,15 @@ pub enum Untrusted {
     Owner {
         /// The file or directory.
         path: PathBuf,
-        /// User id of its owner.
+        /// User id of the other user who owns the file or directory.
         owner: u32,
     },
     /// Another user owns a symbolic link.
     #[error("{} is a link of another user (uid {owner}); remove it, or use a path of your own", path.display())]
     Link {
-        /// The link.
+        /// Path of the symbolic link that another user owns.
         path: PathBuf,
-        /// User id of its owner.
+        /// User id of the other user who owns the link.
         owner: u32,
     },
     /// The permissions let other users write.
@@ -66,17 +66,17 @@ pub enum Untrusted {
     Writable {
         /// The file or directory.
         path: PathBuf,
-        /// Its permissions.
+        /// Permission bits of the file or directory.
         mode: u32,
-        /// Id of its group.
+        /// Id of the group that owns the file or directory.
         group: u32,
     },
-    /// Something other than owner and permissions may let other users in.
+    /// Other users may have access by a mechanism other than owner and permission bits.
     #[error("another user may have access to {}, because {why}, or use another path", path.display())]
     Hidden {
         /// The file or directory.
         path: PathBuf,
-        /// The reason and its remedy.
+        /// Why other users may have access, and what to do about it.
         why: &'static str,
     },
 }
@@ -135,7 +135,7 @@ pub fn check(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Checks one component of a path.
+/// Checks that no other user can change `path`, a single component whose metadata is `found`.
 fn inspect(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
     check_owner(path, found)?;
     let is_sticky = found.is_dir() && found.mode() & STICKY != 0;
@@ -162,13 +162,14 @@ fn check_hidden(path: &Path, access: Access) -> Result<(), Untrusted> {
     hidden_access(path, access).map_or(Ok(()), |why| Err(Untrusted::Hidden { path: shown(path), why }))
 }
 
-/// Returns a path in the form for messages, in which `.` would say too little.
+/// Returns `path` as an absolute path for error messages, in which `.` would say too little.
 fn shown(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Checks a directory whose whole contents count, such as a backup or the data of a node. Other users
-/// must not be able to add files to it, so being sticky does not help it. A missing directory passes.
+/// Checks that no other user can change a directory or anything in it, such as a backup or the data
+/// of a node. Other users must not be able to add files either, so the sticky bit is not enough. A
+/// missing directory passes.
 ///
 /// # Errors
 /// As for [`check`].
@@ -176,8 +177,9 @@ pub fn check_tree(directory: &Path) -> io::Result<()> {
     if check(directory)? { check_contents(directory, true) } else { Ok(()) }
 }
 
-/// Checks a file, or a directory with its contents. Permissions matter only if other users can reach
-/// the file, because our own files have those that the umask leaves.
+/// Checks that no other user can change a file, or a directory with its contents. Permissions are
+/// checked only if other users can reach the file (`is_reachable`), because our own files get
+/// theirs from the umask.
 fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
     let found = fs::metadata(path)?;
     check_owner(path, &found)?;

@@ -63,7 +63,7 @@ pub(super) fn is_private(gid: u32, users: &str, groups: &str, is_trusted: impl F
     )
 }
 
-/// Whether this process is in a group.
+/// Whether this process is a member of the Unix group `gid`.
 fn is_member(gid: u32) -> bool {
     let mut groups = [0; 256];
     // SAFETY: the first call writes at most the stated number of ids, and the second has no
@@ -79,7 +79,8 @@ fn is_volume_of_container(path: &Path, found: &Metadata) -> bool {
     found.is_dir() && found.uid() == 0 && is_mount_point() && (is_in_pod() || is_read_only(path))
 }
 
-/// Whether this process runs in Kubernetes, which sets this variable in every container.
+/// Whether this process runs in Kubernetes, which sets `KUBERNETES_SERVICE_HOST` in every
+/// container.
 fn is_in_pod() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }

@@ -23,8 +23,8 @@ use super::state::State;
 /// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes
 /// receive.
 const BODY_MAX: usize = 1 << 20;
-/// Length up to which a body belongs to the fixed memory of its connection, in bytes. So short
-/// calls and keep-alives work when the budget for bodies is used up.
+/// Length in bytes up to which an HTTP body does not count towards the server's memory budget for
+/// bodies. So short calls and keep-alives still work when that budget is used up.
 const SHORT_BODY_MAX: usize = 8 << 10;
 /// Time in which a client must send the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// The budget for bodies, as the callers with one key file use it.
+/// The server's memory budget for HTTP bodies, charged to the callers that use one key file.
 #[derive(Clone, Copy)]
 pub(super) struct Budget<'a> {
     state: &'a State,
@@ -46,12 +46,14 @@ impl<'a> Budget<'a> {
         Self { state, key }
     }
 
-    /// Takes the memory for a body of this length.
+    /// Reserves memory for a body of `len` bytes, or fails if the budget is used up. Returns `None`
+    /// for a short body, which needs no reservation.
     fn take(self, len: usize) -> Result<Option<Slot>, Problem> {
         (len > SHORT_BODY_MAX).then(|| self.state.room().bodies.take(self.key, len)).transpose()
     }
 
-    /// Counts a body towards the budget until it is dropped, which a slow reader can delay.
+    /// Charges `body` to the memory budget until the returned bytes are dropped, which a slow
+    /// reader can delay.
     pub(super) fn hold(self, body: Vec<u8>) -> Result<Bytes, Problem> {
         Ok(match self.take(body.len())? {
             Some(slot) => slot.attach(body),
@@ -107,7 +109,8 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Encodes the text of a request, with its idempotency key if it has one.
+    /// Converts the text of an HTTP request body into an encoded request for the service. Attaches
+    /// the idempotency key `key`, if there is one.
     pub(super) fn parse(budget: Budget<'_>, text: Bytes, key: Option<&str>) -> Result<Self, Problem> {
         let (app, request_max) = (budget.state.app(), budget.state.request_max());
         let codec = app.codec_for(&text);
@@ -133,12 +136,12 @@ impl Call {
         self.kind
     }
 
-    /// The form in which the caller has written the request, and expects the reply.
+    /// The encoding in which the caller has written the request, and expects the reply.
     pub(super) const fn codec(&self) -> &'static Codec {
         self.codec
     }
 
-    /// Sends the request, and returns the reply in the form for callers.
+    /// Sends the request to the cluster, and returns the reply in the caller's encoding.
     pub(super) async fn send(&self, client: &AsyncClient<Bytes>) -> Result<Bytes, Problem> {
         let outcome = match self.kind {
             Kind::Read => client.read(&self.request).await,

@@ -14,18 +14,20 @@ use super::lock;
 /// Size of the newest messages that a session keeps so that a broken stream can resume, in bytes.
 /// A successful write to a connection does not prove that the caller has a message.
 const RESUME_BYTES: usize = 1 << 20;
-/// Maximum size of a session's messages while its open stream has yet to deliver them, in bytes.
-/// One repaired message can release the whole inbox of the session's client at once.
+/// Maximum size in bytes of a session's messages while its open stream has yet to deliver them. It
+/// is large because one retransmitted message can release the whole inbox of the session's client
+/// at once.
 const LAG_BYTES_MAX: usize = RESUME_BYTES + 2 * r2p2::wire::INBOX_BYTES;
 /// Memory that a kept message needs beside its text, in bytes.
 const MESSAGE_OVERHEAD: usize = 256;
 
-/// The messages of all sessions.
+/// The service's messages that the HTTP server keeps for its event streams, with one backlog per
+/// session and one shared memory budget.
 ///
 /// A message counts towards the budget until it has left both its backlog and the connection that
-/// writes it. If a new message does not fit, the largest backlog of the client key that uses the
-/// most loses its oldest messages. So the readers that fall behind miss messages, and prompt ones
-/// do not.
+/// writes it. If a new message does not fit, the server picks the client key that uses the most
+/// memory. That key's largest backlog loses its oldest messages. So the readers that fall behind
+/// miss messages, and prompt ones do not.
 #[derive(Debug)]
 pub(super) struct Backlogs {
     memory: Arc<Slots>,
@@ -41,17 +43,20 @@ struct Table {
     dropped: u64,
 }
 
-/// The kept messages of one session.
+/// The messages from the service that the HTTP server buffers for one session, to send them as
+/// server-sent events.
 #[derive(Debug, Default)]
 struct Queue {
-    /// The messages as events, with their numbers.
+    /// The session's messages, each as its number and its encoded server-sent event.
     messages: VecDeque<(u64, Bytes)>,
     bytes: usize,
-    /// Number of the newest message that has arrived or was missed.
+    /// Number of the newest message from the service to this session, counting messages that were
+    /// missed.
     newest: u64,
 }
 
-/// One session's part of the [`Backlogs`]. Dropping it frees the session's messages.
+/// Handle to the service's messages that the HTTP server buffers for one session's event stream, in
+/// the shared [`Backlogs`]. Dropping it frees these messages.
 #[derive(Debug)]
 pub(super) struct Backlog {
     of: Arc<Backlogs>,
@@ -64,7 +69,8 @@ impl Backlogs {
         Arc::new(Self { memory: Slots::new("bytes of messages", bytes_max), table: Mutex::default() })
     }
 
-    /// Returns an empty backlog for a session with this client key.
+    /// Creates an empty backlog, which buffers the service's messages for the event stream of one
+    /// HTTP session. `key` is the credential of the session's caller.
     pub(super) fn open(self: &Arc<Self>, key: &KeyFile) -> Backlog {
         let mut table = lock(&self.table);
         table.newest_id += 1;
@@ -86,8 +92,8 @@ impl Table {
         queues.and_then(|queues| queues.get_mut(&backlog.id)).expect("only dropping a backlog removes its queue")
     }
 
-    /// Drops old messages for a new one of `key`, but none of a key that uses less memory. Returns
-    /// whether there were any.
+    /// Frees memory for a new message of `key`. It drops old messages of the key that uses the
+    /// most, but never of a key that uses less than `key`. Returns whether it dropped any.
     fn make_room(&mut self, memory: &Slots, key: &KeyFile) -> bool {
         let own = memory.used_by(key);
         let keys = self.by_key.iter_mut().map(|(key, queues)| (memory.used_by(key), queues));
@@ -114,8 +120,9 @@ impl Queue {
 }
 
 impl Backlog {
-    /// Keeps the event of the message `number`. `delivered` is the id of the last event that the
-    /// session's stream has delivered, if a stream is open.
+    /// Stores `event`, the server-sent event for the message `number`, and drops old messages if
+    /// necessary. `delivered` is the id of the last event that the session's stream has delivered,
+    /// if a stream is open.
     pub(super) fn push(&self, number: u64, event: Vec<u8>, delivered: Option<u64>) {
         let (cost, mut table) = (event.len() + MESSAGE_OVERHEAD, lock(&self.of.table));
         let queue = table.queue(self);
@@ -137,7 +144,8 @@ impl Backlog {
         queue.messages.push_back((number, slot.attach(event)));
     }
 
-    /// Notes that the next `count` messages are lost.
+    /// Notes that the next `count` messages from the service to this HTTP session are lost, by
+    /// skipping their numbers.
     pub(super) fn miss(&self, count: u64) {
         let mut table = lock(&self.of.table);
         let queue = table.queue(self);
@@ -148,8 +156,9 @@ impl Backlog {
         lock(&self.of.table).queue(self).newest
     }
 
-    /// Returns the event that follows the one with the id `last`, and its own id. The id of a
-    /// `missed` event is the number of the last missed message.
+    /// Returns the id and the text of the server-sent event that follows the id `last`. If messages
+    /// are missing there, it is a `missed` event, whose id is the number of the last missed
+    /// message.
     pub(super) fn after(&self, last: u64) -> Option<(u64, Bytes)> {
         let mut table = lock(&self.of.table);
         let Queue { messages, newest, .. } = table.queue(self);

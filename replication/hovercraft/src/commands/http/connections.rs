@@ -24,25 +24,31 @@ pub(super) struct Connections {
     idle: Mutex<Idle>,
 }
 
-/// The connections that wait for their caller, by the order in which they began to wait.
+/// The idle connections, which wait for input from their caller. They are numbered in the order in
+/// which they became idle.
 #[derive(Debug, Default)]
 struct Idle {
-    /// The connections of each owner that has any.
+    /// The idle connections, grouped by the key file of their last admitted request; those without
+    /// such a request form one group. Within a group they are numbered in the order in which they
+    /// became idle. Each has the signal that closes it.
     by_owner: BTreeMap<Owner, BTreeMap<u64, Arc<Notify>>>,
     newest: u64,
     displaced: u64,
 }
 
-/// The party for which an idle connection counts.
+/// The party to which an idle connection is attributed when the server chooses a connection to
+/// close.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Owner {
     /// The server has admitted no request on the connection yet.
     Stranger,
-    /// The key file of the last admitted request.
+    /// The connection is attributed to the credential (key file) of the last request that the
+    /// server has admitted on it.
     Key(KeyFile),
 }
 
-/// An open connection's share of the limit. Dropping it makes room for another connection.
+/// The place that one open HTTP connection takes under the server's limit on connections. Dropping
+/// it makes room for another connection.
 #[derive(Debug)]
 pub(super) struct Connection {
     of: Arc<Connections>,
@@ -52,8 +58,9 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 enum Place {
-    /// The connection counts towards the limit of connections, not towards that of streams. It
-    /// remembers the last owner and number that it had in [`Idle`].
+    /// The connection counts towards the limit of connections, not towards that of event streams.
+    /// `owner` (the caller to which it is attributed) and `number` identify its most recent entry
+    /// in the list of [`Idle`] connections.
     Ordinary {
         _room: OwnedSemaphorePermit,
         owner: Owner,
@@ -64,7 +71,8 @@ enum Place {
     },
 }
 
-/// Protects a connection from being displaced, until it is dropped.
+/// Guard that keeps the server from closing a connection to make room for a new one, until it is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct Busy<'a>(&'a Connection, KeyFile);
 
@@ -90,9 +98,10 @@ impl Connections {
         connection
     }
 
-    /// Tells a connection to close: the longest idle one of the key that has the most. Connections
-    /// without an admitted request go first, but may keep a quarter of the limit. Otherwise new
-    /// connections would displace each other before their first requests.
+    /// Closes one idle connection to make room: the longest idle one of the key that has the most
+    /// idle connections. Connections without an admitted request are closed first, but only while
+    /// they exceed a quarter of the limit. Otherwise new connections would displace each other
+    /// before their first requests.
     fn displace_one(&self) {
         let mut idle = lock(&self.idle);
         let oldest = idle.by_owner.iter().filter_map(|(owner, own)| {
@@ -117,7 +126,7 @@ impl Connections {
 }
 
 impl Idle {
-    /// Removes a connection, and returns the means to close it.
+    /// Removes a connection from the idle ones, and returns the signal that closes it.
     fn remove(&mut self, owner: &Owner, number: u64) -> Option<Arc<Notify>> {
         let own = self.by_owner.get_mut(owner)?;
         let removed = own.remove(&number);
@@ -129,29 +138,36 @@ impl Idle {
 }
 
 impl Connection {
-    /// Completes when the connection has to close.
+    /// Completes when the server has chosen to close this idle connection to make room for a new
+    /// one.
     pub(super) async fn displaced(&self) {
         self.displaced.notified().await;
     }
 
-    /// Notes that the server has admitted a request, whose body may still be missing.
+    /// Attributes the connection to the caller with the key file `key`, after the server has
+    /// accepted the headers of an HTTP request on it. The connection counts as idle, because the
+    /// body may still be missing.
     pub(super) fn prove(&self, key: &KeyFile) {
         self.set_idle(Some(Owner::Key(key.clone())));
     }
 
-    /// Notes that a request is complete, and that the server works on it.
+    /// Marks the connection as busy while the server works on a complete request. It cannot be
+    /// displaced until the returned guard is dropped.
     pub(super) fn busy(&self, key: &KeyFile) -> Busy<'_> {
         self.set_idle(None);
         Busy(self, key.clone())
     }
 
-    /// Counts the connection as a stream until it closes.
+    /// Counts this HTTP connection as an event stream until it closes, so it is never closed for
+    /// being idle. It holds `slot`, its reservation under the limit on streams.
     pub(super) fn become_stream(&self, slot: Arc<Slot>) {
         self.set_idle(None);
         *lock(&self.place) = Place::Stream { _slot: slot };
     }
 
-    /// Makes the connection the newest idle one of an owner. With `None`, it stops being idle.
+    /// Marks the connection as the most recently idle one of the owner `new`. An owner is the party
+    /// to which the server attributes an idle connection when it chooses one to close. With `None`,
+    /// marks the connection as not idle.
     fn set_idle(&self, new: Option<Owner>) {
         let Place::Ordinary { owner, number, .. } = &mut *lock(&self.place) else { return };
         let mut idle = lock(&self.of.idle);

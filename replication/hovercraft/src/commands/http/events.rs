@@ -16,13 +16,14 @@ use super::caller::Caller;
 use super::session::{End, Held, Reader};
 use super::state::State;
 
-/// Interval of the comments that show whether the HTTP client is still there.
+/// Time without an event after which a stream sends a comment line, to detect whether the HTTP
+/// client is still there.
 const COMMENT_EVERY: Duration = Duration::from_secs(5);
 /// A comment line of server-sent events, which HTTP clients ignore.
 pub(super) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
-/// Returns a stream of the event `first`, and then those of `reader`. The session `held` ends with
-/// the stream.
+/// Returns a response that streams the server-sent event `first`, and then the events of `reader`.
+/// If `held` is set, that session ends with the stream.
 pub(super) fn stream(
     state: Arc<State>,
     caller: Caller,
@@ -38,7 +39,7 @@ pub(super) fn stream(
     response
 }
 
-/// The origin of a stream's events.
+/// The state from which a stream of server-sent events gets its next event.
 struct Source {
     state: Arc<State>,
     caller: Caller,
@@ -49,8 +50,8 @@ struct Source {
 /// An event, and the source of further ones unless it is the last.
 type Step = (Bytes, Option<Source>);
 
-/// The body of a stream. It takes an event only when the connection can write it, so all other
-/// events stay in the backlog, which can drop them.
+/// The HTTP response body of a stream of server-sent events. It takes an event only when the
+/// connection can write it. All other events stay in the session's backlog, which can drop them.
 struct Events(Option<Pin<Box<dyn Future<Output = Step> + Send>>>);
 
 impl Source {
@@ -78,7 +79,7 @@ impl hyper::body::Body for Events {
     }
 }
 
-/// Encodes an event. Its data has one field for each line.
+/// Encodes a server-sent event. Each line of `data` becomes one `data:` field.
 pub(super) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
     let mut text = format!("event: {name}\n").into_bytes();
     // Room for the id and one line, so that a long event is allocated once.

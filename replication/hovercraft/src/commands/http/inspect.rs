@@ -35,13 +35,15 @@ pub(super) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Resul
 struct Part<'a> {
     schema: &'a Schema,
     shape: &'a Shape,
-    /// Number of the values so far that each take at least one byte of the encoding.
+    /// Number of JSON values counted so far. Each takes at least one byte when encoded, so this is
+    /// a lower bound on the encoded request's length.
     values: &'a Cell<usize>,
     values_max: usize,
 }
 
 impl Part<'_> {
-    /// Returns the part with this shape. Without one, the part may be any JSON.
+    /// Returns the checker for a nested value whose shape has this `id`. With `None`, that value
+    /// may be any JSON.
     fn inner(self, id: Option<usize>) -> Self {
         Self { shape: id.map_or(&Shape::Unknown, |id| self.schema.shape(id)), ..self }
     }
@@ -51,7 +53,8 @@ impl Part<'_> {
         if self.values.get() > self.values_max { Err(E::custom("too many values")) } else { Ok(()) }
     }
 
-    /// Counts the fields of a struct that get their defaults, because only `given` ones are there.
+    /// Counts the fields that a JSON object omits towards the size of the decoded request, because
+    /// they get default values. `given` is the number of fields that the object has.
     fn count_defaults<E: Error>(self, given: usize) -> Result<(), E> {
         let Shape::Struct(_, fields) = self.shape else { return Ok(()) };
         self.count(fields.len().saturating_sub(given))
@@ -72,7 +75,7 @@ impl<'de> DeserializeSeed<'de> for Part<'_> {
     }
 }
 
-/// Implements the methods for values without parts.
+/// Implements the `Visitor` methods for scalar values, which need no check.
 macro_rules! scalars {
     ($($method:ident($($kind:ty)?))*) => {
         $(fn $method<E: Error>(self $(, _: $kind)?) -> Result<(), E> {

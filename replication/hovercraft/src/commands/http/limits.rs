@@ -12,19 +12,22 @@ use super::caller::KeyFile;
 use super::lock;
 use super::problem::Problem;
 
-/// Open files for the runtime, the log, and files that are read now and then.
+/// Number of file descriptors reserved for the runtime, the log, and files that are read now and
+/// then.
 const FILES_RESERVED: usize = 64;
 /// Least limit of open files with which the server starts.
 const FILES_MIN: usize = 128;
-/// Open files of a client of the cluster: its socket with two duplicates, an epoll instance, an
-/// eventfd, and a socket for the name server.
+/// Number of file descriptors that one client of the cluster needs: its socket with two duplicates,
+/// an epoll instance, an eventfd, and a socket for the name server.
 const FILES_OF_CLIENT: usize = 6;
-/// Maximum number of streams, of sessions, of calls and of key files, however many files may be
-/// open. It bounds the memory outside the two budgets.
+/// Upper bound that applies separately to the HTTP server's event streams, sessions, concurrent
+/// calls and key files, however high the limit on open files is. It bounds the memory that the
+/// budgets for HTTP bodies and session messages do not cover.
 const EACH_MAX: usize = 1024;
 /// Budget for the bodies of all requests and responses, in bytes.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
-/// Budget for the messages of all sessions, in bytes.
+/// Memory limit in bytes for the service's messages that all HTTP sessions together buffer for
+/// their event streams.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Limits of the HTTP server, chosen so that the process stays within its limit of open files.
@@ -37,8 +40,9 @@ pub(super) struct Limits {
     pub(super) calls: usize,
     pub(super) streams: usize,
     pub(super) sessions: usize,
-    /// Maximum number of key files that tokens stand for. Each key file needs a client of the
-    /// cluster.
+    /// Maximum number of client key files (credentials for the cluster) to which HTTP bearer tokens
+    /// may refer. For each key file the server runs a separate cluster client, which uses file
+    /// descriptors.
     pub(super) keys: usize,
 }
 
@@ -56,10 +60,10 @@ impl Limits {
     }
 }
 
-/// Room for a limited number of streams, sessions, calls or bytes.
+/// A quota of streams, sessions, calls or bytes, which callers reserve in units called slots.
 #[derive(Debug)]
 pub(super) struct Slots {
-    /// Name of the things that take slots, in the plural.
+    /// Plural name of the resource that this quota limits, for log messages.
     name: &'static str,
     max: usize,
     taken: Mutex<Taken>,
@@ -72,7 +76,7 @@ struct Taken {
     refused: u64,
 }
 
-/// Some of the [`Slots`]. Dropping it gives them back.
+/// A reservation of some of the [`Slots`]. Dropping it releases them.
 #[derive(Debug)]
 pub(super) struct Slot {
     of: Arc<Slots>,
@@ -80,7 +84,8 @@ pub(super) struct Slot {
     count: usize,
 }
 
-/// Bytes together with the slots that pay for them.
+/// Bytes together with their reservation in a memory budget, which is released when they are
+/// dropped.
 struct Counted {
     bytes: Box<[u8]>,
     _slot: Slot,
@@ -91,8 +96,12 @@ impl Slots {
         Arc::new(Self { name, max, taken: Mutex::default() })
     }
 
-    /// Takes `count` slots for a caller with this key file. The key of a token gets at most half of
-    /// the slots that other keys leave free, so that one caller cannot exclude the others.
+    /// Reserves `count` units of a limited server resource, such as calls in flight, sessions or
+    /// bytes, for the HTTP caller with the key file `key`. Returns `None` if that exceeds the
+    /// caller's share.
+    ///
+    /// A key that is used through a bearer token gets at most half of what other keys leave free.
+    /// So one caller cannot exclude the others.
     pub(super) fn try_take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
         let (Self { name, max, .. }, mut taken) = (&**self, lock(&self.taken));
         let (own, free) = (taken.by_key.get(key).copied().unwrap_or(0), max - taken.total);
@@ -108,7 +117,8 @@ impl Slots {
         Some(Slot { of: Arc::clone(self), key: key.clone(), count })
     }
 
-    /// Like [`try_take`](Self::try_take), and explains a refusal to the caller.
+    /// Reserves `count` slots like [`try_take`](Self::try_take). A refusal becomes an HTTP error
+    /// that explains the limit.
     pub(super) fn take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Result<Slot, Problem> {
         self.try_take(key, count).ok_or_else(|| {
             let (Self { name, max, .. }, own) = (&**self, self.used_by(key));
@@ -120,7 +130,8 @@ impl Slots {
         })
     }
 
-    /// Number of the slots that callers with this key file have.
+    /// Returns how many units of this quota (streams, sessions, calls or bytes) the HTTP callers
+    /// with this key file have reserved.
     pub(super) fn used_by(&self, key: &KeyFile) -> usize {
         lock(&self.taken).by_key.get(key).copied().unwrap_or(0)
     }
@@ -132,7 +143,8 @@ impl Slots {
 }
 
 impl Slot {
-    /// Returns bytes that keep this slot until their last clone is dropped, wherever that is.
+    /// Wraps `bytes` so that they hold this quota reservation until their last clone is dropped,
+    /// wherever that happens.
     pub(super) fn attach(self, bytes: Vec<u8>) -> Bytes {
         Bytes::from_owner(Counted { bytes: bytes.into(), _slot: self })
     }

@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::answer::{Body, response};
 
-/// Maximum length of a problem's `detail` in bytes. It may quote the request, and no budget counts
-/// it.
+/// Maximum length in bytes of the `detail` text of an error response. The text may quote the
+/// request, and is not charged to any memory budget.
 const DETAIL_MAX: usize = 2048;
 
 /// Whether the service has executed a request.
@@ -66,8 +66,8 @@ impl Problem {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
     }
 
-    /// Turns the refusal of memory for a reply into the response to its request. A write has been
-    /// executed by then, so its caller must not simply repeat it.
+    /// Adapts the error of having no memory for a reply to the `kind` of the request. A write has
+    /// been executed by then, so its caller must not simply retry it.
     pub(super) fn for_reply(self, kind: Kind) -> Self {
         if kind == Kind::Read {
             return self;
@@ -88,7 +88,8 @@ impl Problem {
         Self { allow: Some(allowed), ..Self::new(StatusCode::METHOD_NOT_ALLOWED, "wrong method", detail) }
     }
 
-    /// Explains why the server has no client for the caller.
+    /// Returns the error response for when the server cannot create a client of the cluster for the
+    /// caller.
     pub(super) fn no_client(error: &ConnectError) -> Self {
         match error {
             ConnectError::Key(error) => Self::forbidden("the client key cannot be used", error.to_string()),
@@ -109,7 +110,8 @@ impl Problem {
         }
     }
 
-    /// Returns the reply, or explains any other outcome.
+    /// Returns the service's reply if `outcome` is a success. Converts any other outcome into an
+    /// HTTP error response.
     pub(super) fn of(outcome: Outcome, kind: Kind, last_error: impl FnOnce() -> LastError) -> Result<Bytes, Self> {
         let unknown = |status, title, cause: &str| {
             let remedy = match kind {

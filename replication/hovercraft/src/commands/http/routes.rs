@@ -23,7 +23,8 @@ use super::problem::Problem;
 use super::session::{Lifetime, Session};
 use super::state::State;
 
-/// Expiry time of a session whose caller has chosen none, and of the session of a stream.
+/// Expiry time of a cluster session whose HTTP caller has chosen none. It also applies to the
+/// session that the server opens for a stream of server-sent events.
 const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
 /// The expiry times of a session that a caller can choose, in seconds. Every cluster permits the
 /// longest of them.
@@ -35,7 +36,7 @@ type Answer = Result<Response<Body>, Problem>;
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) connection: Connection,
-    /// Address at which the connection has arrived.
+    /// Local IP address at which the server has accepted the connection.
     pub(super) local: IpAddr,
     pub(super) tls: Option<Arc<Certified>>,
     /// Whether the connection comes from another user although the server serves only its own user.

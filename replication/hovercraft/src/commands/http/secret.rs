@@ -1,4 +1,4 @@
-//! Secrets by which callers prove themselves: bearer tokens, and the names of sessions.
+//! Secrets with which callers authenticate: bearer tokens, and the random names of sessions.
 
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};

@@ -35,12 +35,12 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a request's header in bytes, and of the buffers of a connection.
 const HEADER_MAX: usize = 16 << 10;
 /// Maximum number of unsent bytes that the kernel keeps for a connection. By default it keeps
-/// megabytes for each slow reader, which no budget counts.
+/// megabytes for each slow reader, outside the server's memory budgets.
 const UNSENT_MAX: u32 = 64 << 10;
 /// Time in which a client must complete the handshake of TLS.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which a client may take none of the bytes that wait for it. Then the kernel closes the
-/// connection. So a stream ends if its reader has stopped, or if its machine has vanished.
+/// Time for which a client may leave pending bytes unread before the kernel closes the connection.
+/// So a stream ends if its reader has stopped, or if its machine has vanished.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for requests in flight after the server was asked to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +56,8 @@ pub(super) struct Access {
     pub(super) is_private: bool,
     /// Files of the certificate chain and of its private key, for TLS.
     pub(super) tls: Option<(PathBuf, PathBuf)>,
-    /// Further names of the server, and the web pages that may use it.
+    /// Additional host names under which callers may reach the server, and the origins of the web
+    /// pages that may use it.
     pub(super) sites: Sites,
 }
 

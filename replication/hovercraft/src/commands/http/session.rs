@@ -25,16 +25,17 @@ use super::lock;
 use super::problem::{Executed, Problem};
 use super::state::State;
 
-/// Size of the messages after which a session lets its stream write, in bytes. A burst of messages
-/// would otherwise exceed the backlog before even a prompt stream has its turn.
+/// Bytes of messages after which a session's task yields, so that its event stream can write. A
+/// burst of messages would otherwise overflow the backlog before even a fast stream gets to run.
 const BURST_BYTES: usize = 4 << 20;
 
-/// The sign of life that a session needs from its caller.
+/// What a caller must do to keep its session alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lifetime {
     /// The caller must send at least one request per expiry time.
     Requests,
-    /// The caller must keep the connection of the session's only stream open.
+    /// The session lasts as long as the caller keeps the HTTP connection of its only event stream
+    /// open.
     Connection,
 }
 
@@ -43,14 +44,15 @@ pub(super) enum Lifetime {
 pub(super) enum End {
     /// The caller has closed the session.
     Closed,
-    /// The caller gives no sign of life.
+    /// The caller has not kept the session alive: it sent no request in time, or its connection
+    /// closed.
     Silent,
     /// The cluster has ended the session.
     ByCluster,
     /// The cluster has not confirmed the session for its expiry time, or refuses its key.
     Lost(LastError),
     Stopping,
-    /// Another stream has taken the place of this one.
+    /// A newer event stream of the same session has replaced this stream.
     Replaced,
     /// The token of this stream is no longer valid.
     Unauthorized,
@@ -83,16 +85,20 @@ impl End {
     }
 }
 
-/// The part of a session that streams and calls wait for.
+/// The changing state of a session, which its streams and calls watch: its messages, its current
+/// stream, and its end.
 #[derive(Debug)]
 struct Progress {
     backlog: Backlog,
-    /// Number of streams that the session has had. Only the newest stream continues.
+    /// Number of HTTP event streams that have been opened for this session. Only the newest stream
+    /// continues to deliver events.
     streams: u64,
-    /// Id of the last event that the newest stream has delivered. The stream's end closes it.
+    /// Id of the last event that the newest stream has delivered. The channel closes when that
+    /// stream ends.
     delivered: Option<watch::Receiver<u64>>,
     end: Option<End>,
-    /// Whether the cluster has confirmed the end in time, once that is known.
+    /// Whether the cluster has confirmed the end of the session in time. `None` until that is
+    /// known.
     is_end_confirmed: Option<bool>,
 }
 
@@ -105,7 +111,8 @@ pub(super) struct Session {
     lifetime: Lifetime,
     /// Time of the caller's last request.
     heard: Mutex<Instant>,
-    /// The form of the session's last request, which its messages get too.
+    /// The encoding of the session's last request. The service's messages to the session are shown
+    /// in the same encoding.
     codec: Mutex<&'static Codec>,
     progress: watch::Sender<Progress>,
     /// The session's share of the open files. It is held for as long as the session's client
@@ -220,8 +227,9 @@ impl Session {
         Ok(0)
     }
 
-    /// Adds a message to the backlog, or the reason why it has no text. Returns the length of its
-    /// event.
+    /// Queues the service's message `number` as an event for the HTTP caller. If `text` is an
+    /// error, the event says why the message cannot be decoded. Returns the event's length in
+    /// bytes.
     fn keep(&self, number: u64, text: Result<Bytes, String>) -> usize {
         let event = match text {
             Ok(text) => event("message", Some(number), &text),
@@ -238,7 +246,7 @@ impl Session {
         len
     }
 
-    /// Notes a sign of life of the caller.
+    /// Records that the caller has just been active, which postpones the session's expiry.
     pub(super) fn hear(&self) {
         *lock(&self.heard) = Instant::now();
     }
@@ -284,8 +292,8 @@ impl Session {
         Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, "no reply in time", detail).executed(Executed::Perhaps))
     }
 
-    /// Begins a stream after the event with the id `last`. An earlier stream ends, because its
-    /// connection may be broken without a sign.
+    /// Starts a stream of the session's events after the id `last`. Any earlier stream ends,
+    /// because its connection may have broken unnoticed.
     pub(super) fn read_after(&self, last: u64) -> Result<Reader, Problem> {
         let newest = self.progress.borrow().backlog.newest();
         if last > newest {

@@ -11,12 +11,14 @@ use super::problem::Problem;
 use super::secret::{self, Fingerprint};
 use super::session::{Held, Session};
 
-/// The open sessions that have a secret.
+/// The sessions that callers have opened with `POST /sessions`, by the hash of the secret that
+/// names each.
 #[derive(Debug, Default)]
 pub(super) struct Sessions(Arc<Mutex<BTreeMap<Fingerprint, Held>>>);
 
 impl Sessions {
-    /// Keeps a session until it ends, and returns its new secret.
+    /// Stores a session until it ends. Returns a new random secret, by which the HTTP caller refers
+    /// to the session.
     pub(super) fn insert(&self, held: Held) -> String {
         let secret = secret::draw();
         let (name, session, table) = (Fingerprint::of(&secret), Arc::clone(held.session()), Arc::clone(&self.0));
@@ -28,8 +30,8 @@ impl Sessions {
         secret
     }
 
-    /// Finds the session with this secret, if it belongs to the caller. The lookup counts as the
-    /// caller's sign of life.
+    /// Finds the session with this secret, if it belongs to the caller. A successful lookup
+    /// postpones the session's expiry.
     pub(super) fn find(&self, secret: &str, caller: &Caller) -> Result<Arc<Session>, Problem> {
         let session = lock(&self.0).get(&Fingerprint::of(secret)).map(|held| Arc::clone(held.session()));
         session.filter(|session| session.belongs_to(caller)).inspect(|session| session.hear()).ok_or_else(|| {

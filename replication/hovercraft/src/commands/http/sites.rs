@@ -10,7 +10,8 @@ use hyper::http::uri::Authority;
 
 use super::problem::Problem;
 
-/// The names of the server, and the web pages that may use it.
+/// The host names under which the HTTP server may be addressed, and the origins of the web pages
+/// that may send it requests.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sites {
     hosts: Vec<String>,
@@ -18,10 +19,11 @@ pub(super) struct Sites {
 }
 
 impl Sites {
-    /// Accepts these host names and these origins of pages, beside the server's own.
+    /// Creates a policy that accepts these host names and these origins of web pages, in addition
+    /// to the server's own.
     ///
     /// # Errors
-    /// A sentence about the first one that is malformed.
+    /// A sentence about the first host name or origin that is malformed.
     pub(super) fn new(hosts: &[String], origins: &[String]) -> Result<Self, String> {
         let host = |host: &String| {
             name_of(host).ok_or_else(|| format!("`{host}` is no host name; write it as in api.example.com"))
@@ -34,8 +36,9 @@ impl Sites {
         Ok(Self { hosts, origins: origins.iter().map(origin).collect::<Result<_, _>>()? })
     }
 
-    /// Refuses a request of a foreign page. Returns the origin of a page that may read the reply.
-    /// `local` is the address at which the request has arrived.
+    /// Refuses a request for an unknown host name, or from a web page that is not permitted.
+    /// Returns the origin of the page, if any, which may then read the response. `local` is the
+    /// address at which the request has arrived.
     pub(super) fn check(
         &self,
         request: &Parts,

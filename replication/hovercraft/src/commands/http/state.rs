@@ -23,7 +23,8 @@ use super::sessions::Sessions;
 use super::sites::Sites;
 use super::tokens::Tokens;
 
-/// The server's separate limits for each kind of work.
+/// The HTTP server's separate limits on concurrent work, such as connections, calls to the service
+/// and event streams.
 #[derive(Debug)]
 pub(super) struct Room {
     pub(super) connections: Arc<Connections>,
@@ -108,7 +109,8 @@ impl State {
         self.tokens.as_ref().map_or_else(|| Ok(Caller::default()), |tokens| lock(tokens).authenticate(headers))
     }
 
-    /// Whether an earlier caller would still be admitted.
+    /// Whether the bearer token of an already authenticated `caller` is still valid. Always true on
+    /// a server without tokens.
     pub(super) fn admits(&self, caller: &Caller) -> bool {
         self.tokens.as_ref().is_none_or(|tokens| lock(tokens).admits(caller))
     }
@@ -122,7 +124,8 @@ impl State {
         options
     }
 
-    /// The client for calls of this caller outside sessions. The service sees no client in them.
+    /// Returns the client for this caller's calls outside sessions. All callers with the same key
+    /// file share it, so the service sees no client identity in these calls.
     pub(super) fn shared_client(&self, caller: &Caller) -> Result<AsyncClient<Bytes>, ConnectError> {
         let mut clients = lock(&self.clients);
         if let Some(client) = clients.get(caller.key()) {

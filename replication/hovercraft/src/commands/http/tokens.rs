@@ -13,10 +13,12 @@ use super::caller::Caller;
 use super::problem::Problem;
 use super::secret::Fingerprint;
 
-/// Minimum length of a token. Nothing slows down a stranger's guesses, so it has to be long.
+/// Minimum length of a bearer token in bytes. The server does not limit the rate of guesses, so a
+/// token has to be long.
 const TOKEN_LEN_MIN: usize = 16;
 
-/// The key file of each token.
+/// Maps the fingerprint of each bearer token to the file of the client key that the token stands
+/// for.
 type Table = BTreeMap<Fingerprint, Arc<Path>>;
 
 /// The file of tokens. It is read again when it changes.
@@ -56,13 +58,13 @@ impl Tokens {
         Ok(Caller::with_token(token, Arc::clone(key)))
     }
 
-    /// Whether the token of a caller still stands for the same key.
+    /// Whether the bearer token of `caller` is still valid, and still maps to the same key file.
     pub(super) fn admits(&mut self, caller: &Caller) -> bool {
         let key = caller.token().and_then(|token| self.table()?.get(&token));
         key.is_some() && key == caller.key().as_ref()
     }
 
-    /// Whether any token stands for this key file.
+    /// Whether any valid bearer token maps to the key file `key`.
     pub(super) fn names(&self, key: &Path) -> bool {
         self.table.iter().flat_map(Table::values).any(|named| **named == *key)
     }

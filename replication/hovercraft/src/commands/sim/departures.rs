@@ -1,4 +1,4 @@
-//! Options that select a simulated run, or change what the seeds draw.
+//! Options that select a simulated run, or override the random choices that its seed makes.
 
 use hovercraft_program::output::Failure;
 use hovercraft_program::up::ModeArg;
@@ -20,7 +20,8 @@ pub(super) struct CaseArgs {
 }
 
 impl CaseArgs {
-    /// The selected run. Also activates its mutation, if any, for this thread.
+    /// Returns the selected run. Also activates its mutation (a deliberate bug in the protocol), if
+    /// any, for this thread.
     pub(super) fn case(&self, simulation: &Simulation) -> Result<Case, Failure> {
         #[cfg(feature = "mutations")]
         hovercraft_core::mutation::set(self.mutation);

@@ -38,7 +38,7 @@ impl RecordingArgs {
         (self.html.is_some() || self.pcap.is_some()).then_some(self.datagrams)
     }
 
-    /// Writes the files.
+    /// Writes the HTML page and the packet capture of a run, if they were requested.
     pub(super) fn write(
         &self,
         target: Target<'_>,

@@ -108,7 +108,8 @@ impl Swarm {
         })
     }
 
-    /// Executes runs until a limit is reached or one fails. Returns the failed run.
+    /// Executes simulated runs until a limit is reached. Without a `saved` file, the first failure
+    /// also ends them. Returns the totals, and the report of that failed run.
     fn all(
         &self,
         target: Target<'_>,
@@ -231,9 +232,9 @@ impl Swarm {
     }
 }
 
-/// The seeds of a swarm, for several threads.
+/// Hands out the seeds of a swarm (a series of simulated runs) to several threads.
 struct Seeds {
-    /// The explorer, and the number of the next run.
+    /// The explorer that chooses the seeds, and the number of the next run.
     state: Mutex<(Explorer, u64)>,
     ended: Condvar,
 }
@@ -243,8 +244,8 @@ impl Seeds {
         Self { state: Mutex::new((Explorer::new(swarm, first), first)), ended: Condvar::new() }
     }
 
-    /// Returns number and seed of the next run below the number `end`. Other threads may wait for
-    /// its report.
+    /// Returns the number and the seed of the next run, or `None` once the number `end` is reached.
+    /// Other threads may block until the caller reports that run's result.
     fn begin(&self, end: u64) -> Option<(u64, u64)> {
         let mut state = self.state.lock().expect(UNPOISONED);
         while state.1 < end {

@@ -44,7 +44,8 @@ pub(super) struct Mutants {
     json: bool,
 }
 
-/// Result of the search for one mutation, and the real time that it took.
+/// Result of the search for a run that detects one mutation (a deliberate bug), and the wall-clock
+/// time that it took.
 struct Ended {
     hunt: Hunt,
     real: Duration,

@@ -16,7 +16,7 @@ const EXIT_SAFETY: u8 = 1;
 const EXIT_LIVENESS: u8 = 3;
 /// A run panicked.
 const EXIT_PANIC: u8 = 4;
-/// The history of a run was too complex to check.
+/// Exit code for a simulated run whose history of operations was too complex to check.
 pub(super) const EXIT_UNDECIDED: u8 = 5;
 
 /// Number of last events that are printed.

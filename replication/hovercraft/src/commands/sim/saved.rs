@@ -14,16 +14,17 @@ use super::target::Target;
 /// Maximum number of failed runs in the file. Further ones are only counted.
 const FAILED_MAX: usize = 1_000;
 
-/// Progress of a swarm.
+/// Progress and failures of a swarm (a series of simulated runs), saved in a file so that it can be
+/// resumed.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Saved {
     #[serde(skip)]
     path: PathBuf,
     seed: u64,
     overrides: String,
-    /// All runs with lower numbers have ended.
+    /// Number of the first run that has not ended. All runs with lower numbers have.
     next: u64,
-    /// Further runs that have ended.
+    /// Numbers of the runs after `next` that have already ended.
     #[serde(skip)]
     ended: BTreeSet<u64>,
     failed_count: u64,
@@ -31,7 +32,8 @@ pub(super) struct Saved {
 }
 
 impl Saved {
-    /// Reads the file, or begins a new swarm if there is none.
+    /// Reads the saved progress of a swarm (a long series of simulated runs) from `path`. Begins a
+    /// new swarm if the file does not exist.
     pub(super) fn open(path: &Path, seed: Option<u64>, overrides: &Overrides, new_seed: u64) -> Result<Self, Failure> {
         let (path, overrides) = (path.to_owned(), overrides.to_string());
         let shown = path.display().to_string();
@@ -57,7 +59,8 @@ impl Saved {
         self.seed
     }
 
-    /// Number of the first run that has not ended.
+    /// Number of the first simulation run that has not ended, from which an interrupted series of
+    /// runs continues.
     pub(super) fn next(&self) -> u64 {
         self.next
     }

@@ -11,7 +11,7 @@ use simulator::swarm::{Case, Report};
 
 use super::target::Target;
 
-/// Maximum number of runs during the reduction.
+/// Maximum number of simulation runs that are tried while shrinking a failed run to a smaller one.
 const RUNS_MAX: u64 = 2_000;
 
 /// Options of the reduction.

@@ -12,7 +12,7 @@ use simulator::swarm::coverage::STATES;
 
 use super::report;
 
-/// Totals over the runs of a swarm.
+/// Totals over the runs of a swarm (a series of simulated runs).
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     pub(super) runs: u64,
@@ -22,11 +22,11 @@ pub(super) struct Summary {
     answered: u64,
     pub(super) virtual_time: Duration,
     modes: BTreeMap<&'static str, u64>,
-    /// By kind of fault.
+    /// Number of injected faults, by kind of fault.
     faults: BTreeMap<&'static str, Count>,
-    /// By kind of message, in the order of [`FATES`].
+    /// For each kind of message, how often it had each of the [`FATES`], such as delivered or lost.
     messages: BTreeMap<&'static str, [Count; 5]>,
-    /// By counter of the node cores.
+    /// Totals of the nodes' counters, by the name of the counter.
     tally: BTreeMap<&'static str, Count>,
     /// Time without replies after the death of each leader.
     failovers: Vec<Duration>,
@@ -48,7 +48,8 @@ impl Count {
         self.runs += u64::from(count > 0);
     }
 
-    /// Cells of a table. Zero is printed as "never", to stand out.
+    /// Returns the total and the number of runs as two table cells. A total of zero is printed as
+    /// "never", to stand out.
     fn cells(self) -> [String; 2] {
         if self.sum == 0 { ["never".to_owned(), String::new()] } else { [grouped(self.sum), grouped(self.runs)] }
     }

@@ -18,11 +18,13 @@ pub(crate) struct Simulations {
     pub(crate) of_apps: Vec<(String, Simulation)>,
 }
 
-/// The simulations of this process. The parser of `--app` needs them before any command runs.
+/// The simulations that the `sim` command can run for this program's services. The parser of
+/// `--app` needs them before any command runs.
 static SIMULATIONS: OnceLock<Simulations> = OnceLock::new();
 
 impl Simulations {
-    /// Makes these the simulations of this process.
+    /// Registers these simulations globally, as the ones that the `sim` command of this process can
+    /// run.
     pub(super) fn install(self) {
         assert!(SIMULATIONS.set(self).is_ok(), "a process runs one program");
     }
@@ -50,7 +52,7 @@ pub(super) struct TargetArgs {
     app: Option<String>,
 }
 
-/// A service, with the arguments that select it.
+/// The simulation of the selected service, with the value of `--app` that selects it.
 #[derive(Clone, Copy)]
 pub(super) struct Target<'a> {
     pub(super) simulation: &'a Simulation,
@@ -68,7 +70,7 @@ impl TargetArgs {
 }
 
 impl<'a> Target<'a> {
-    /// Returns the target that no option selects.
+    /// Creates a target for `simulation`, as if no `--app` option was given.
     #[cfg(test)]
     pub(super) const fn new(simulation: &'a Simulation) -> Self {
         Self { simulation, app: None }

@@ -85,7 +85,8 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
         .map_err(|error| Failure::new(format!("cannot use the terminal: {error}")))?
 }
 
-/// Starts the threads that send messages. They end with the process.
+/// Starts the threads that send status reports, key presses and signals to `sender`. They end with
+/// the process.
 #[expect(clippy::disallowed_methods, reason = "the user has chosen the time between two updates")]
 fn listen(mut observer: Observer, interval: Duration, sender: &SyncSender<Message>) -> io::Result<()> {
     let mut signals = Signals::new([SIGWINCH, SIGINT, SIGTERM])?;
@@ -110,7 +111,8 @@ fn listen(mut observer: Observer, interval: Duration, sender: &SyncSender<Messag
     Ok(())
 }
 
-/// Draws until the end, and restores the terminal.
+/// Redraws the screen after each message until the user quits or an error occurs, and then restores
+/// the terminal.
 fn show(
     options: &ClientOptions,
     sender: &SyncSender<Message>,

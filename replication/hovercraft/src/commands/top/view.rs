@@ -14,7 +14,7 @@ use ratatui::widgets::{Block, BorderType, Paragraph, RenderDirection, Row, Spark
 
 use super::model::Model;
 
-/// Maximum number of findings above the nodes.
+/// Maximum number of health findings that are shown above the table of nodes.
 const FINDINGS_MAX: usize = 3;
 
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {

@@ -1,4 +1,5 @@
-//! The tools of one check. They panic if the datapath does not behave.
+//! Helpers with which a conformance check opens datapaths, sends and receives. They panic if the
+//! datapath misbehaves.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -49,7 +50,8 @@ impl Bench {
         self.clock.now()
     }
 
-    /// Returns the time at which an event counts as lost.
+    /// Returns the deadline for a wait that starts now. A datagram or wake-up that has not arrived
+    /// by then counts as lost.
     pub(super) fn give_up(&self) -> Instant {
         self.now() + self.timeout
     }
@@ -123,8 +125,8 @@ impl Bench {
     }
 }
 
-/// Waits until a socket is readable or the deadline has passed. Any wait may also end without a
-/// reason.
+/// Waits until a socket is readable or the deadline has passed. Waits again after spurious
+/// wake-ups, which any datapath may have.
 pub(super) fn wait_unwoken(datapath: &mut dyn Datapath, deadline: Instant) -> Wake {
     let mut wakes = (0..100).map(|_| datapath.wait(Some(deadline)).expect("the datapath can wait"));
     wakes.find(|wake| *wake != Wake::Woken).expect("waits end as woken all the time, although nothing uses the waker")

@@ -110,7 +110,8 @@ fn receive_respects_its_budget(bench: &Bench) {
     }
 }
 
-/// A datapath must not reuse a buffer that it has lent.
+/// Checks that a datapath does not reuse the buffer of a received datagram while a batch still
+/// refers to it.
 fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     let to = [right.local_address(FIRST)];
@@ -186,7 +187,7 @@ fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
     assert_eq!(contents(&bench.receive(&mut *stranger, FIRST, 1)), [b"other"], "the datagrams of another group");
 }
 
-/// Number of datagrams of 1000 bytes that no queue of 64 KiB can hold.
+/// Number of 1000-byte datagrams in a flood: far more than a receive queue of 64 KiB can hold.
 const FLOOD: u16 = 20_000;
 
 /// Floods a socket that nothing reads, and then reads it until a later datagram has arrived.

@@ -52,14 +52,16 @@ impl Suite {
         self
     }
 
-    /// Leaves out multicast. Nodes and clients then send a copy to each receiver.
+    /// Skips the multicast check, for a datapath without multicast. Nodes and clients on such a
+    /// datapath send a copy to each receiver.
     #[must_use]
     pub fn without_multicast(mut self) -> Self {
         self.skipped.push(checks::MULTICAST);
         self
     }
 
-    /// Runs the checks one after another, each on a thread with its name. Returns their names.
+    /// Runs the checks one after another, each on a thread named after it. Returns the names of the
+    /// passed checks.
     ///
     /// # Errors
     /// The checks that have failed, each with its reason.

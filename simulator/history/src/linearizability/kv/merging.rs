@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::Operation;
 
-/// Merges the orders of all keys into one order of the whole history. Each step is an operation,
-/// and whether it only observes the key. Returns `None` if the orders contradict each other or the
-/// recorded times.
+/// Merges the orders of all keys into one order of the whole history. Each pair in `orders` is an
+/// index into `operations`, and whether that operation only reads the key. Returns `None` if the
+/// orders contradict each other or the recorded times.
 pub(super) fn merge<Op, Ret>(operations: &[&Operation<Op, Ret>], orders: &[Vec<(usize, bool)>]) -> Option<Vec<usize>> {
     // Operations that must come before each operation: for a read the write that it saw, for a
     // write everything before it.
@@ -69,7 +69,7 @@ pub(super) fn merge<Op, Ret>(operations: &[&Operation<Op, Ret>], orders: &[Vec<(
 enum Place {
     NotInvoked,
     InFlight,
-    /// Waits for other operations that must be placed first.
+    /// The operation waits for other operations that must precede it in the merged order.
     Awaited,
     Placed,
 }

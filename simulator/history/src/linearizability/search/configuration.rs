@@ -4,10 +4,11 @@ use crate::linearizability::Model;
 use crate::linearizability::bits::Bits;
 use crate::linearizability::sequence::{Event, NONE, Sequence};
 
-/// The operations in flight directly before an event.
+/// A position in the sequence of events, with the operations that are in flight directly before
+/// `event`.
 pub(super) struct Cursor {
     pub(super) event: u32,
-    /// The operation in flight for each bit, or `NONE`.
+    /// For each slot (`Item::bit`): the index of the operation in flight, or `NONE`.
     pub(super) in_flight: Vec<u32>,
     /// Number of operations of [`Sequence::unknown`] that have been invoked.
     pub(super) offered: u32,
@@ -34,7 +35,8 @@ impl Cursor {
     }
 }
 
-/// A configuration: everything that its future depends on, and the steps that led to it.
+/// A configuration of the linearizability search: the model state, the pending operations that are
+/// already ordered, and the steps that led there.
 #[derive(Clone)]
 pub(super) struct Node<S> {
     pub(super) state: S,
@@ -50,27 +52,31 @@ pub(super) struct Node<S> {
 /// configurations that are otherwise equal.
 #[derive(Clone)]
 pub(super) struct Merit {
-    /// Operations with an unknown outcome that have a place in the order. Fewer are better.
+    /// Operations with an unknown outcome that are already in the order. A configuration with fewer
+    /// of them is better.
     pub(super) used: Bits,
-    /// Operations in flight that only observe and already have a place. More are better.
+    /// Read-only operations in flight that are already in the order. A configuration with more of
+    /// them is better.
     pub(super) seen: Bits,
-    /// A blind write without a place, invoked before this event, can still go before a later blind
-    /// write. Later is better.
+    /// Number of an event. A blind write that was invoked before it, and is not yet in the order,
+    /// can still be inserted before a later blind write. A configuration with a higher number is
+    /// better.
     pub(super) hidden_before: u32,
     pub(super) freedom: Freedom,
 }
 
-/// Operations that may come next, before the awaited operation returns. Each variant allows
-/// everything that the variants before it allow.
+/// Restricts which operations the search may add to the order next, before the awaited operation
+/// returns. Each variant allows everything that the variants before it allow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Freedom {
     /// The last operation placed was a blind write that no operation has observed yet. No other
     /// blind write may follow directly.
     Unseen,
-    /// An operation has been placed since the last event. The awaited operation can no longer be
-    /// hidden in the past, because that would be the same as hiding it first.
+    /// An operation has been added to the order since the last event. The awaited operation may no
+    /// longer be inserted before an earlier blind write, because the search has already tried that
+    /// first.
     Started,
-    /// Any operation.
+    /// Any operation may come next in the order.
     All,
 }
 

@@ -18,16 +18,19 @@ use crate::linux::runs::{Runs, WINDOW};
 /// call itself then takes only a few per cent of the time.
 pub(crate) const RECEIVE_MAX: usize = 16;
 
-/// Memory for each received buffer in bytes. The kernel never returns a longer datagram or run.
+/// Memory for each received buffer in bytes. The kernel never returns a longer datagram, or a
+/// longer buffer of coalesced datagrams (GRO).
 pub(crate) const BUFFER_LEN: usize = 1 << 16;
 
-/// One received buffer.
+/// Metadata of one received buffer, which holds one datagram or several that the kernel has
+/// coalesced.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Head {
     /// Sender's address, or `None` if it is not an IP address.
     pub from: Option<Address>,
     pub len: usize,
-    /// For a run: the length of each datagram. The last one may be shorter.
+    /// If the buffer holds several coalesced datagrams (GRO): the length of each in bytes. The last
+    /// one may be shorter.
     pub segment: Option<NonZeroUsize>,
     /// Time of arrival in µs since the Unix epoch, if the kernel has stated it.
     pub arrived: Option<u64>,
@@ -35,7 +38,7 @@ pub(crate) struct Head {
 
 /// Receives at most `count` buffers without blocking, and never more than [`RECEIVE_MAX`]. Each
 /// buffer goes to the next [`BUFFER_LEN`] bytes of `buffer`. Replaces the contents of `heads` by
-/// one head for each.
+/// the metadata of each received buffer.
 ///
 /// # Panics
 /// If `buffer` is too short for `count` buffers.
@@ -81,8 +84,9 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
     Ok(())
 }
 
-/// Sends runs in order without blocking, and returns how many the kernel accepted. Fails if it did
-/// not accept the first. `source` replaces the choice of the routes, for receivers of its family.
+/// Sends runs (groups of datagrams to one receiver) in order without blocking, and returns how many
+/// the kernel accepted. Fails if it did not accept the first. `source` overrides the source address
+/// for receivers of its IP family.
 pub(crate) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
     let mut all = runs.iter();
     match (all.next(), all.next(), source) {
@@ -100,7 +104,9 @@ pub(crate) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) 
     }
 }
 
-/// Not inlined, because its arrays touch several pages of the stack.
+/// Sends `runs` (groups of datagrams that each form one kernel message) with one `sendmmsg` call,
+/// and returns how many the kernel accepted. Not inlined, because its arrays touch several pages of
+/// the stack.
 #[inline(never)]
 fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; WINDOW];
@@ -152,12 +158,13 @@ pub(crate) fn forbidden_call() -> Option<&'static str> {
     }
 }
 
-/// Control message with the length of the datagrams in a run.
+/// Control message (`UDP_SEGMENT`) with the length of the datagrams into which the kernel splits a
+/// sent buffer.
 #[repr(C)]
 struct Control {
     header: cmsghdr,
-    /// The value follows the header directly, whose size is a multiple of every integer's
-    /// alignment. It has one word because the kernel rounds up to that.
+    /// The control message's data. It directly follows the header, whose size is a multiple of
+    /// every integer's alignment. It is one word long, because the kernel rounds up to that.
     value: [u8; size_of::<usize>()],
 }
 
@@ -181,7 +188,7 @@ impl Control {
 }
 
 /// Room for the control messages of a received buffer: its time of arrival, and the length of the
-/// datagrams in a run.
+/// datagrams that the kernel has coalesced in it.
 #[repr(C, align(8))]
 struct Notes([u8; 64]);
 
@@ -192,7 +199,9 @@ impl Default for Notes {
 }
 
 impl Notes {
-    /// Returns [`Head::segment`] and [`Head::arrived`], if the kernel has written `len` bytes here.
+    /// Parses the `len` bytes of control messages that the kernel has written into this buffer.
+    /// Returns the GRO segment size and the arrival time, for [`Head::segment`] and
+    /// [`Head::arrived`].
     fn read(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
         // The kernel's header is a length of one word, a level and a type.
         const WORD: usize = size_of::<usize>();
@@ -247,7 +256,8 @@ fn message(name: &mut sockaddr_in6, parts: *mut iovec, count: usize, control: Op
 const _: () = assert!(offset_of!(sockaddr_in, sin_addr) == offset_of!(sockaddr_in6, sin6_flowinfo));
 const _: () = assert!(offset_of!(sockaddr_in, sin_port) == offset_of!(sockaddr_in6, sin6_port));
 
-/// Linux accepts a name that is longer than its family needs, and an IPv4 name on a dual-stack
+/// Converts an address to the kernel's form, using `sockaddr_in6` for both families. Linux accepts
+/// an address structure that is longer than its family needs, and an IPv4 address on a dual-stack
 /// socket.
 fn address_to_kernel(address: Address) -> sockaddr_in6 {
     let (family, sin6_flowinfo, s6_addr) = match address.ip() {

@@ -7,7 +7,7 @@ use libc::{c_int, c_void, socklen_t};
 
 use super::result::check;
 
-/// Returns whether the kernel can split a run into datagrams when sending.
+/// Returns whether the kernel can split one sent buffer into several datagrams (`UDP_SEGMENT`).
 pub(crate) fn can_cut_runs(fd: BorrowedFd<'_>) -> bool {
     let (mut segment, mut len) = (0_i32, size_of::<c_int>() as socklen_t);
     // SAFETY: the kernel writes at most `len` bytes to `segment`, which has this size.
@@ -23,12 +23,12 @@ pub(crate) fn can_cut_runs(fd: BorrowedFd<'_>) -> bool {
     .is_ok()
 }
 
-/// Lets the kernel deliver runs as one buffer on this socket.
+/// Lets the kernel deliver several datagrams as one buffer on this socket (`UDP_GRO`).
 pub(crate) fn receive_runs(fd: BorrowedFd<'_>) -> io::Result<()> {
     set_int(fd, libc::SOL_UDP, libc::UDP_GRO, 1)
 }
 
-/// Lets the kernel state the time of day at which each buffer has arrived.
+/// Makes the kernel report the wall-clock time at which each buffer arrived (`SO_TIMESTAMP`).
 pub(crate) fn stamp_arrivals(fd: BorrowedFd<'_>) -> io::Result<()> {
     set_int(fd, libc::SOL_SOCKET, libc::SO_TIMESTAMP, 1)
 }

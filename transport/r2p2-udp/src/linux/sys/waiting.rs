@@ -110,7 +110,8 @@ pub(crate) fn timer(epoll: BorrowedFd<'_>, number: u64) -> io::Result<OwnedFd> {
     Ok(timer)
 }
 
-/// Makes a timer expire once, `after` a time that is not zero. It replaces the previous setting.
+/// Makes a timer expire once, when the duration `after` has passed. `after` must not be zero.
+/// Replaces the previous setting.
 pub(crate) fn set_timer(timer: BorrowedFd<'_>, after: Duration) -> io::Result<()> {
     let time = libc::itimerspec { it_interval: timespec(Duration::ZERO), it_value: timespec(after) };
     // SAFETY: the kernel only reads `time`. With a null pointer it does not return the previous

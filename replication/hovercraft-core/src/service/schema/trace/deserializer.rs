@@ -1,4 +1,5 @@
-//! The deserializer of a pass: [`At`]. It reports to the [`Tracer`] what a type asks for.
+//! The deserializer that feeds generated input to a type: [`At`]. It reports to the [`Tracer`] what
+//! the type asks for.
 
 use std::any::type_name;
 use std::fmt;
@@ -11,7 +12,8 @@ use super::tracer::{CompoundId, Content, Goal, Layout, Tracer, Way};
 use crate::service::schema::Primitive;
 use crate::service::table::{TYPE_NAME, scope};
 
-/// The error of a pass. It keeps only the name of a missing field.
+/// The error that ends one trial deserialization (a pass). It keeps only the name of a missing
+/// field.
 #[derive(Debug, thiserror::Error)]
 #[error("a made-up value was refused")]
 pub(super) struct Refused(Option<&'static str>);
@@ -19,7 +21,8 @@ pub(super) struct Refused(Option<&'static str>);
 impl Refused {
     pub(super) const VALUE: Self = Self(None);
 
-    /// The field without a default that a struct has missed.
+    /// Name of the field that a struct has reported as missing, because it has no default. `None`
+    /// for other errors.
     pub(super) fn missing(&self) -> Option<&'static str> {
         self.0
     }
@@ -37,7 +40,8 @@ impl serde::de::Error for Refused {
 
 type Traced<T> = Result<T, Refused>;
 
-/// Deserializer for the value in one slot.
+/// Deserializer that supplies a generated value for one slot (a field, an element or the root), and
+/// records its type.
 pub(super) struct At<'a> {
     tracer: &'a mut Tracer,
     way: Way<'a>,
@@ -48,14 +52,16 @@ impl<'a> At<'a> {
         Self { tracer, way }
     }
 
-    /// Notes that the slot has a type with parts, and returns the access to them.
+    /// Records that the value being deserialized has a compound type, such as a struct or an enum,
+    /// with this `layout`. Returns the accessor for its parts.
     fn parts(self, layout: Layout, rust_type: Option<&'static str>) -> Parts<'a> {
         let Self { tracer, way } = self;
         let id = tracer.note_compound(way.slot, layout, rust_type);
         Parts { tracer, way, id, layout, next: 0, left: 0 }
     }
 
-    /// Like [`parts`](Self::parts), for the type that the visitor `V` produces.
+    /// Records that the value being traced is of the compound type that the visitor `V` produces,
+    /// and returns the accessor for its fields or elements. See [`parts`](Self::parts).
     fn parts_of<'de, V: Visitor<'de>>(self, layout: Layout) -> Parts<'a> {
         self.parts(layout, Some(type_name::<(V, V::Value)>()))
     }
@@ -169,7 +175,7 @@ impl At<'_> {
     }
 }
 
-/// The parts of the type in one slot.
+/// Serde's access to the fields, elements or variants of the compound type that is being traced.
 struct Parts<'a> {
     tracer: &'a mut Tracer,
     way: Way<'a>,
@@ -182,30 +188,35 @@ struct Parts<'a> {
 }
 
 impl Parts<'_> {
-    /// Position of the part that leads to the goal.
+    /// Position of the field or element that leads to the nested type which this trial
+    /// deserialization examines. `None` if that type is not inside the current one.
     fn on_route(&self) -> Option<usize> {
         self.way.route?.first().copied()
     }
 
-    /// The goal of the pass, if this type is at the end of the route.
+    /// Returns what the current trial deserialization must find out about this type. `None` if the
+    /// trial, which discovers a schema, targets another type.
     fn goal(&self) -> Option<Goal> {
         self.way.route?.is_empty().then(|| self.tracer.goal())
     }
 
-    /// Whether the pass only goes through this type, and needs no value of it.
+    /// Whether the current trial deserialization only descends through this type to reach a nested
+    /// one, and needs no complete value of this type.
     fn is_passed(&self) -> bool {
         self.on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
     }
 
-    /// Lets `run` deserialize the part at `position`.
+    /// Lets `run` deserialize the field or element at `position` of the compound value that is
+    /// being traced.
     fn enter<T>(&mut self, position: usize, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
         let slot = self.tracer.slot(self.id, position).ok_or(Refused::VALUE)?;
         let route = self.way.route.and_then(|route| route.strip_prefix(&[position]));
         self.tracer.enter(Way { slot, route, ..self.way }, run)
     }
 
-    /// Number of the items of an option, a list or a map. They are empty unless the route or a
-    /// variation needs an item.
+    /// Number of items to generate for an option, a list or a map in a trial deserialization. It is
+    /// 0 unless an item is needed to reach the type under examination, or to vary the generated
+    /// value.
     fn items(&mut self) -> usize {
         let sample = self.tracer.sample(self.way);
         let varied = match self.tracer.can_be_filled(self.id) {
@@ -237,8 +248,8 @@ impl Parts<'_> {
         Err(named.parts.tracer.stop())
     }
 
-    /// Finds out for which field or variant the stated name with this index stands, and ends the
-    /// pass.
+    /// Finds out which field or variant the name with index `name` in serde's list stands for, and
+    /// ends this trial deserialization. Aliases stand for the same field or variant.
     fn identify<'de, K: DeserializeSeed<'de>>(&mut self, name: usize, seed: K) -> Refused {
         if let Layout::Struct(_, names) | Layout::Enum(_, names) = self.layout
             && let Some(text) = names.get(name)
@@ -281,7 +292,8 @@ impl<'de> MapAccess<'de> for Parts<'_> {
         self.enter(1, |at| seed.deserialize(at))
     }
 
-    /// Goes to the value without a key, which its type might refuse.
+    /// Supplies the next map entry. If the pass only descends into the value, it skips the key,
+    /// because the key's type might reject a generated key.
     fn next_entry_seed<K: DeserializeSeed<'de>, V: DeserializeSeed<'de>>(
         &mut self,
         key: K,
@@ -335,7 +347,7 @@ impl<'de> VariantAccess<'de> for Parts<'_> {
     }
 }
 
-/// Some fields of a struct, as a map from their names.
+/// Presents selected fields of a struct to serde as a map from their names to generated values.
 struct NamedFields<'a> {
     parts: Parts<'a>,
     /// Positions of the fields that are still to come, the next one last.

@@ -26,7 +26,8 @@ use tracer::{Goal, Tracer};
 pub(super) use samples::TEXTS;
 pub(super) use tracer::PANICS_MAX;
 
-/// Finds the schema of `T` in postcard with the types of its tables, and checks that postcard can carry `T`.
+/// Finds the schema of `T` in postcard and the types of its tables, and checks that postcard can
+/// encode and decode `T`. With `checks_tables` it also checks the key and row types of the tables.
 pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
     let mut tracer = explored::<T>(false);
     if let Some((place, asker)) = tracer.self_describing() {
@@ -67,7 +68,8 @@ pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(Sh
     Ok((schema, tables))
 }
 
-/// Returns up to two values for each part, with the name of that part.
+/// Generates up to two values of `T` for each of its parts. Each value contains that part, and
+/// comes with its name.
 fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
     let passes = tracer.routes().into_iter().flat_map(|route| [(route.clone(), true), (route, false)]);
     passes.filter_map(|((route, place), is_empty)| {
@@ -75,7 +77,7 @@ fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)>
     })
 }
 
-/// Finds the schema of `T` in formats for people.
+/// Finds the schema of `T` in human-readable formats, such as JSON.
 pub(super) fn text<T: DeserializeOwned>() -> Schema {
     explored::<T>(true).schema().0
 }
@@ -86,8 +88,8 @@ fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
     tracer
 }
 
-/// Returns why a value does not survive its encoding. Errors of the type's own code do not count,
-/// because they may be due to the made-up value.
+/// Returns why `value` cannot be encoded and decoded again, or `None` if it can. Errors from the
+/// type's own code are ignored, because they may be due to the generated value.
 fn round_trip_fault<T: Message>(value: &T) -> Option<String> {
     use postcard::Error::{SerdeDeCustom, SerdeSerCustom};
     let rest = || postcard::take_from_bytes::<T>(&postcard::to_allocvec(value)?).map(|(_, rest)| rest.len());

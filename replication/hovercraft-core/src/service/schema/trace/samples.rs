@@ -1,6 +1,6 @@
 //! Made-up values for types that validate their input.
 
-/// Texts in the forms that common types demand.
+/// Sample strings in the formats that common types require, such as UUIDs, dates and addresses.
 pub(in crate::service::schema) const TEXTS: &[&str] = &[
     "",
     "1",
@@ -44,23 +44,27 @@ pub(in crate::service::schema) const TEXTS: &[&str] = &[
     "0101010101010101010101010101010101010101010101010101010101010101",
 ];
 
-/// None is large, because a type may allocate that much memory.
+/// Sample numbers for types that validate their input. None is large, because a type may allocate
+/// that much memory.
 const NUMBERS: &[u64] = &[0, 1, 2, 7, 10, 18, 64, 100, 200, 1000, 1024, 2001, 8080, 1 << 16];
 
-/// Number of variations after which a type counts as one that accepts no made-up value.
+/// Number of different generated values to try before a type counts as accepting none.
 pub(super) const VARIATIONS_MAX: u32 = 200;
 
-/// The choice of one made-up value.
+/// The parameters that determine one generated value, which is offered to a type that validates its
+/// input during deserialization.
 ///
-/// Variation 0 gives the plainest values. Odd variations give rising numbers, for rules such as
-/// "start before end", and ever longer lists. Even ones go through the tables above.
+/// The field `variation` selects the kind of value. Variation 0 gives the plainest values. Odd
+/// variations give rising numbers, for rules such as "start before end", and ever longer lists.
+/// Even variations go through `TEXTS` and `NUMBERS`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) variation: u32,
-    /// Number of the values that were made before this one in the same pass.
+    /// Number of sample values that were generated before this one in the same trial
+    /// deserialization.
     pub(super) serial: u32,
-    /// Whether variation 0 gives zeros and empty texts, which `skip_serializing_if` often tests
-    /// for.
+    /// Whether the plainest generated values (variation 0) are zeros and empty strings, which
+    /// `skip_serializing_if` often tests for.
     pub(super) is_empty: bool,
 }
 
@@ -85,18 +89,21 @@ impl Sample {
         vec![1; self.len()]
     }
 
-    /// A number that chooses variants, and fills lists and options. It is 0 for odd variations.
+    /// Returns the number that selects enum variants and fills lists and options in this generated
+    /// test value. It is 0 if `variation` is odd.
     pub(super) fn choice(self) -> usize {
         if self.variation.is_multiple_of(2) { self.variation as usize / 2 } else { 0 }
     }
 
-    /// Length of a list that its own type validates.
+    /// Length to try for a generated list or string whose type validates its input. It grows with
+    /// `variation`, which rises as the type rejects values.
     pub(super) fn len(self) -> usize {
         self.variation.div_ceil(2) as usize
     }
 
-    /// All values of a pass take the same item in the first round through a table, and different
-    /// ones in later rounds.
+    /// Picks a sample value from `table`; successive attempts (variations) cycle through the table.
+    /// In the first cycle, all fields of one trial deserialization get the same item. In later
+    /// cycles they get different items.
     fn pick<T: Copy>(self, table: &[T]) -> T {
         let turn = self.variation as usize / 2 - 1;
         table[(turn + turn / table.len() * self.serial as usize) % table.len()]

@@ -1,4 +1,5 @@
-//! The types that the passes have found, and the choice of the next pass: [`Tracer`].
+//! [`Tracer`]: records the types that trial deserializations (passes) have found, and chooses the
+//! next pass.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,35 +10,43 @@ use super::samples::{Sample, VARIATIONS_MAX};
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
 use crate::service::table::TableType;
 
-/// Maximum nesting of a pass. A type without a finite value exceeds it.
+/// Maximum nesting depth of one trial deserialization. A recursive type without a finite value
+/// exceeds it.
 const DEPTH_MAX: u32 = 200;
 
-/// Maximum number of values without parts that one pass makes.
+/// Maximum number of primitive values that one trial deserialization generates.
 const VALUES_MAX: u32 = 100_000;
 
-/// Number of panics after which a slot is hopeless. Each one prints a message.
+/// Number of panics on generated values after which a type counts as accepting none. Each panic
+/// prints a message.
 pub(in crate::service::schema) const PANICS_MAX: u32 = 4;
 
-/// Index of a [`Slot`].
+/// Index of a [`Slot`]: a place in the traced type that holds a value, such as a field or an
+/// element.
 pub(super) type SlotId = usize;
 
-/// Index of a [`Compound`].
+/// Index of a [`Compound`], a traced type with parts such as a struct or an enum, in the tracer's
+/// list.
 pub(super) type CompoundId = usize;
 
-/// The slot of the traced type itself.
+/// Id of the root slot, which stands for the whole type whose schema is being traced. The other
+/// slots stand for its fields, elements and enum variants.
 const ROOT: SlotId = 0;
 
-/// All that is known of one type, and the state of the present pass.
+/// Finds the structure of a type by trial deserializations (passes). Holds the findings so far, and
+/// the state of the current pass.
 pub(super) struct Tracer {
     is_text: bool,
     slots: Vec<Slot>,
     compounds: Vec<Compound>,
-    /// The compounds by their Rust type. A type that occurs again is not traced again, so recursion
-    /// ends.
+    /// The ids of the compound types, by Rust type name and layout. A type that occurs again is not
+    /// traced again, so recursion ends.
     by_type: BTreeMap<(&'static str, Layout), CompoundId>,
-    /// The first slot whose type asks the input what it contains, and the name of that type.
+    /// The first slot whose type needs a self-describing format (it calls `deserialize_any`), and
+    /// the name of that type.
     self_describing: Option<(SlotId, &'static str)>,
-    /// The compounds that are tables.
+    /// The compound types found so far that are key-value tables of the service, each with the
+    /// description of its table type.
     tables: BTreeMap<CompoundId, TableType>,
     pass: Pass,
 }
@@ -45,35 +54,41 @@ pub(super) struct Tracer {
 /// A place that holds a value: a field, an element, the contents of a variant, or the root.
 #[derive(Default)]
 struct Slot {
-    /// The compound that has this slot; `None` for the root.
+    /// The compound type, such as a struct or enum, that contains this field, element or variant;
+    /// `None` for the root of the traced type.
     owner: Option<CompoundId>,
     content: Content,
-    /// The variation of made-up values that is tried here. It rises with each refusal.
+    /// Selects which generated value a trial deserialization offers for this field, element or
+    /// other place. It rises each time the type there rejects a value.
     variation: u32,
-    /// Whether no made-up value is accepted here.
+    /// Whether the type of this field, element or variant rejects all sample values that are
+    /// generated to deserialize it.
     is_hopeless: bool,
-    /// How often the type here has panicked on a made-up value.
+    /// How often the type at this position has panicked while deserializing a generated value.
     panics: u32,
-    /// Whether this variant has led back to its enum.
+    /// Whether this position in the traced type is an enum variant that was found to contain its
+    /// own enum.
     is_recursive: bool,
-    /// How often the present pass is inside this slot.
+    /// How many times the current trial deserialization has entered this field, element or variant
+    /// and not left it yet. It exceeds 1 in a recursive type.
     entered: u32,
 }
 
-/// The type in a slot.
+/// What trial deserializations have found out about the type at one place in a value, such as a
+/// field or an element.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Content {
     #[default]
     Unreached,
-    /// The type has asked for different things in different passes, or for anything.
+    /// The type has asked for different data in different passes, or has called `deserialize_any`.
     Varying,
-    /// The slot of a unit variant.
+    /// There is no value to trace here, because this is the contents of a unit variant of an enum.
     Nothing,
     Primitive(Primitive),
     Compound(CompoundId),
 }
 
-/// The kind of a type with parts, and the names that it has stated.
+/// The kind of a compound type, with the names that it has passed to serde.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Layout {
     Option,
@@ -81,7 +96,8 @@ pub(super) enum Layout {
     Map,
     Tuple(usize),
     Newtype(&'static str),
-    /// The name is empty for the fields of a variant. The list includes aliases.
+    /// A struct, with its name and its field names, including aliases. The name is empty for the
+    /// fields of a struct variant.
     Struct(&'static str, &'static [&'static str]),
     Enum(&'static str, &'static [&'static str]),
 }
@@ -89,28 +105,34 @@ pub(super) enum Layout {
 /// A type with parts.
 struct Compound {
     layout: Layout,
-    /// One slot for each part. A type with aliases leaves the last ones unused.
+    /// Ids of the slots that record the types of this type's parts: one for each field, element or
+    /// variant. Serde aliases get slots too, so a type with aliases leaves the last slots unused.
     slots: Range<SlotId>,
-    /// The slot in which the type was found first.
+    /// The slot (the field, element or variant of an enclosing type, or the root) in which this
+    /// type was first found.
     found_in: SlotId,
-    /// For each stated name, a number that is the same for the aliases of one field or variant.
-    /// `None` if the type does not take that name as input.
+    /// For each name in serde's list of fields or variants, a number that is equal for aliases of
+    /// each other. `None` if the type does not accept that name as input.
     identities: Vec<Option<u64>>,
-    /// See [`Field::has_default`], by position.
+    /// For each field of this type, by position, whether it has a default; see
+    /// [`Field::has_default`].
     has_default: Vec<Option<bool>>,
 }
 
-/// The task of a pass at the end of its route.
+/// What one trial deserialization must find out about the nested field or element that it targets.
+/// Such trials discover the schema of a type from generated input.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Goal {
-    /// Find the type in the slot, and a value that it accepts.
+    /// Find out which type the targeted field or element has, and a value that this type accepts.
     #[default]
     Reach,
-    /// Find the field or variant for which the stated name with this index stands.
+    /// Find out which field or variant a name belongs to. The value is the name's index in the list
+    /// of names and aliases that serde supplies.
     Identify(usize),
     /// Find out whether the struct can do without the field at this position.
     Omit(usize),
-    /// Make a value there and around it, up to the root.
+    /// Generate a whole value of the top-level type that contains the nested part being examined.
+    /// With `is_empty`, the value is filled with zeros and empty strings.
     Sample { is_empty: bool },
 }
 
@@ -119,40 +141,48 @@ struct Pass {
     goal: Goal,
     end: Option<End>,
     depth: u32,
-    /// Number of the values made so far.
+    /// Number of sample values generated so far in this trial deserialization.
     serial: u32,
 }
 
-/// The reason why a pass returns an error. It is not a part of the error, because a type may
-/// replace errors by its own.
+/// The reason why a trial deserialization, which explores a type's structure, was aborted with an
+/// error. It is stored apart from the error, because a `Deserialize` implementation may replace
+/// errors by its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// The goal is reached, or cannot be reached.
+    /// The trial deserialization has found out what it was run for, or cannot find it out.
     Finished,
-    /// A slot has another variation or is hopeless now, so another pass can get further.
+    /// A field, element or other position in the type has moved on to another generated value, or
+    /// is now known to accept none. So another trial deserialization can get further.
     Retry,
-    /// The slot that was entered last is hopeless, and the enclosing one needs it.
+    /// The trial deserialization cannot continue: the innermost slot (a field, element or variant's
+    /// contents) accepts no generated value, and the enclosing slot needs one.
     Hopeless,
 }
 
-/// The position of a pass.
+/// The position of a trial deserialization within the type whose schema is being traced, and the
+/// remaining path to the part that it examines.
 #[derive(Clone, Copy)]
 pub(super) struct Way<'a> {
     pub(super) slot: SlotId,
-    /// The positions of the parts that lead from this slot to the goal; `None` beside the route.
+    /// The path from the current slot (a field, element or variant's contents) to the slot that
+    /// this trial deserialization examines. It has one position for each nesting level. `None` if
+    /// the current slot is not on that path.
     pub(super) route: Option<&'a [usize]>,
-    /// The variation of the nearest slot that has one.
+    /// Selects which test values are generated at this position. It is the `variation` of the
+    /// nearest enclosing field or element that has a nonzero one, or 0 if there is none.
     pub(super) variation: u32,
 }
 
-/// Passes.
+/// Running trial deserializations (passes).
 impl Tracer {
     pub(super) fn new(is_text: bool) -> Self {
         let (compounds, by_type, tables, pass) = Default::default();
         Self { is_text, slots: vec![Slot::default()], compounds, by_type, self_describing: None, tables, pass }
     }
 
-    /// Finds all parts of a type. `run` deserializes it.
+    /// Discovers all fields, elements and variants of a type by deserializing it repeatedly from
+    /// generated input. `run` performs one such deserialization.
     pub(super) fn explore(&mut self, run: &dyn Fn(At<'_>) -> Result<(), Refused>) {
         self.pursue(&[], Goal::Reach, run);
         let mut id = 0;
@@ -171,8 +201,10 @@ impl Tracer {
         }
     }
 
-    /// Runs passes along `route` until the goal is reached or cannot be. Returns the value if a
-    /// pass has made a whole one.
+    /// Deserializes `T` from generated input to discover its schema, repeating until `goal` is
+    /// reached or proves unreachable. `route` leads to the nested part to examine, as the position
+    /// of a field, element or variant at each level. Returns the value if the last attempt has
+    /// produced a whole one.
     pub(super) fn pursue<T>(
         &mut self,
         route: &[usize],
@@ -189,7 +221,8 @@ impl Tracer {
         }
     }
 
-    /// Lets `run` deserialize the value in a slot, and learns from its result.
+    /// Lets `run` deserialize a generated value at one position (a field, an element or the root)
+    /// of the type being traced. Records what the result reveals about that type.
     pub(super) fn enter<T>(
         &mut self,
         way: Way<'_>,
@@ -241,7 +274,8 @@ impl Tracer {
         if self.pass.end.is_some() { Err(Refused::VALUE) } else { Ok(()) }
     }
 
-    /// Whether the pass needs a whole value in this slot, and does not only go through it.
+    /// Whether the current trial deserialization needs a complete value at this position of the
+    /// traced type, rather than only descending through it to a nested position.
     fn makes_value(&self, way: Way<'_>) -> bool {
         match (way.route, self.pass.goal) {
             (None, _) | (_, Goal::Sample { .. }) => true,
@@ -249,7 +283,8 @@ impl Tracer {
         }
     }
 
-    /// Ends the pass, and returns the error that unwinds it.
+    /// Ends the current trial deserialization, and returns the error that makes the type's
+    /// `Deserialize` implementation return early.
     pub(super) fn stop(&mut self) -> Refused {
         self.pass.end.get_or_insert(End::Finished);
         Refused::VALUE
@@ -263,30 +298,34 @@ impl Tracer {
         self.is_text
     }
 
-    /// Chooses the next made-up value.
+    /// Chooses the next dummy value to give to the type's `Deserialize` implementation, which is
+    /// being run to discover the type's schema.
     pub(super) fn sample(&mut self, way: Way<'_>) -> Sample {
         self.pass.serial += 1;
         let is_empty = self.pass.goal == Goal::Sample { is_empty: true };
         Sample { variation: way.variation, serial: self.pass.serial, is_empty }
     }
 
-    /// Whether the type in this slot has refused a value itself.
+    /// Whether the type at `slot`, a place such as a field or an element, has itself rejected a
+    /// generated value. That shows that it validates its input.
     pub(super) fn validates(&self, slot: SlotId) -> bool {
         self.slots[slot].variation > 0
     }
 
-    /// Whether the part at `position` accepts no made-up value.
+    /// Whether the field, element or variant at `position` of the compound type `id` rejects all
+    /// generated test values.
     pub(super) fn is_hopeless(&self, id: CompoundId, position: usize) -> bool {
         self.slot(id, position).is_some_and(|slot| self.slots[slot].is_hopeless)
     }
 
-    /// Whether a value can be made for each part, without entering one of them once more.
+    /// Whether a value can be generated for every field or element of the compound type `id`,
+    /// without recursing into one that is already being generated.
     pub(super) fn can_be_filled(&self, id: CompoundId) -> bool {
         self.slots[self.compounds[id].slots.clone()].iter().all(|slot| !slot.is_hopeless && slot.entered == 0)
     }
 
-    /// Chooses a variant whose value is likely to be accepted, and ends a recursion. Of equally
-    /// good ones it takes the first from `start` on.
+    /// Chooses a variant of the enum `id` whose generated value is likely to be accepted, and that
+    /// does not recurse. Among equally good variants it takes the first from `start` on.
     pub(super) fn easiest_variant(&mut self, id: CompoundId, start: usize) -> Option<usize> {
         let len = self.len(id);
         let slots = &mut self.slots[self.compounds[id].slots.clone()];
@@ -296,27 +335,31 @@ impl Tracer {
     }
 }
 
-/// Findings.
+/// Recording and looking up the types that the trial deserializations have found.
 impl Tracer {
-    /// Notes the type in a slot.
+    /// Records `content` as the type found in `slot`: a field, an element, a variant or the root.
+    /// If a different type was found there before, the slot is marked as varying.
     pub(super) fn note(&mut self, slot: SlotId, content: Content) {
         let known = &mut self.slots[slot].content;
         *known = if [Content::Unreached, content].contains(known) { content } else { Content::Varying };
     }
 
-    /// Notes that the type in a slot asks the input what it contains.
+    /// Records that the type at `slot` (a position within the traced type) needs a self-describing
+    /// format, because it has called `deserialize_any`.
     pub(super) fn note_self_describing(&mut self, slot: SlotId, rust_type: &'static str) {
         self.self_describing.get_or_insert((slot, rust_type));
         self.note(slot, Content::Varying);
     }
 
-    /// Notes that a compound is a table of this type.
+    /// Records that the compound type `id` is a key-value table of the service, described by
+    /// `table`.
     pub(super) fn note_table(&mut self, id: CompoundId, table: TableType) {
         self.tables.insert(id, table);
     }
 
-    /// Notes that a slot has a type with parts. `rust_type` is `None` for the fields of a variant,
-    /// which occur nowhere else.
+    /// Records that the position `slot` in the traced type holds a compound type, such as a struct
+    /// or an enum. `rust_type` is `None` for the fields of an enum variant, which occur nowhere
+    /// else.
     pub(super) fn note_compound(
         &mut self,
         slot: SlotId,
@@ -348,7 +391,8 @@ impl Tracer {
         id
     }
 
-    /// Notes for which field or variant the stated name with this index stands.
+    /// Records which field or variant the name with index `name` stands for. Aliases get the same
+    /// `identity`.
     pub(super) fn note_identity(&mut self, id: CompoundId, name: usize, identity: u64) {
         self.compounds[id].identities[name] = Some(identity);
     }
@@ -363,18 +407,20 @@ impl Tracer {
         };
     }
 
-    /// The slot of a part; `None` if the type has no such part.
+    /// Returns the id of the slot that describes the field, element or variant at `position` of the
+    /// compound type `id`. `None` if the type has no such part.
     pub(super) fn slot(&self, id: CompoundId, position: usize) -> Option<SlotId> {
         self.compounds[id].slots.clone().nth(position)
     }
 
-    /// Whether a struct can be decoded from a map. A handwritten implementation may take only a
-    /// sequence.
+    /// Whether a struct can be decoded from a map of field names. A handwritten `Deserialize`
+    /// implementation may accept only a sequence.
     pub(super) fn takes_names(&self, id: CompoundId) -> bool {
         self.compounds[id].identities.iter().all(Option::is_some)
     }
 
-    /// The names of each field or variant. Serde lists the aliases of one part side by side.
+    /// Returns the names of each field or variant of the type `id`, one slice for each, with its
+    /// aliases. Serde lists the aliases of one field or variant side by side.
     pub(super) fn names(&self, id: CompoundId) -> Vec<&'static [&'static str]> {
         let Compound { layout, identities, .. } = &self.compounds[id];
         let (Layout::Struct(_, mut rest) | Layout::Enum(_, mut rest)) = *layout else { return Vec::new() };
@@ -382,13 +428,14 @@ impl Tracer {
         groups.filter_map(|group| rest.split_off(..group.len())).collect()
     }
 
-    /// Number of the parts of a type.
+    /// Returns the number of fields, elements or variants of a compound type.
     pub(super) fn len(&self, id: CompoundId) -> usize {
         let compound = &self.compounds[id];
         if compound.identities.is_empty() { compound.slots.len() } else { self.names(id).len() }
     }
 
-    /// The compound that has a slot, and the position of the slot in it.
+    /// The compound type that contains `slot`, and the position of the slot in it; `None` for the
+    /// root.
     fn owner(&self, slot: SlotId) -> Option<(CompoundId, usize)> {
         self.slots[slot].owner.map(|id| (id, slot - self.compounds[id].slots.start))
     }
@@ -401,20 +448,23 @@ impl Tracer {
     }
 }
 
-/// Results.
+/// Building the schema and error messages from the findings.
 impl Tracer {
-    /// Names the first part whose type needs an encoding that describes itself, and that type.
+    /// Returns the location and the Rust type name of the first part of the traced type that needs
+    /// a self-describing format, such as JSON.
     pub(super) fn self_describing(&self) -> Option<(String, &'static str)> {
         self.self_describing.map(|(slot, rust_type)| (self.place(slot), rust_type))
     }
 
-    /// The route to each part that was reached, with a name for the part.
+    /// Lists each nested part of the traced type that was reached. Each item has the part's path
+    /// from the top-level type, as positions, and a readable name.
     pub(super) fn routes(&self) -> Vec<(Vec<usize>, String)> {
         let reached = (0..self.slots.len()).filter(|slot| self.slots[*slot].content != Content::Unreached);
         reached.map(|slot| (self.route_to(slot), self.place(slot))).collect()
     }
 
-    /// Names the innermost field or variant that contains a slot.
+    /// Names the innermost field or enum variant that contains `slot`, a position in the traced
+    /// type, for use in error messages.
     fn place(&self, slot: SlotId) -> String {
         self.path(slot).map_or("the outermost type".to_owned(), |path| format!("`{path}`"))
     }
@@ -436,7 +486,8 @@ impl Tracer {
         }
     }
 
-    /// Returns the schema, and its tables. Its shapes are numbered breadth first from the root.
+    /// Returns the schema of the traced type, and the `Table` types within it. The schema's nodes
+    /// (shapes) are numbered breadth first from the root.
     pub(super) fn schema(&self) -> (Schema, Vec<(ShapeId, TableType)>) {
         let (mut contents, mut shapes) = (vec![self.slots[ROOT].content], Vec::new());
         while let Some(&content) = contents.get(shapes.len()) {
@@ -456,7 +507,8 @@ impl Tracer {
         (Schema { shapes }, self.tables.iter().filter_map(|(id, table)| Some((shape_of(*id)?, *table))).collect())
     }
 
-    /// A struct that takes no map cannot be given some of its fields.
+    /// Whether the field at `position` has a default; `None` if that is unknown. A struct that
+    /// cannot be decoded from a map needs all its fields, so none of them has a default.
     fn has_default(&self, id: CompoundId, position: usize) -> Option<bool> {
         if self.takes_names(id) { self.compounds[id].has_default[position] } else { Some(false) }
     }

@@ -17,18 +17,19 @@ use crate::node::NodeError;
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::process::REQUESTS;
 
-/// Upper bound on one turn of execution, after which the thread serves the network. A single operation
-/// may take longer, and a bundle of writes may go on until a coarse clock ticks.
+/// Upper bound on the time for which the thread executes operations before it serves the network
+/// again. A single operation may take longer, and a bundle of writes may continue until a coarse
+/// clock ticks.
 ///
-/// A turn lasts for a [slice](Work::slice). If work was left over, the next one lasts as long as the
-/// network has had the thread since. Otherwise a node that catches up would receive entries faster
-/// than it executes them.
+/// Execution normally runs for one time [slice](Work::slice). If work was left over, the next run
+/// lasts as long as the thread has served the network in between. Otherwise a node that catches up
+/// would receive entries faster than it executes them.
 const TURN_MAX: Duration = Duration::from_millis(2);
 
-/// Executes requests between two turns of the network loop.
+/// Executes requests on the network thread, between two iterations of its loop.
 pub(in crate::node::group) struct Inline {
     applier: Slot,
-    /// The progress up to the last replies, until the network thread takes it.
+    /// The applier's progress when it last produced replies, kept until the network loop takes it.
     progress: Option<Progress>,
     snapshot_store: SnapshotStoreHandle,
     clock: Clock,
@@ -39,11 +40,13 @@ pub(in crate::node::group) struct Inline {
     recorder: Recorder,
     is_report_requested: bool,
     workers: Workers,
-    /// Whether execution can make no progress until new work arrives or a worker finishes a job.
+    /// Whether execution can make no progress until new work arrives, or until a worker thread
+    /// finishes the requests that it was given.
     is_waiting: bool,
 }
 
-/// The applier, or while it is being restored, the channel through which it comes back.
+/// The applier, which executes committed entries. While another thread restores it from a snapshot,
+/// this holds the channel through which it comes back.
 enum Slot {
     Ready(Box<Applier>),
     /// The snapshot thread has the applier and restores it from a snapshot. The network thread must

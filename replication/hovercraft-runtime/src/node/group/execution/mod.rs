@@ -25,10 +25,12 @@ use crate::metrics::{QueueCounters, QueueGauges, of_part};
 use crate::node::NodeError;
 use crate::node::process::REQUESTS;
 
-/// A piece of work, with its times if it is an operation that this node measures.
+/// A piece of work for the applier. If this node measures the operation's latency, it comes with
+/// the times at which it was received, ordered and committed.
 pub(super) type Job = (Work, Option<StageTimes>);
 
-/// Replaces the bundle at the front of `jobs` by its operations.
+/// Replaces the first job, which must be a bundle (a log entry with several operations), by one job
+/// for each operation.
 fn split_first(jobs: &mut VecDeque<Job>) {
     let Some((Work::Apply(bundle), stage_times)) = jobs.pop_front() else { unreachable!("only bundles are split") };
     let operations: Vec<_> = bundle.split().collect();
@@ -38,8 +40,9 @@ fn split_first(jobs: &mut VecDeque<Job>) {
     }
 }
 
-/// Executes work that needs no snapshot store. Within a bundle it pauses when the
-/// [slice](Work::slice) that has `begun` then is over, and returns the rest.
+/// Executes `work` that needs no snapshot store. A bundle of operations is interrupted when the
+/// time [slice](Work::slice) that started at `begun` is over. The result is then the unexecuted
+/// rest of the bundle.
 fn execute(
     applier: &mut Applier,
     work: Work,
@@ -59,7 +62,7 @@ fn execute(
     Ok((!applier.apply(&mut committed, send, &mut goes_on)?).then_some(Work::Apply(committed)))
 }
 
-/// The applier, and all that the thread needs that runs it.
+/// The applier, which executes committed entries, and everything that its thread needs to run it.
 pub(super) struct Setup {
     pub(super) applier: Applier,
     pub(super) snapshot_store: SnapshotStoreHandle,
@@ -76,33 +79,38 @@ pub(super) trait Execution: Send {
     /// Queues work. It is executed in the order in which it was queued.
     fn push(&mut self, job: Job);
 
-    /// Executes queued work, or hands it to the apply thread, whose replies will state this `load`.
+    /// Executes queued work, or hands it to the apply thread. That thread puts `load`, the node's
+    /// congestion signal, into its replies.
     ///
-    /// Returns whether this thread has executed any. It must then send the replies in `replies`,
-    /// and call [`Execution::answered`].
+    /// Returns whether the calling thread has executed any work. It must then send the replies in
+    /// `replies`, and call [`Execution::answered`].
     fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, NodeError>;
 
-    /// Notes that the network thread has sent the replies that [`Execution::advance`] added.
+    /// Notes that the network thread has sent the replies to clients that [`Execution::advance`]
+    /// produced.
     fn answered(&mut self, now: Instant);
 
-    /// Takes the state of the applier, if it has done anything since the last call.
+    /// Takes the progress of the applier, or returns `None` if it has done nothing since the last
+    /// call.
     fn take_progress(&mut self) -> Option<Progress>;
 
     /// Whether another call of [`Execution::advance`] would make progress now.
     fn has_work(&self) -> bool;
 
     /// Returns whether the network thread may block. If so, the thread must call
-    /// [`Execution::resume`] after it has blocked. Progress ends the sleep only if it is urgent, or
-    /// if the node core `awaits` it.
+    /// [`Execution::resume`] after it has blocked. Progress of the applier wakes the thread only if
+    /// it is urgent, or if `awaits` says that the node core waits for it.
     fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool;
 
-    /// Notes that the network thread no longer blocks.
+    /// Tells the executor that the network thread has woken up from its wait, and so need not be
+    /// woken for new results.
     fn resume(&self);
 
     /// Asks the applier for its part of a status report, which [`Execution::take_report`] returns.
     fn request_report(&mut self);
 
-    /// Returns the requested report once it is available.
+    /// Returns the applier's part of the node's status report, once it is available after a request
+    /// for it.
     fn take_report(&mut self) -> Option<Report>;
 
     /// Returns the counters of the queue in front of the applier. Those of the applier itself are
@@ -113,18 +121,19 @@ pub(super) trait Execution: Send {
     fn finish(&mut self) -> Result<(), NodeError>;
 }
 
-/// All that the node core has to know about the applier.
+/// The progress of executing committed entries, as the applier reports it to the node core.
 #[derive(Debug)]
 pub(super) struct Progress {
     /// Highest log index up to which every entry has been executed and its reply sent (protocol.md
-    /// §6.5). Only a read on a view may still run.
+    /// §6.5). Only a read on a view (a frozen copy of the state) may still be running.
     pub(super) applied: LogIndex,
     /// Time at which the replies were sent.
     pub(super) at: Instant,
     pub(super) apply_report: ApplyReport,
     /// The newest hash of the replicated state, unless it was reported before.
     pub(super) digest: Option<StateDigest>,
-    /// The entry on which the service has panicked, until its state is restored.
+    /// The entry on which the service has panicked, if any. It stays set until the service's state
+    /// is restored.
     pub(super) halt: Option<Halt>,
 }
 
@@ -141,7 +150,8 @@ pub(super) struct Report {
     pub(super) applied: LogIndex,
     /// Hash of the replicated state at `applied`.
     pub(super) state_hash: Option<u64>,
-    /// See [`Applier::premature_pair`].
+    /// Names a key-value pair in the service's tables that an older program, built for the
+    /// cluster's active service version, could not decode, if any. See [`Applier::premature_pair`].
     pub(super) premature_pair: Option<String>,
     pub(super) counters: Vec<(String, u64)>,
     pub(super) histograms: Vec<Histogram>,
@@ -166,7 +176,8 @@ impl Report {
 pub(super) enum OnPanic {
     /// The node stops.
     Stop,
-    /// The node executes nothing more, until the group skips the entry.
+    /// The node executes nothing more, until the group decides to skip the log entry on which the
+    /// service has panicked.
     Halt,
 }
 
@@ -185,8 +196,9 @@ impl OnPanic {
     }
 }
 
-/// Maximum length of the queue at which replies to retransmissions and reads without a log entry
-/// are still added. Beyond it, the client has to send the request again.
+/// Length of the execution queue at which it stops accepting optional work: replies to
+/// retransmitted requests, and reads without a log entry. Such work is then dropped, and the client
+/// has to send the request again.
 const QUEUE_FOR_REPLIES_MAX: usize = 16_384;
 
 /// Queue of work for an applier.
@@ -214,12 +226,13 @@ impl Backlog {
         self.work.pop_front()
     }
 
-    /// Returns the rest of a bundle to the front of the queue.
+    /// Puts the unexecuted rest of a bundle of operations back at the front of the queue.
     pub(super) fn resume(&mut self, job: Job) {
         self.work.push_front(job);
     }
 
-    /// Replaces the bundle at the front by its operations.
+    /// Replaces the first job, which must be a bundle (a log entry with several operations), by one
+    /// job for each operation.
     pub(super) fn split_first(&mut self) {
         split_first(&mut self.work);
     }

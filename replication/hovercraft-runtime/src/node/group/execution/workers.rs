@@ -15,10 +15,10 @@ use crate::node::NodeError;
 use crate::node::handoff::JobQueue;
 use crate::node::process::REQUESTS;
 
-/// Default for the maximum number of workers on a machine with so many cores.
+/// Returns the default for the maximum number of worker threads on a machine with `cores` cores.
 ///
-/// A single core gets one too, because the kernel interrupts it for short requests. From four cores
-/// on, two are left to the network thread and the apply thread.
+/// A single core gets one worker too, because the kernel preempts that worker for short requests.
+/// With four or more cores, two are left to the network thread and the apply thread.
 pub(in crate::node::group) fn default_count(cores: usize) -> usize {
     cores.saturating_sub(2).max(2).min(cores)
 }
@@ -40,8 +40,8 @@ pub(super) fn polling(clock: Clock, workers: usize) -> impl FnMut() -> bool {
 /// The pool of worker threads. It starts a thread only when all existing ones have a job, so short
 /// requests never start one.
 ///
-/// If reads on views occupy all workers, one more thread starts, because a write must not wait
-/// behind them.
+/// If reads on views (frozen copies of the state) occupy all workers, one more thread starts,
+/// because a write must not wait for these reads.
 pub(super) struct Workers {
     node: NodeId,
     on_panic: OnPanic,
@@ -52,15 +52,18 @@ pub(super) struct Workers {
     queue: Arc<JobQueue<Box<Job>>>,
     /// Wakes the thread that owns the applier.
     wake: Arc<dyn Fn() + Send + Sync>,
-    /// Number of jobs that the applier has not taken back.
+    /// Number of jobs that were dispatched to the workers, and whose results the applier has not
+    /// collected yet.
     outstanding: usize,
-    /// Number of outstanding jobs that are reads on views.
+    /// Number of outstanding jobs that are reads on a view (a frozen copy of the state).
     views: usize,
-    /// Reads on views that wait until an outstanding read on a view ends.
+    /// Reads on views (frozen copies of the state) that wait because the maximum number of such
+    /// reads is already running.
     parked: VecDeque<Box<Job>>,
     #[expect(clippy::vec_box, reason = "a job stays in one box from its start to its retirement")]
     finished: Vec<Box<Job>>,
-    /// Times of the scheduled operations that are not executed yet.
+    /// For each scheduled operation that is not executed yet: when it was received, ordered and
+    /// committed.
     stage_times: BTreeMap<Ticket, StageTimes>,
 }
 
@@ -89,7 +92,8 @@ impl Workers {
         }
     }
 
-    /// Schedules work if its route says so. Otherwise the caller gets it back, and executes it.
+    /// Hands `work` to the applier's scheduler if `route` is `Route::Schedule`, and returns `None`.
+    /// Otherwise returns the work, which the caller must execute.
     #[inline]
     pub(super) fn accept(
         &mut self,
@@ -103,8 +107,9 @@ impl Workers {
         None
     }
 
-    /// Takes a step with the scheduled work, or completes jobs. Returns false if neither was
-    /// possible; the caller may then sleep until the pool wakes it.
+    /// Lets the applier take one step with its scheduled requests, or collects the jobs that worker
+    /// threads have finished. Returns false if neither was possible; the caller may then sleep
+    /// until the thread pool wakes it.
     pub(super) fn advance(
         &mut self,
         applier: &mut Applier,
@@ -124,7 +129,8 @@ impl Workers {
         Ok(true)
     }
 
-    /// Completes the jobs that have run. Returns whether there were any.
+    /// Hands the requests that worker threads have finished back to the applier, which adds their
+    /// replies to `replies`. Returns whether there were any.
     pub(super) fn collect(
         &mut self,
         applier: &mut Applier,

@@ -31,8 +31,8 @@ use crate::system::entropy;
 /// Maximum number of connections: two with each member, and some whose peers have not identified
 /// themselves.
 const CONNECTIONS_MAX: usize = 4 * MEMBERS_MAX;
-/// Maximum number of accepted connections whose peers have not identified themselves. One more
-/// replaces the oldest.
+/// Maximum number of accepted connections whose peers have not identified themselves. At this
+/// limit, a new connection replaces the oldest of them.
 const UNPROVED_MAX: usize = CONNECTIONS_MAX / 2;
 /// Time within which a peer has to accept a connection and identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,21 +50,23 @@ const WAKE_UP: Token = Token(1);
 /// A process of a member: the member and the boot id of the process.
 pub(super) type PeerProcess = (MemberId, u64);
 
-/// Counters of the watching thread. The thread cannot log, because it may have its own table of
-/// file descriptors.
+/// Counters of the thread that watches TCP connections to the other members, to detect when their
+/// processes end. The thread cannot write log lines, because it may have its own table of file
+/// descriptors.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     /// Connections whose peers have identified themselves.
     pub(super) connections: AtomicU64,
     /// Connections that broke although the process at the other end still runs.
     pub(super) broken: AtomicU64,
-    /// Processes that have ended.
+    /// Number of processes of other members that were detected to have ended.
     pub(super) ended: AtomicU64,
     /// Connections refused because there were too many, or because the peer is not a member.
     pub(super) refused: AtomicU64,
 }
 
-/// All connections of this node. See the [module](self).
+/// The TCP connections by which this node detects that another member's process has ended. See the
+/// [module](self).
 pub(super) struct Connections<'a> {
     hello: Hello,
     /// Secrets with which members prove their membership. Empty if the configuration is insecure.
@@ -103,10 +105,11 @@ struct Connection {
     exchange: Exchange,
     /// The process at the other end, once it has identified itself.
     peer: Option<PeerProcess>,
-    /// Time by which the peer must have identified itself. A connection that still exists then is
-    /// stable.
+    /// Time by which the peer must have identified itself. A connection that is still open at that
+    /// time counts as stable.
     deadline: Instant,
-    /// The process whose end this connection is meant to confirm or refute.
+    /// The process whose earlier connection broke, if this connection was opened to find out
+    /// whether that process has ended.
     suspect: Option<PeerProcess>,
     /// Whether the connection is closed because this process ends.
     ends_with_process: bool,
@@ -308,7 +311,8 @@ impl<'a> Connections<'a> {
         Some(self.last_token)
     }
 
-    /// Continues a connection after an event.
+    /// Handles a poll event on the connection `token`. Calls `report` if the event shows that a
+    /// peer's process has ended.
     fn advance(&mut self, token: Token, report: &mut impl FnMut(PeerProcess)) {
         let Some(connection) = self.connections.get_mut(&token) else { return };
         let was_identified = connection.peer.is_some();
@@ -427,7 +431,8 @@ impl Connection {
     }
 }
 
-/// Sends a few bytes. The send buffer of a new connection has room for them.
+/// Writes a few bytes, and returns whether all were written. The send buffer of a new connection
+/// has room for them.
 fn send(stream: &mut TcpStream, bytes: &[u8]) -> bool {
     bytes.is_empty() || matches!(stream.write(bytes), Ok(written) if written == bytes.len())
 }

@@ -9,21 +9,22 @@ use hovercraft_core::id::{GroupId, MemberId};
 use r2p2::Address;
 use r2p2_seal::{Secret, is_equal};
 
-/// Length of the message in bytes.
+/// Length of an encoded `Hello` in bytes.
 pub(super) const HELLO_LEN: usize = 24;
-/// Length of the random number after the message.
+/// Length in bytes of the random number that follows the `Hello`.
 const NONCE_LEN: usize = 16;
-/// Length of a tag.
+/// Length in bytes of the authentication tag with which a side proves that it has the cluster's
+/// key.
 const TAG_LEN: usize = Secret::LEN;
-/// First bytes of the message. The last of them is the version of this format.
+/// First bytes of an encoded `Hello`. The last of them is the version of this format.
 const MAGIC: [u8; 4] = *b"HCW\x01";
 
 /// State of one side of a connection until its peer has identified itself.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    /// This side's message, with its random number.
+    /// The encoded `Hello` that this side has sent, with its random number.
     sent: Vec<u8>,
-    /// Whether this side has sent its tag.
+    /// Whether this side has sent its authentication tag.
     has_proved: bool,
     received: Vec<u8>,
 }
@@ -31,7 +32,7 @@ pub(super) struct Exchange {
 /// The next step after bytes of the peer have arrived.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The peer has not sent everything yet. Send these bytes, if there are any.
+    /// The peer's handshake is not complete yet. Send it these bytes, if there are any.
     Send(Vec<u8>),
     /// The peer has identified itself. Send these bytes, if there are any.
     Identified(Hello, Vec<u8>),
@@ -39,8 +40,8 @@ pub(super) enum Step {
 }
 
 impl Exchange {
-    /// Begins the exchange, and returns the first bytes to send. `secrets` is empty if the
-    /// configuration is insecure.
+    /// Begins the handshake in which two members identify themselves on a connection, and returns
+    /// the first bytes to send. `secrets` is empty if the cluster runs without keys.
     pub(super) fn begin(&mut self, hello: &Hello, secrets: &[Secret], random: &[u8; 32]) -> &[u8] {
         self.sent = hello.emit().to_vec();
         if !secrets.is_empty() {
@@ -49,8 +50,9 @@ impl Exchange {
         &self.sent
     }
 
-    /// Takes bytes that the peer has sent. `to` is the configured address of the side that has
-    /// accepted the connection. `opened` is true on the side that has opened it.
+    /// Processes `bytes` that the peer has sent in the handshake by which two members identify
+    /// themselves on a TCP connection. `to` is the configured address of the side that has accepted
+    /// the connection. `opened` is true on the side that has opened it.
     pub(super) fn take(&mut self, bytes: &[u8], secrets: &[Secret], to: Address, opened: bool) -> Step {
         self.received.extend_from_slice(bytes);
         let (hello_len, tag_len) = if secrets.is_empty() { (HELLO_LEN, 0) } else { (HELLO_LEN + NONCE_LEN, TAG_LEN) };
@@ -74,7 +76,8 @@ impl Exchange {
     }
 }
 
-/// Identity of one side of a connection.
+/// The message with which a member's process identifies itself on a TCP connection to another
+/// member. Members keep these connections to notice when a process exits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::node::process) struct Hello {
     pub(in crate::node::process) group: GroupId,

@@ -35,11 +35,11 @@ use hovercraft_platform::thread::{run_soon, unshare_descriptors};
 use r2p2_seal::Secret;
 use r2p2_udp::{Clock, Waker};
 
-/// Maximum number of ended processes that wait for the network thread. If there are more, the node
-/// detects them by their silence.
+/// Maximum number of reports of ended peer processes that wait for the network thread. Further
+/// reports are dropped, and the node detects those processes by their silence.
 const ENDED_QUEUE_MAX: usize = 64;
 
-/// The network thread's side of the watching thread.
+/// The network thread's handle of the thread that detects when the processes of other members end.
 pub(super) struct Watch {
     /// Sends the other members to the thread. Closing this channel ends the thread.
     members: Option<Sender<Vec<(MemberId, Address)>>>,
@@ -55,8 +55,8 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Starts the thread. It accepts connections of other members at `address`, which they know as
-    /// `own`. With `secrets`, they have to prove that they are members.
+    /// Starts the thread that watches the other members. It listens at the local `address`, which
+    /// they reach as `own`. Unless `secrets` is empty, they have to prove that they are members.
     pub(super) fn spawn(
         hello: Hello,
         secrets: Vec<Secret>,

@@ -9,17 +9,19 @@ use std::collections::BTreeSet;
 use hovercraft_core::service::schema::{Field, Primitive, Schema, Shape, ShapeId, Variant};
 use serde_json::{Map, Value, json};
 
-/// Names of the components for the three types of a service.
+/// Names of the OpenAPI components for the request, reply and event types of a service.
 pub(super) const ROOTS: [&str; 3] = ["Request", "Reply", "Event"];
 
 /// Names that the code of openapi-python-client uses itself, so that a class must not have them.
 const NAMES_OF_GENERATORS: &str = "Any AuthenticatedClient Client Enum False File HTTPStatus Literal Mapping None \
     Response Self StrEnum T True TypeVar Union Unset";
 
-/// A shape together with the schema in which its parts are.
+/// A Rust type that the service uses: a schema, and the id of that type's description in it. The
+/// schema also describes the nested types.
 type Type<'a> = (&'a Schema, ShapeId);
 
-/// Adds the requests, replies and events of a service to `components`.
+/// Adds the schemas of a service's request, reply and event types to `components`, the named
+/// schemas of the OpenAPI document.
 pub(super) fn add(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
     let taken = components.keys().map(String::as_str).chain(ROOTS).chain(NAMES_OF_GENERATORS.split(' '));
     let (taken, named) = (taken.map(folded).collect(), Vec::new());
@@ -41,16 +43,18 @@ pub(super) fn reference(name: &str) -> Value {
 
 struct Writer<'a> {
     components: &'a mut Map<String, Value>,
-    /// The names in use, [`folded`].
+    /// The component names in use, in lower case and without punctuation (see [`folded`]).
     taken: BTreeSet<String>,
-    /// The types that have a component, with its name.
+    /// The types for which an OpenAPI component was already created, each with that component's
+    /// name.
     named: Vec<(Type<'a>, String)>,
     is_request: bool,
 }
 
 impl<'a> Writer<'a> {
-    /// Returns the schema of a part. `place` names the part if its type has no name. The part lies
-    /// within the nameless shapes `around`.
+    /// Returns the JSON schema of a nested type, or a reference to its component. `place` is used
+    /// to name a type that has no name of its own. `around` lists the enclosing shapes since the
+    /// last component, to detect recursion.
     fn part(&mut self, (schema, id): Type<'a>, place: &str, around: &[ShapeId]) -> Value {
         let name = match schema.shape(id) {
             Shape::Struct(name, _) if name.contains("::") => &format!("{place}Fields"),
@@ -153,7 +157,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Returns the part of a name that remains when a generator changes its case and punctuation.
+/// Returns `name` in lower case, with only its ASCII letters and digits. This part remains when an
+/// OpenAPI code generator changes the name's case and punctuation.
 fn folded(name: &str) -> String {
     name.chars().filter(char::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase()).collect()
 }

@@ -21,24 +21,26 @@ use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::process::{REQUESTS, ReplySender};
 
-/// Maximum time that a new applied index waits to be published while no reply is pending, if the
-/// service has a pipeline. A flush may wake the network thread.
+/// Maximum delay before a new applied index is published while no reply is pending. It applies only
+/// to a service that pipelines operations to another process. Publishing is delayed because it may
+/// wake the network thread.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
 /// Number of times that the thread yields before it sleeps. Under load, that saves most wake-ups.
 const YIELDS: usize = 6;
 
 /// A message from the network thread to the apply thread.
 pub(super) enum Item {
-    /// Work, and the load that its replies state.
+    /// A batch of jobs to execute, and the congestion signal to put into their replies.
     Work(Vec<Job>, Mark),
     /// Asks the apply thread for its part of a status report.
     Report,
 }
 
-/// State that both threads access.
+/// State that the network thread and the apply thread share.
 pub(super) struct Shared {
-    /// The progress that the network thread has not taken yet, and whether it is urgent. That thread
-    /// only tries the lock, so it never waits. If it fails, the holder tells it of the progress again.
+    /// The applier's progress that the network thread has not taken yet, and whether it is urgent.
+    /// The network thread uses only `try_lock`, so it never waits. If that fails, the apply thread
+    /// notifies it again after releasing the lock.
     pub(super) progress: Mutex<Option<(Progress, bool)>>,
     /// Whether the network thread sleeps.
     pub(super) network: WakeFlag,
@@ -83,9 +85,10 @@ pub(super) struct ApplyThread {
     bell: Receiver<()>,
     batch: TransmitBatch,
     last_flush: Instant,
-    /// Whether work was executed since the last flush.
+    /// Whether work was executed since the thread last sent its replies and published its progress.
     is_unflushed: bool,
-    /// The apply report and the halt in the last progress.
+    /// The applier's report and the entry on which the service has panicked, if any, as last
+    /// published to the network thread.
     published: (ApplyReport, Option<Halt>),
     load: Mark,
 }
@@ -172,7 +175,8 @@ impl ApplyThread {
         }
     }
 
-    /// Executes or schedules all work of a batch. Returns false if the node stops.
+    /// Executes all work of a batch, or schedules it for the worker threads. Returns `false` if the
+    /// node is stopping.
     fn execute_batch(&mut self, batch: &mut VecDeque<Job>) -> Result<bool, NodeError> {
         self.applier.prefetch(batch.iter().map(|(work, _)| work));
         while !batch.is_empty() {
@@ -230,8 +234,9 @@ impl ApplyThread {
         Ok(true)
     }
 
-    /// Executes one piece of work, and returns the rest of a bundle to `upcoming`. Returns false if the
-    /// thread must end because the node stops.
+    /// Executes one piece of work. If a bundle of operations is interrupted, its rest goes back to
+    /// the front of `upcoming`. Returns `false` if the thread must end because the node is
+    /// stopping.
     fn execute(&mut self, (work, stage_times): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, NodeError> {
         let (mut stage_times, slice) =
             (stage_times.filter(|_| self.applier.halted().is_none()), self.applier.slice(&work));

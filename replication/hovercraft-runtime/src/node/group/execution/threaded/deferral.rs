@@ -1,9 +1,9 @@
-//! Lets entries that other nodes answer collect before the apply thread gets them.
+//! Batches the entries to which other nodes reply, before the apply thread gets them.
 //!
-//! A service with a pipeline pays for each round trip to another process, however many entries it
-//! has. No client waits for this node to execute these entries. Any other work ends the wait at
-//! once. The limits keep its delay short. The wait needs no timer, because the network thread runs
-//! at every tick.
+//! A service that pipelines operations to another process pays for each round trip, however many
+//! entries it carries. No client waits for this node to execute these entries. Any other work ends
+//! the wait at once. The limits keep the delay of that work short. The wait needs no timer, because
+//! the network thread runs at every tick.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use r2p2::Instant;
 
 /// Maximum time between two handovers of deferred entries to the apply thread.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// Number of deferred operations at which they are handed over at once.
+/// Number of deferred operations at which they are handed to the apply thread at once. Operations
+/// that another node answers are deferred, so that they are executed in batches.
 const ENTRIES_MAX: usize = 32;
 /// Size of the deferred writes at which they are handed over at once, in bytes.
 const BYTES_MAX: usize = 64 << 10;
@@ -27,7 +28,8 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    /// Begins to defer entries, after a handover to the apply thread at `now`.
+    /// Begins a period in which the log entries to which other nodes reply are held back, to be
+    /// executed as a batch. `now` is when the apply thread was last given work.
     pub(super) fn new(now: Instant) -> Self {
         Self { until: now + INTERVAL, entries: 0, bytes: 0 }
     }

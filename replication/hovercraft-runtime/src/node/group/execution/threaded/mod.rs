@@ -31,14 +31,15 @@ const BATCH_MAX: usize = 64;
 /// thread.
 const BATCHES_MAX: usize = 64;
 
-/// The network thread's side of the apply thread.
+/// The handle through which the network thread passes work to the apply thread, which executes the
+/// requests.
 pub(in crate::node::group) struct Threaded {
     backlog: Backlog,
-    /// Whether the channel was full at the last attempt. The apply thread wakes the network thread
-    /// when it has made progress.
+    /// Whether the channel to the apply thread was full at the last attempt to send. The apply
+    /// thread then wakes the network thread when it has made progress.
     is_full: bool,
-    /// Decides how long entries that other nodes answer wait for a handover. `None` for a service
-    /// without a pipeline.
+    /// Decides how long entries to which other nodes reply are batched before the apply thread gets
+    /// them. `None` unless the service pipelines operations to another process.
     deferral: Option<Deferral>,
     clock: Clock,
     report: ReportRequest,
@@ -55,7 +56,8 @@ pub(in crate::node::group) struct Threaded {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReportRequest {
     None,
-    /// The request has to be sent to the apply thread.
+    /// A status report needs data from the apply thread, and the request for that data has yet to
+    /// be sent there.
     Pending,
     Sent,
 }
