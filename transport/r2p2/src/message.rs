@@ -173,8 +173,9 @@ impl<'a> Cut<'a> {
         let len = body.len();
         // The packets of a client with a key are sealed later, which must not make them too long.
         let packet_max = packet_max.saturating_sub(if head.extensions.key.is_some() { SEAL_GROWTH } else { 0 });
-        // Packets of two copies of a response may complete one message, so all copies are cut alike.
-        // [The copy from the cache has no timing, and its packets put other bytes at the same places.]
+        // Packets of two copies of a response may complete one message, so all copies are cut
+        // alike. Failure that this prevents: the copy from the cache has no timing, and its packets
+        // put other bytes at the same places.
         let (extensions, header_len) = (&head.extensions, head.extensions.header_len());
         let lacks_timing =
             head.kind == MessageType::Response && extensions.session.is_some() && extensions.timing.is_none();

@@ -230,7 +230,8 @@ fn one_client_cannot_change_the_leader() {
     }
 }
 
-/// §7.1 [Two clients send only to followers, and each new leader hands over at once.]
+/// §7.1 Without the rule: two clients send only to followers, and each new leader hands over at
+/// once.
 #[test]
 fn two_clients_change_the_leader_ever_more_rarely() {
     let window = 50 * MS;

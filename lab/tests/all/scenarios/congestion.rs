@@ -182,8 +182,9 @@ fn assert_link_is_used(setup: &Setup, capacity: f64) {
     assert!(measured.goodput() > capacity * 2.0 / 3.0, "{measured}");
 }
 
-/// §9 [A lone client without multicast uses a quarter of a narrow link.] The swarm found this with
-/// seed 655504125382. Its leader is the first node, which gets each packet before the followers.
+/// §9 Without the rule: a lone client without multicast uses a quarter of a narrow link. The swarm
+/// found this with seed 655504125382. Its leader is the first node, which gets each packet before
+/// the followers.
 #[test]
 fn a_client_does_not_take_its_own_copies_for_a_queue() {
     let mut setup = narrow_and_distant(655504125382);
@@ -191,7 +192,8 @@ fn a_client_does_not_take_its_own_copies_for_a_queue() {
     assert_link_is_used(&setup, 220.0);
 }
 
-/// §9 [A node answers direct reads in bursts, and their client uses a third of a narrow link.]
+/// §9 Without the rule: a node answers direct reads in bursts, and their client uses a third of a
+/// narrow link.
 #[test]
 fn a_client_does_not_take_its_own_bursts_for_a_queue() {
     assert_link_is_used(&Setup { kind: Kind::Read, ..narrow_and_distant(1) }, 660.0);

@@ -17,8 +17,8 @@ fn cluster() -> Scenario {
     cluster.with(|config| (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)).registers()
 }
 
-/// §5.11 [After slow replies the client retransmits its keep-alive only when the session has
-/// expired.] The swarm found this with seed 18442243200650684355.
+/// §5.11 Without the rule: after slow replies the client retransmits its keep-alive only when the
+/// session has expired. The swarm found this with seed 18442243200650684355.
 #[test]
 fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     let expiry = 120 * MS;

@@ -41,7 +41,7 @@ fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
     s.mailbox(from).len()
 }
 
-/// §3.3 [A client that counts from 1 is started again, and gets no reply for 6 s.]
+/// §3.3 Without the rule: a client that counts from 1 is started again, and gets no reply for 6 s.
 #[test]
 fn a_restarted_client_gets_answers_to_the_same_reads() {
     let mut s = Scenario::cluster(3).registers();
@@ -56,7 +56,7 @@ fn a_restarted_client_gets_answers_to_the_same_reads() {
     }
 }
 
-/// §3.3 [Multicast is slower than the Append, and each read is answered twice.]
+/// §3.3 Without the rule: multicast is slower than the Append, and each read is answered twice.
 #[test]
 fn a_read_that_reaches_a_follower_late_is_answered_once() {
     let mut s = Scenario::cluster(3).registers();
@@ -81,7 +81,7 @@ fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
     }
 }
 
-/// §3.2 [A client uses an id again within 20 ms, and waits for its ACK for ever.]
+/// §3.2 Without the rule: a client uses an id again within 20 ms, and waits for its ACK for ever.
 #[test]
 fn long_requests_with_the_same_ids_are_acknowledged_again() {
     let mut s = Scenario::cluster(3).registers();
@@ -98,7 +98,7 @@ fn long_requests_with_the_same_ids_are_acknowledged_again() {
     }
 }
 
-/// §9 [A restarted client receives the reply to a request of its last process.]
+/// §9 Without the rule: a restarted client receives the reply to a request of its last process.
 #[test]
 fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     let mut s = routers::one_worker().registers();

@@ -56,7 +56,8 @@ impl Recorder {
     }
 }
 
-/// §3.5 [A recorded reply confirms a write while no node runs. A recorded DROP denies one.]
+/// §3.5 Without the rule: a recorded reply confirms a write while no node runs. A recorded DROP
+/// denies one.
 #[test]
 fn no_recorded_packet_completes_a_request_behind_a_router() {
     let mut s = routers::one_worker().with(|config| config.client.nonce_seed = Some(77)).registers();
@@ -90,7 +91,8 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
     assert!(!s.has_completions_of(0));
 }
 
-/// §3.5 [A recorded reply confirms a keep-alive, and the client relies on an expired lease.]
+/// §3.5 Without the rule: a recorded reply confirms a keep-alive, and the client relies on an
+/// expired lease.
 #[test]
 fn no_recorded_reply_extends_a_lease() {
     let expiry = 400 * MS;

@@ -330,7 +330,8 @@ impl Follower {
         let is_complete = taken == entries.len();
         if !is_complete {
             // Since the search, bodies have expired here or were given up, and probably not only
-            // this one. [After an overload the follower fetches one body in each round trip.]
+            // this one. Failure that this prevents: after an overload the follower fetches one body
+            // in each round trip.
             let is_unforeseen = missing.first().is_some_and(|first| !bodies.is_fetching(&first.identity()));
             if is_unforeseen && append.prev + (taken as u64) < self.term.searched {
                 self.forget_search();

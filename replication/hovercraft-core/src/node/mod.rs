@@ -348,7 +348,8 @@ impl Node {
             self.parts.follower.note_behind(now);
         }
         self.parts.is_unsettled = true;
-        // The requests for all nodes may have waited for an Append on purpose.
+        // A follower may leave multicast requests in the socket until an Append arrives
+        // (`can_bodies_wait`), so their wait is no sign of load.
         let is_load = via == Via::Unicast || self.parts.raft().other_leader().is_none();
         self.parts.load.note_socket_wait(now, now.since(arrived), is_load);
         self.parts.intake.handle_packet(now, arrived.min(now), via, from, packet);

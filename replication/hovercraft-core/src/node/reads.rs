@@ -2,7 +2,7 @@
 //!
 //! A client may send a read to one node alone, which answers it. The reply must reflect every write
 //! that was acknowledged before the read. So the node sends the leader a request (a *question*) for
-//! a read index (a *place*). That is the index and term of an entry that the leader proposes
+//! a read index. That is the index and term of an entry that the leader proposes
 //! *after* the request arrived. It may be any entry, or an empty one that is proposed for this
 //! purpose only.
 //!
@@ -80,7 +80,7 @@ pub(super) struct Reads {
 
 /// What a leader must do next to give the waiting reads a read index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum PlaceNeed {
+pub(super) enum ReadIndexNeed {
     /// The leader has nothing to do. Either no read waits for a read index, or the empty entry that
     /// it proposed for the previous reads is not committed yet.
     Wait,
@@ -212,15 +212,15 @@ impl Reads {
     /// Returns what the leader must do to give the waiting reads a read index: wait, use an
     /// existing entry, or propose one. `before` was the last log index when the reads arrived, so a
     /// later entry is needed.
-    pub(super) fn need(&self, before: LogIndex, raft: &Consensus) -> PlaceNeed {
+    pub(super) fn need(&self, before: LogIndex, raft: &Consensus) -> ReadIndexNeed {
         if !self.need_entry() {
-            PlaceNeed::Wait
+            ReadIndexNeed::Wait
         } else if raft.log().last() != before {
-            PlaceNeed::Ready
+            ReadIndexNeed::Ready
         } else if self.proposed > raft.commit() {
-            PlaceNeed::Wait
+            ReadIndexNeed::Wait
         } else {
-            PlaceNeed::Entry
+            ReadIndexNeed::Entry
         }
     }
 
@@ -233,9 +233,9 @@ impl Reads {
 
     /// As the leader: assigns the last entry of the log as the read index to all followers that
     /// have requested one, and to its own reads.
-    pub(super) fn assign_places(&mut self, raft: &Consensus) {
+    pub(super) fn assign_read_indexes(&mut self, raft: &Consensus) {
         let (index, fresh) = (raft.log().last(), std::mem::take(&mut self.fresh));
-        self.place((index, raft.term()), fresh);
+        self.set_read_index((index, raft.term()), fresh);
         if !self.questions.is_empty() {
             (self.given, self.answers) = (index, std::mem::take(&mut self.questions));
         }
@@ -260,7 +260,7 @@ impl Reads {
         }
         while self.asked.front().is_some_and(|asked| asked.question <= reply.number) {
             let reads = self.asked.pop_front().map_or_else(Vec::new, |asked| asked.reads);
-            self.place((append.last(), append.entries_term), reads);
+            self.set_read_index((append.last(), append.entries_term), reads);
         }
     }
 
@@ -277,7 +277,7 @@ impl Reads {
                 continue;
             }
             // If another leader's entry is at that index, writes may have been acknowledged that
-            // the leader asked did not know of. The reads need another place.
+            // the leader asked did not know of. The reads need another read index.
             if cx.raft.log().term_at(placed.index) != Some(placed.term) {
                 cx.counters().direct_reads_displaced += placed.reads.len() as u64;
                 self.fresh.extend(placed.reads);
@@ -336,7 +336,7 @@ impl Reads {
         let counted = (self.counts.total(), self.bytes.total());
         invariant!(found == counted, "there are {found:?} direct reads and bytes, but {counted:?} are counted");
         invariant!(self.answers.is_empty(), "the replies to questions have missed the Append of their entry");
-        invariant!(raft.is_leader() || self.questions.is_empty(), "a follower has questions for places");
+        invariant!(raft.is_leader() || self.questions.is_empty(), "a follower has questions for read indexes");
         Ok(())
     }
 
@@ -360,7 +360,7 @@ impl Reads {
         true
     }
 
-    fn place(&mut self, (index, term): (LogIndex, Term), reads: Vec<Read>) {
+    fn set_read_index(&mut self, (index, term): (LogIndex, Term), reads: Vec<Read>) {
         if !reads.is_empty() {
             self.placed.push(Placed { index, term, reads });
         }
@@ -456,7 +456,7 @@ mod tests {
         let mut reads = Reads::new(&parts.config);
         reads.handle_question(NodeId(2), 1, 9);
         reads.handle_question(NodeId(2), 2, 1);
-        reads.assign_places(parts.replica.raft());
+        reads.assign_read_indexes(parts.replica.raft());
         assert_eq!(reads.take_answers(), [ReadIndex { node: NodeId(2), process: 2, number: 1 }]);
     }
 
@@ -483,15 +483,18 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_proposed_after_the_question_and_one_at_a_time() {
+    fn a_read_index_is_proposed_after_the_question_and_one_at_a_time() {
         let (mut parts, _) = Parts::leading(|_| {});
         let mut reads = Reads::new(&parts.config);
         reads.handle_question(NodeId(2), 5, 1);
-        assert_eq!(reads.need(1, parts.replica.raft()), PlaceNeed::Entry);
+        assert_eq!(reads.need(1, parts.replica.raft()), ReadIndexNeed::Entry);
         parts.extend(blanks(1));
         reads.note_proposed(2, &mut parts.out);
-        assert_eq!([1, 2].map(|before| reads.need(before, parts.replica.raft())), [PlaceNeed::Ready, PlaceNeed::Wait]);
-        reads.assign_places(parts.replica.raft());
+        assert_eq!(
+            [1, 2].map(|before| reads.need(before, parts.replica.raft())),
+            [ReadIndexNeed::Ready, ReadIndexNeed::Wait]
+        );
+        reads.assign_read_indexes(parts.replica.raft());
         assert_eq!(reads.take_answers(), [ReadIndex { node: NodeId(2), process: 5, number: 1 }]);
         assert_eq!(reads.take_answers(), [], "a retransmitted Append answers no question");
     }

@@ -8,7 +8,8 @@
 //! | `network` | bytes of requests and of their expected replies | a round trip that is longer than its base, without the time in the servers; loss |
 //!
 //! Short and long requests each have the whole `network` window, so a short one never waits for a
-//! long one that exceeds it. So have the packets that the client pulls.
+//! long one that exceeds it. The packets of long replies, which the client requests (pulls), also
+//! have the whole window.
 
 use std::time::Duration;
 
@@ -415,8 +416,8 @@ impl Congestion {
     /// Records that an operation that was sent at `sent` has reached its deadline. Servers that are
     /// far behind give no other congestion signal.
     pub(super) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
-        // The pause is a multiple of the round trip. [No reply arrives any more, and the pause
-        // stays as short as the round trip before the overload.]
+        // The pause is a multiple of the round trip. Failure that this prevents: no reply arrives
+        // any more, and the pause stays as short as the round trip before the overload.
         (self.gave_up, self.round_trip) = (Some(now), now.since(sent));
         // The first such operation causes no pause, because the next one has to fence it.
         let message = self.in_nodes(sent);
@@ -536,8 +537,8 @@ impl Congestion {
     ) -> Option<Duration> {
         let at = self.paths.iter().position(|path| path.node == node).unwrap_or_else(|| self.add_path(node));
         let before = self.paths[at].delay.base();
-        // The copies take no time on a fast link, so they must not lower the base. [A lone client
-        // without multicast uses a quarter of a narrow link.]
+        // The copies take no time on a fast link, so they must not lower the base. Failure that
+        // this prevents: a lone client without multicast uses a quarter of a narrow link.
         let delay = delay - before.map_or(Duration::ZERO, |base| delay.saturating_sub(base).min(ahead.copies));
         let excess = self.paths[at].delay.observe(now, delay);
         if self.paths[at].delay.base() != before {
@@ -546,7 +547,8 @@ impl Congestion {
         }
         let path = &mut self.paths[at];
         path.is_measured |= !path.delay.has_waited();
-        // [A node answers direct reads in bursts, and their client uses a third of a narrow link.]
+        // Failure that this prevents: a node answers direct reads in bursts, and their client uses
+        // a third of a narrow link.
         if path.is_measured && !(ahead.has_requests && path.delay.has_waited()) {
             self.waited = path.delay.has_waited().then_some(now);
         }
@@ -554,8 +556,9 @@ impl Congestion {
         let has_lost = self.lost.is_some_and(|at| now.since(at) < MEMORY);
         // A replier at another site shows a delay that the others do not.
         self.waited.filter(|at| now.since(*at) < CONFIRMED_FOR)?;
-        // Jitter looks like the queue of other clients. Without loss, only a long queue makes a slow
-        // client slower still. [A lone client on a radio link sends a fiftieth of what it could.]
+        // Jitter looks like the queue of other clients. Without loss, only a long queue makes a
+        // slow client slower still. Failure that this prevents: a lone client on a radio link sends
+        // a fiftieth of what it could.
         let is_slow = self.network.size() <= PACKET.max(bytes / 4) && !has_lost;
         excess.checked_sub(base / 2 + if is_slow { JITTER } else { Duration::ZERO })
     }

@@ -761,8 +761,8 @@ impl Client {
         });
         let Some((long, len)) = long else { return short.map(|(short, _)| short) };
         match short {
-            // Older short ones count too. [A long one is the oldest only just before it is shed, and
-            // still has to wait for its turn.]
+            // Older short ones count too. Failure that this prevents: a long one is the oldest only
+            // just before it is shed, and still has to wait for its turn.
             Some((short, _)) if short < long || self.turns.is_short_next(Length::packets(len, &self.config)) => {
                 self.turns.short_passed();
                 Some(short)
@@ -891,7 +891,8 @@ impl Client {
         if is_to_group && self.paths.is_probing(&self.config) {
             let packets = earlier..self.output.packets();
             self.send_due_probes(now);
-            // [The packets of a long request fill a queue, which drops every probe behind them.]
+            // Failure that this prevents: the packets of a long request fill a queue, which drops
+            // every probe behind them.
             self.output.send_last(packets);
         }
     }
@@ -1017,8 +1018,9 @@ impl Client {
         // whether any is lost.
         let is_probed = self.requests.is_probed_by_oldest(id);
         let Some(request) = self.requests.find_mut(id) else { return };
-        // As in TCP's RACK, only the reply to a later operation shows a loss. [Each operation in a
-        // long queue is repeated seven times, and keep-alives expire behind the copies.]
+        // As in TCP's RACK, only the reply to a later operation shows a loss. Failure that this
+        // prevents: each operation in a long queue is repeated seven times, and keep-alives expire
+        // behind the copies.
         let is_overtaken = self.newest_answered > Some((request.last_sent(), id));
         let session = self.sessions.extension(request.role(), &self.config);
         let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
@@ -1042,8 +1044,9 @@ impl Client {
         };
         if !matches!(part, Part::Round(_)) {
             self.counters.timeouts += 1;
-            // An inquiry finds out whether a packet was lost, so only its own timeout counts. [Every
-            // reply of a distant replier takes half of a small window.]
+            // An inquiry finds out whether a packet was lost, so only its own timeout counts.
+            // Failure that this prevents: every reply of a distant replier takes half of a small
+            // window.
             let exempt = matches!(part, Part::Inquiry).into();
             if let Some(claim) = request.claim().filter(|_| request.timeouts() == exempt) {
                 self.congestion.timed_out(now, claim, request.left(), self.heard <= request.left());
@@ -1317,11 +1320,13 @@ impl Client {
             let sample =
                 Sample { from, sent: request.left(), arrived, timing, operations, len, was_retransmitted, copies };
             self.congestion.answered(now, request.claim(), sample, &mut self.rng);
-            // [The oldest operation is repeated and then answered, and all that wait behind it look overtaken.]
+            // Failure that this prevents: the oldest operation is repeated and then answered, and
+            // all that wait behind it look overtaken.
             let copy = if was_retransmitted && is_earlier_copy { sent } else { request.last_sent() };
             self.newest_answered = self.newest_answered.max(Some((copy, id)));
         }
-        // [Each stall of a node looks like lost multicast, and the client sends four copies of everything.]
+        // Failure that this prevents: each stall of a node looks like lost multicast, and the
+        // client sends four copies of everything.
         let was_only_late =
             request.claim().is_some() && is_earlier_copy && request.timeouts() == self.config.unicast_after;
         let needed_unicast = !role.is_admin() && request.timeouts() >= self.config.unicast_after && !was_only_late;

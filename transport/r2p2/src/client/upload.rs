@@ -175,8 +175,8 @@ impl Upload {
             (self.wanted, self.rounds) = ((0..self.packets()).collect(), 0);
             self.packets.iter_mut().for_each(|sent| sent.is_repair = false);
         }
-        // The longest wait comes first. [One server loses the first packets again and again, and
-        // those that another one lacks are never sent.]
+        // The longest wait comes first. Failure that this prevents: one server loses the first
+        // packets again and again, and those that another one lacks are never sent.
         let mut chosen = Vec::from_iter(self.wanted.iter().copied());
         chosen.sort_by_key(|packet| self.packets[usize::from(*packet)].at);
         chosen.truncate(room);

@@ -53,8 +53,8 @@ pub struct InFlight {
 /// - Messages that were in flight together cause one decrease for a queue. Their loss halves the
 ///   window at most.
 /// - One message may always be in flight, whatever it costs.
-/// - Loss alone never makes a sender pause. [The leader dies, and its clients pause long after the
-///   election.]
+/// - Loss alone never makes a sender pause. Failure that this prevents: the leader dies, and its
+///   clients pause long after the election.
 #[derive(Clone, Debug)]
 pub struct Window {
     unit: f64,

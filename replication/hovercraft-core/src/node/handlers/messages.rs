@@ -88,7 +88,7 @@ pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Messag
     match message {
         Message::SnapshotFetch(fetch) => {
             if parts.snapshots.needs_entry(&fetch, cx.raft, execution) {
-                replication::propose_place(parts);
+                replication::propose_read_index(parts);
             }
             parts.snapshots.handle_fetch(from, &fetch, &parts.execution, context!(parts));
         }

@@ -6,10 +6,10 @@
 //! | follower | the Append: [`handle_append`] | acknowledges it |
 //! | durable ones | the entry is on disk: [`handle_persisted`] | acknowledges or counts it |
 //! | leader | an acknowledgement: [`handle_ack`] | gives committed entries to the applier, as on all nodes |
-//! | all | the entry is executed: [`handle_applied`] | uses the room that has become free |
+//! | all | the entry is executed: [`handle_applied`] | orders and dispatches what waited for room in the window of unapplied entries |
 //!
-//! These inputs leave a [steady](Parts::steady) node steady, unless they show something rare. Each of
-//! them says whether it needs a [`settle`] at all.
+//! After these inputs a [steady](Parts::steady) node skips the checks for rare work, unless a
+//! handler calls [`Parts::unsettle`]. [`settle`] runs only if an input has set `is_unsettled`.
 
 use r2p2::Instant;
 use r2p2::server::Via;
@@ -27,7 +27,7 @@ use crate::node::follower::Follower;
 use crate::node::intake::{ClientRequest, Incoming, Intake};
 use crate::node::leader::Leader;
 use crate::node::parts::Parts;
-use crate::node::reads::{self, PlaceNeed};
+use crate::node::reads::{self, ReadIndexNeed};
 use crate::node::snapshots::Snapshots;
 
 /// Dispatches each fully received client message to its handler. Returns whether at least one was a
@@ -126,7 +126,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     let reads = if parts.execution.is_verified() { parts.reads.dispatch(parts.execution.dispatched(), cx) } else { 0 };
     parts.execution.end_round(cx.now, reads);
     parts.snapshots.take_if_due(&parts.execution, &parts.bodies, cx);
-    // Reads that have lost their place to another leader's entry need a new one.
+    // A direct read needs a new read index if another leader has replaced the entry at its index.
     parts.is_unsettled |= parts.out.counters().direct_reads_displaced > displaced;
     parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
     parts.is_unsettled |= parts.log_reader.read_if_wished(&mut parts.replica, &mut parts.out);
@@ -177,8 +177,8 @@ fn is_steady(parts: &Parts) -> bool {
 fn lead(parts: &mut Parts, before: LogIndex) {
     order(parts);
     let need = parts.reads.need(before, parts.raft());
-    if need == PlaceNeed::Ready || need == PlaceNeed::Entry && propose_place(parts) {
-        parts.reads.assign_places(parts.replica.raft());
+    if need == ReadIndexNeed::Ready || need == ReadIndexNeed::Entry && propose_read_index(parts) {
+        parts.reads.assign_read_indexes(parts.replica.raft());
     }
     while let Some(leader) = &mut parts.leader {
         leader.replicate(parts.execution.applied(), &parts.peers, &mut parts.reads, context!(parts));
@@ -219,7 +219,7 @@ fn order(parts: &mut Parts) {
 /// Proposes an empty log entry, only to obtain a new log index. That index serves as the read index
 /// of reads that bypass the log, or as the index of a snapshot. Returns whether Raft has accepted
 /// the entry.
-pub(super) fn propose_place(parts: &mut Parts) -> bool {
+pub(super) fn propose_read_index(parts: &mut Parts) -> bool {
     let may_propose = |leader: &&Leader| leader.may_propose_entry(parts.now, &parts.replica, parts.execution.applied());
     let Some(leader) = parts.leader.as_ref().filter(may_propose) else { return false };
     let entry = Entry { time: leader.time(parts.now), ..Entry::term_start() };
@@ -284,7 +284,8 @@ pub(super) fn retry_pending_appends(parts: &mut Parts) {
 /// anything.
 fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     // The log is compacted here too, and not only after entries were applied: a service that hangs
-    // must not keep old entries. A node without tables will read its entries from the journal.
+    // must not keep old entries. A node that has lost its service's tables also drops unapplied
+    // entries, and later reads them from the journal.
     let is_lost = parts.execution.tables_lost_at().is_some();
     let passed = if is_lost { parts.raft().applicable() } else { parts.execution.applied() };
     parts.replica.compact(passed, parts.snapshots.budget().held());
