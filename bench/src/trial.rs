@@ -89,7 +89,7 @@ impl Bench<'_> {
             warm_up: Duration::ZERO,
             duration: ENDLESS,
             operations_max: Some(self.load.operations.records),
-            repeats_unsent: true,
+            retries_unsent: true,
             silence_max: Some(SILENCE_MAX),
             ..self.options(system, Pace::Closed { window: 8 })
         };

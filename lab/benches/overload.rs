@@ -30,8 +30,8 @@ use r2p2::congestion::TARGET_DELAY;
 
 const US: Duration = Duration::from_micros(1);
 const MS: Duration = Duration::from_millis(1);
-const IMPATIENT: Duration = Duration::from_millis(50);
-const PATIENT: Duration = Duration::from_secs(10);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One trial.
 struct Row {
@@ -59,7 +59,7 @@ fn rows() -> Vec<Row> {
     for service_time in [US, 100 * US, MS] {
         for clients in [1, 4, 200, 10_000] {
             for (give_up, load) in
-                [IMPATIENT, PATIENT].into_iter().flat_map(|at| [0.8, 1.5, 3.0, 10.0].map(|x| (at, x)))
+                [SHORT_TIMEOUT, LONG_TIMEOUT].into_iter().flat_map(|at| [0.8, 1.5, 3.0, 10.0].map(|x| (at, x)))
             {
                 let has_goals = clients >= 4 && (clients <= 200 || service_time == US);
                 rows.push(Row { has_goals, ..Row::new("writes", clients, service_time, give_up, load) });
@@ -74,28 +74,28 @@ fn rows() -> Vec<Row> {
         }
     };
     for clients in [4, 200] {
-        add("reads", clients, 100 * US, IMPATIENT, &|setup| setup.kind = Kind::Read);
-        add("ordered-reads", clients, 100 * US, IMPATIENT, &|setup| {
+        add("reads", clients, 100 * US, SHORT_TIMEOUT, &|setup| setup.kind = Kind::Read);
+        add("ordered-reads", clients, 100 * US, SHORT_TIMEOUT, &|setup| {
             (setup.kind, setup.world.client.direct_reads) = (Kind::Read, false);
         });
-        add("unbundled", clients, US, IMPATIENT, &|setup| setup.world.client.bundle_max = 1);
-        add("disk-5ms", clients, 100 * US, PATIENT, &|setup| {
+        add("unbundled", clients, US, SHORT_TIMEOUT, &|setup| setup.world.client.bundle_max = 1);
+        add("disk-5ms", clients, 100 * US, LONG_TIMEOUT, &|setup| {
             setup.world.node.durable = true;
             (setup.world.disk.latency, setup.world.disk.jitter) = (5 * MS, Duration::ZERO);
         });
         for (queue, queue_max) in [("queue-64kB", 64 << 10), ("queue-1MB", 1 << 20)] {
             for (length, len) in [("1kB", 1_000), ("32kB", 32_000)] {
-                add(&format!("100Mbit {queue} {length}"), clients, US, PATIENT, &|setup| {
+                add(&format!("100Mbit {queue} {length}"), clients, US, LONG_TIMEOUT, &|setup| {
                     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(100_000_000), queue_max);
                     setup.len = len;
                 });
             }
         }
-        add("far-clients", clients, 100 * US, PATIENT, &|setup| setup.client_distance = 15 * MS);
-        add("far-followers", clients, 100 * US, PATIENT, &|setup| setup.follower_distance = 15 * MS);
+        add("far-clients", clients, 100 * US, LONG_TIMEOUT, &|setup| setup.client_distance = 15 * MS);
+        add("far-followers", clients, 100 * US, LONG_TIMEOUT, &|setup| setup.follower_distance = 15 * MS);
     }
-    add("uncontrolled", 200, 100 * US, IMPATIENT, &|setup| *setup = uncontrolled(setup));
-    add("gateway sessionless", 200, US, IMPATIENT, &|setup| {
+    add("uncontrolled", 200, 100 * US, SHORT_TIMEOUT, &|setup| *setup = uncontrolled(setup));
+    add("gateway sessionless", 200, US, SHORT_TIMEOUT, &|setup| {
         let world = &mut setup.world;
         world.gateway = Some(GatewayConfig { in_flight_max: 256, ..GatewayConfig::default() });
         (world.plain_clients, world.client.unicast_after) = (world.clients, AROUND_GATEWAY_AFTER);
@@ -191,7 +191,7 @@ fn goals() -> Vec<Goal> {
         }),
         Goal::at_most("back to normal, in s", 2.0, |row, _, results| {
             let seconds = results.trial.recovery.map_or(f64::INFINITY, |time| time.as_secs_f64());
-            (row.setup.world.client.give_up == IMPATIENT).then_some(seconds)
+            (row.setup.world.client.give_up == SHORT_TIMEOUT).then_some(seconds)
         }),
         Goal::at_most("throughput and p50 at 80 % load, % worse", 3.0, |_, _, results| {
             Some(percent_worse(&results.trial.loaded, results.uncontrolled.as_ref()?))

@@ -37,7 +37,7 @@ pub fn packets(packet: Bytes) -> Vec<Bytes> {
 
 /// Returns whether a packet that an applier has flushed is a response to a client, and not a
 /// FEEDBACK message.
-pub(crate) fn has_answers(packet: &[u8]) -> bool {
+pub(crate) fn has_replies(packet: &[u8]) -> bool {
     header(packet).is_some_and(|header| header.kind == MessageType::Response)
 }
 

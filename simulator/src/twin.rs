@@ -156,7 +156,7 @@ impl Twin {
                 self.applier.complete(job, &mut |to, packet| self.expected.sent(to, packet));
             } else if !has_moved {
                 return self.applier.flush(&mut |to, packet| {
-                    if bundles::has_answers(&packet) {
+                    if bundles::has_replies(&packet) {
                         self.expected.sent(to, packet);
                     }
                 });

@@ -12,19 +12,19 @@ use hovercraft_runtime::client::status;
 use hovercraft_sqlite::Value::{Blob, Integer, Null, Real, Text};
 use hovercraft_sqlite::{Database, RESULT_BYTES_MAX, Request, VALUE_BYTES_MAX, Value, name, vfs};
 
-type Answer = Result<Vec<Vec<Value>>, String>;
+type Rows = Result<Vec<Vec<Value>>, String>;
 
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
-fn apply(database: &mut Database, request: Request, at: QueryContext) -> Answer {
+fn apply(database: &mut Database, request: Request, at: QueryContext) -> Rows {
     database.apply(request, &mut Context::new(at, &mut Effects::default())).map(|result| result.rows)
 }
 
-fn write(database: &mut Database, sql: &str) -> Answer {
+fn write(database: &mut Database, sql: &str) -> Rows {
     apply(database, Request::Write(sql.to_owned(), Vec::new()), QueryContext::at(1))
 }
 
-fn read(database: &Database, sql: &str) -> Answer {
+fn read(database: &Database, sql: &str) -> Rows {
     database.query(Request::Read(sql.to_owned(), Vec::new()), &QueryContext::at(1)).map(|result| result.rows)
 }
 

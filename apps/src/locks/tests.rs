@@ -101,8 +101,8 @@ fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
     group.begin_timeline(&[]);
     group.sleep(LEASE / 4);
     let left = LEASE * 3 / 4;
-    let impatient = Request::Claim { name: "a".into(), owner: String::new(), lease: LEASE, wait: false };
-    assert_eq!(group.ask(1, impatient.clone()), Reply::TooEarly { left });
+    let without_waiting = Request::Claim { name: "a".into(), owner: String::new(), lease: LEASE, wait: false };
+    assert_eq!(group.ask(1, without_waiting.clone()), Reply::TooEarly { left });
     assert!(group.locks.claims.is_empty());
     for client in [1, 2] {
         assert_eq!(group.ask(client, claim("a")), Reply::Delayed { left });
@@ -114,7 +114,7 @@ fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
     assert_eq!(group.messages(), []);
     group.sleep(Duration::from_nanos(1));
     assert!(matches!(group.messages()[..], [(ClientId(2), Event::Granted { .. })]));
-    assert_eq!(group.ask(1, impatient), Reply::Busy);
+    assert_eq!(group.ask(1, without_waiting), Reply::Busy);
     assert!(group.hold(1, "b") > group.timeline.first_token());
 }
 

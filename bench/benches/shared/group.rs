@@ -93,7 +93,7 @@ struct Member {
 }
 
 enum Datagram {
-    Answer { from: Address, packet: Bytes },
+    Reply { from: Address, packet: Bytes },
     Request { node: usize, via: Via, packet: Bytes },
     Internal { node: usize, from: Address, packet: Bytes },
 }
@@ -212,7 +212,7 @@ impl Group {
             let mut touched = vec![false; self.nodes.len()];
             for datagram in std::mem::take(&mut self.wire) {
                 match datagram {
-                    Datagram::Answer { from, packet } => {
+                    Datagram::Reply { from, packet } => {
                         Role::Client.work(|| self.client.handle_datagram(self.now, from, &packet))
                     }
                     Datagram::Request { node, via, packet } => {
@@ -263,7 +263,7 @@ impl Group {
         let Self { nodes, wire, .. } = self;
         let Member { node, applier, timeout } = &mut nodes[index];
         let answer = |wire: &mut VecDeque<_>, packet| {
-            wire.push_back(Datagram::Answer {
+            wire.push_back(Datagram::Reply {
                 from: requests_at(from),
                 packet: r2p2::wire::stamp(now, r2p2::wire::Mark::NONE, packet),
             })
@@ -282,9 +282,9 @@ impl Group {
                     wire.push_back(Datagram::Internal { node, from: peers_at(from), packet });
                 }
                 Output::Client { packet, .. } => {
-                    wire.push_back(Datagram::Answer { from: requests_at(from), packet });
+                    wire.push_back(Datagram::Reply { from: requests_at(from), packet });
                 }
-                Output::Apply(work @ (Work::Apply(_) | Work::Answer { .. } | Work::Epoch(_))) => {
+                Output::Apply(work @ (Work::Apply(_) | Work::RetransmitReply { .. } | Work::Epoch(_))) => {
                     applier.handle(work, &mut |_, packet| answer(wire, packet)).expect("the service does not panic");
                 }
                 Output::Timeout(..) if applier.applied() > node.applied() => {
@@ -295,7 +295,7 @@ impl Group {
                     *timeout = at;
                     return;
                 }
-                // In memory mode nothing is persisted or archived, and the membership does not
+                // In memory mode nothing is persisted, and the membership does not
                 // change.
                 _ => {}
             }

@@ -12,7 +12,7 @@ use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 /// Maximum length of a reply in bytes. A longer one means that the server speaks another protocol.
-const ANSWER_MAX: usize = 1 << 20;
+const REPLY_MAX: usize = 1 << 20;
 /// Interval between progress reports to the observer.
 const PROGRESS: Duration = Duration::from_millis(100);
 
@@ -132,8 +132,8 @@ impl Connection {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
             Err(error) => return Err(error),
         }
-        if self.answer.len() > ANSWER_MAX {
-            return Err(io::Error::other(format!("the reply is longer than {ANSWER_MAX} bytes")));
+        if self.answer.len() > REPLY_MAX {
+            return Err(io::Error::other(format!("the reply is longer than {REPLY_MAX} bytes")));
         }
         dialogue.answered(&self.answer).map_err(io::Error::other)
     }

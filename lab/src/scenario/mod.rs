@@ -100,7 +100,7 @@ impl Setup {
 
     /// Makes clients send every request only once, and wait for hours. Their retransmissions then
     /// cannot hide a message that the nodes failed to send or retransmit.
-    pub fn patient_clients(self) -> Self {
+    pub fn clients_send_once(self) -> Self {
         self.with(|config| {
             let hour = Duration::from_secs(3600);
             config.client.retransmit_initial = hour;
@@ -445,7 +445,7 @@ mod tests {
 
     #[test]
     fn held_datagrams_arrive_when_they_are_released() {
-        let mut s = Scenario::cluster(3).patient_clients().registers();
+        let mut s = Scenario::cluster(3).clients_send_once().registers();
         s.cast::<3>();
         assert_eq!(s.add(1, 1), 1);
         let held = s.hold("request").from(Party::Client(0));

@@ -2,7 +2,7 @@
 //! clients get. A timeline is the part of a log that one cluster has written; a restore or a
 //! recovery begins a new one.
 //!
-//! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the receipts of
+//! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the replies of
 //! the clients with the lists of backups and replicas. It checks the promises of protocol.md §3.7:
 //!
 //! - A restored timeline begins with the list of its backup. A recovered timeline begins with each
@@ -47,7 +47,7 @@ pub(super) struct Ledger {
 
 /// The reply to a write.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Receipt {
+struct Appended {
     write: u64,
     /// Position of the write in the ledger.
     position: usize,
@@ -79,7 +79,7 @@ impl StateMachine for Ledger {
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let Ok(write) = decode::<u64>(request) else { return };
         let (token, timeline) = (context.token(), context.timeline());
-        reply.write(&encode(&Receipt {
+        reply.write(&encode(&Appended {
             write,
             position: self.lines.len(),
             index: 0,
@@ -132,8 +132,8 @@ struct Timeline {
     recovered: Option<BTreeMap<usize, u64>>,
     /// Time at which the previous timeline has ended.
     follows_at: Instant,
-    /// The receipts for the writes that this timeline has acknowledged, by position in the ledger.
-    receipts: BTreeMap<usize, Receipt>,
+    /// The replies for the writes that this timeline has acknowledged, by position in the ledger.
+    replies: BTreeMap<usize, Appended>,
     /// The largest difference between the time of day and log time, since an operator last
     /// confirmed the clocks.
     offset: Duration,
@@ -167,7 +167,7 @@ impl Audit {
     /// Returns the length of the ledger up to the last write that the current timeline has
     /// acknowledged.
     pub(super) fn acknowledged(&self) -> usize {
-        self.timelines[self.present()].receipts.last_key_value().map_or(0, |(position, _)| position + 1)
+        self.timelines[self.present()].replies.last_key_value().map_or(0, |(position, _)| position + 1)
     }
 
     /// Ends the present timeline, and begins one from a backup of `writes`.
@@ -178,9 +178,9 @@ impl Audit {
     /// Ends the current timeline, and begins a new timeline from a surviving node that has the log
     /// entries up to index `kept`.
     pub(super) fn recover(&mut self, now: Instant, kept: LogIndex) {
-        let Timeline { inherited, receipts, .. } = &self.timelines[self.present()];
-        let kept = receipts.values().filter(|receipt| receipt.index <= kept);
-        let recovered = kept.map(|receipt| (receipt.position, receipt.write)).collect();
+        let Timeline { inherited, replies, .. } = &self.timelines[self.present()];
+        let kept = replies.values().filter(|appended| appended.index <= kept);
+        let recovered = kept.map(|appended| (appended.position, appended.write)).collect();
         self.restore(now, inherited.clone());
         self.present_mut().recovered = Some(recovered);
     }
@@ -203,23 +203,23 @@ impl Audit {
 
     /// Checks the completion of a write, which its client has got at the time `now`.
     pub(super) fn completed(&mut self, now: Instant, client: usize, write: u64, completion: &Completion) -> Checked {
-        let receipt = match &completion.outcome {
+        let appended = match &completion.outcome {
             Outcome::ClusterReplaced if self.present() > 0 && !self.has_answered(client) => return Ok(()),
-            Outcome::Ok(reply) => decode::<Receipt>(reply).ok().filter(|receipt| receipt.write == write),
+            Outcome::Ok(reply) => decode::<Appended>(reply).ok().filter(|appended| appended.write == write),
             _ => None,
         };
-        let receipt = receipt.ok_or_else(|| format!("write {write} has ended as {:?}", completion.outcome))?;
-        let receipt = Receipt { index: completion.entry_index.unwrap_or(LogIndex::MAX), ..receipt };
-        let is_its = |timeline: &Timeline| timeline.first_token() == Some(receipt.first_token);
+        let appended = appended.ok_or_else(|| format!("write {write} has ended as {:?}", completion.outcome))?;
+        let appended = Appended { index: completion.entry_index.unwrap_or(LogIndex::MAX), ..appended };
+        let is_its = |timeline: &Timeline| timeline.first_token() == Some(appended.first_token);
         let number = self.timelines.iter().position(is_its).unwrap_or(self.present());
         let before = std::mem::replace(&mut self.clients[client], Client { timeline: Some(number), is_told: false });
         if before.timeline.is_some_and(|timeline| timeline > number || timeline < number && !before.is_told) {
             return Err(format!("timeline {number} answers client {client}, which takes it for {:?}", before.timeline));
         }
-        if number < self.present() && receipt.index > self.previous_end {
-            return Err(format!("timeline {number} acknowledges entry {}, which it has not executed", receipt.index));
+        if number < self.present() && appended.index > self.previous_end {
+            return Err(format!("timeline {number} acknowledges entry {}, which it has not executed", appended.index));
         }
-        self.timelines[number].add(now, receipt).map_err(|what| format!("timeline {number} {what}"))?;
+        self.timelines[number].add(now, appended).map_err(|what| format!("timeline {number} {what}"))?;
         let tokens: Vec<_> = self.timelines.iter().filter_map(Timeline::tokens).collect();
         match tokens.windows(2).find(|two| two[1].0 <= two[0].1) {
             Some(two) => Err(format!("a timeline has the token {}, but an earlier one had {}", two[1].0, two[0].1)),
@@ -231,10 +231,10 @@ impl Audit {
     /// `promised` writes, which were acknowledged when it began.
     pub(super) fn check_backup(&self, writes: &[u64], promised: usize) -> Checked {
         let timeline = &self.timelines[self.present()];
-        let differs = |(position, receipt): (&usize, &Receipt)| writes[*position] != receipt.write;
+        let differs = |(position, appended): (&usize, &Appended)| writes[*position] != appended.write;
         if writes.len() < promised
             || !writes.starts_with(&timeline.inherited)
-            || timeline.receipts.range(..writes.len()).any(differs)
+            || timeline.replies.range(..writes.len()).any(differs)
         {
             return Err(format!("a backup has the writes {writes:?}, but must have the first {promised} acknowledged"));
         }
@@ -253,7 +253,7 @@ impl Audit {
             }
             timeline.inherited = earlier.to_vec();
         }
-        let own = timeline.receipts.values().map(|receipt| receipt.write);
+        let own = timeline.replies.values().map(|appended| appended.write);
         let expected: Vec<u64> = timeline.inherited.iter().copied().chain(own).collect();
         if writes == expected {
             Ok(())
@@ -271,27 +271,27 @@ impl Timeline {
     /// Returns the first fencing token of this timeline, or `None` if it has not answered any
     /// client yet.
     fn first_token(&self) -> Option<u64> {
-        Some(self.receipts.first_key_value()?.1.first_token)
+        Some(self.replies.first_key_value()?.1.first_token)
     }
 
     /// Returns the lowest and the highest token that clients have got.
     fn tokens(&self) -> Option<(u64, u64)> {
-        Some((self.receipts.first_key_value()?.1.token, self.receipts.last_key_value()?.1.token))
+        Some((self.replies.first_key_value()?.1.token, self.replies.last_key_value()?.1.token))
     }
 
-    /// Checks and records a receipt that has arrived at `now`. The error text lacks its subject,
+    /// Checks and records a reply that has arrived at `now`. The error text lacks its subject,
     /// which is this timeline.
-    fn add(&mut self, now: Instant, receipt: Receipt) -> Checked {
-        let Receipt { write, position, lease_wait, offset, .. } = receipt;
+    fn add(&mut self, now: Instant, appended: Appended) -> Checked {
+        let Appended { write, position, lease_wait, offset, .. } = appended;
         if now + lease_wait < self.follows_at + LEASE {
             return Err(format!("would grant a lease of {LEASE:?} in {lease_wait:?}, while an earlier one may last"));
         }
-        let is_newest = self.receipts.range(position..).next().is_none();
+        let is_newest = self.replies.range(position..).next().is_none();
         if is_newest && offset + CORRECTION_MAX < self.offset {
             return Err(format!("has a time of day that falls {:?} behind log time", self.offset - offset));
         }
         self.offset = self.offset.max(offset);
-        match self.receipts.insert(position, receipt) {
+        match self.replies.insert(position, appended) {
             Some(other) => Err(format!("has the writes {} and {write} at position {position}", other.write)),
             None => Ok(()),
         }

@@ -18,7 +18,7 @@ use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 
 use super::witness::{self, Witness};
-use simulator::check::{Answer, Check, Executed, SimulatedClient, Simulation, check};
+use simulator::check::{CallResult, Check, Executed, SimulatedClient, Simulation, check};
 use simulator::streams::scramble;
 use simulator::swarm::{Options, Schemas};
 
@@ -74,20 +74,20 @@ fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut Simul
 /// version loses the cached replies of the old version.
 fn wrong_repetition(log: &Executed, migrates: bool) -> Option<String> {
     let mut known = BTreeMap::new();
-    for (request, context, answer) in log.writes().filter(|(.., answer)| !matches!(answer, Answer::Refused(_))) {
+    for (request, context, answer) in log.writes().filter(|(.., answer)| !matches!(answer, CallResult::Refused(_))) {
         // Each version encodes a request as the number of a variant and a target.
         let Ok((_, target, key)) = decode::<(u32, Target, String)>(request) else { continue };
         known.retain(|_, (_, first, _): &mut (_, QueryContext, _)| context.now().since(first.now()) < KEY_EXPIRY);
-        let (first_request, first, first_answer) = *known.entry(target.register).or_insert((request, context, answer));
+        let (first_request, first, first_reply) = *known.entry(target.register).or_insert((request, context, answer));
         let is_right = match answer {
-            _ if first == context => matches!(answer, Answer::Reply(_)),
-            _ if migrates && first.version() != context.version() => matches!(answer, Answer::Error(_)),
-            _ if first_request == request => answer == first_answer,
-            _ => *answer == Answer::Error(KEY_REUSED.into()),
+            _ if first == context => matches!(answer, CallResult::Reply(_)),
+            _ if migrates && first.version() != context.version() => matches!(answer, CallResult::Error(_)),
+            _ if first_request == request => answer == first_reply,
+            _ => *answer == CallResult::Error(KEY_REUSED.into()),
         };
         if !is_right {
             return Some(format!(
-                "the write with the idempotency key {key} gets {first_answer:?} at index {}, and {answer:?} at index {}",
+                "the write with the idempotency key {key} gets {first_reply:?} at index {}, and {answer:?} at index {}",
                 first.index(),
                 context.index()
             ));

@@ -138,8 +138,8 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
                 (kind, body) = (EntryKind::Tick, TickEntry { updates: vec![update], ..TickEntry::default() }.emit());
             }
             5 => log.push(Work::Digest),
-            6 => log.push(Work::Answer { request: head }),
-            7 => log.push(Work::AnswerAt(index, client_address(1))),
+            6 => log.push(Work::RetransmitReply { request: head }),
+            7 => log.push(Work::ReplyAt(index, client_address(1))),
             8..14 => {
                 log.push(Work::Query { request: head, body: body.clone(), received: time, mark: Default::default() })
             }

@@ -25,7 +25,7 @@ fn depose(world: &mut Cluster, leader: u16) -> u16 {
 
 /// Sessions expire only after minutes of virtual time. This configuration has long ticks, so that a
 /// test can run through them quickly.
-fn patient(config: &mut WorldConfig) {
+fn lengthen_timeouts(config: &mut WorldConfig) {
     config.clients = 2;
     config.client.give_up = HOUR;
     config.node.timing.tick = 50 * MS;
@@ -72,7 +72,7 @@ fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
 #[test]
 fn sessions_expire_under_a_leader_whose_clock_is_behind() {
     let mut world = cluster(3, |config| {
-        patient(config);
+        lengthen_timeouts(config);
         config.client.retransmit_min = 700 * SECOND;
         config.client.retransmit_initial = 700 * SECOND;
         config.client.retransmit_max = 800 * SECOND;

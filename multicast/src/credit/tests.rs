@@ -81,7 +81,7 @@ fn feedback_of_both_formats_returns_each_credit_once() {
 #[derive(Clone, Debug)]
 enum Step {
     Charge(u16),
-    Answer(u16),
+    Reply(u16),
     /// Delivers an earlier packet, from an address that may return the credits or not.
     Deliver {
         index: usize,
@@ -93,7 +93,7 @@ enum Step {
 fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => (0..40u16).prop_map(Step::Charge),
-        4 => (0..40u16).prop_map(Step::Answer),
+        4 => (0..40u16).prop_map(Step::Reply),
         4 => (any::<usize>(), prop::bool::weighted(0.9)).prop_map(|(index, may)| Step::Deliver { index, may }),
         1 => (0..60u64).prop_map(Step::Pass),
     ]
@@ -119,7 +119,7 @@ proptest! {
                         model.insert(rpc(number), now);
                     }
                 }
-                Step::Answer(number) => {
+                Step::Reply(number) => {
                     outbox.answered(Feedback { rid: number, client: rpc(number).client });
                     outbox.flush(&mut |packet| sent.push(packet));
                 }

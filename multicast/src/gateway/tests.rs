@@ -335,7 +335,7 @@ enum Step {
         plain: bool,
     },
     /// A node answers one of the latest forwarded requests.
-    Answer {
+    Reply {
         which: usize,
         node: usize,
     },
@@ -357,7 +357,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => (0..3u8, 0..30u8, prop::bool::weighted(0.2), prop::bool::weighted(0.3))
             .prop_map(|(client, seq, long, plain)| Step::Request { client, seq, long, plain }),
-        4 => (any::<usize>(), 0..2usize).prop_map(|(which, node)| Step::Answer { which, node }),
+        4 => (any::<usize>(), 0..2usize).prop_map(|(which, node)| Step::Reply { which, node }),
         4 => (any::<usize>(), prop::bool::weighted(0.1)).prop_map(|(which, stranger)| Step::Deliver { which, stranger }),
         1 => (0..3u8, 0..30u16, 0..3usize).prop_map(|(client, rid, from)| Step::Invent { client, rid, from }),
         1 => (0..80u64).prop_map(Step::Pass),
@@ -397,7 +397,7 @@ proptest! {
                         out.entry(rpc).or_insert(now);
                     }
                 }
-                Step::Answer { which, node } if !passed.is_empty() => {
+                Step::Reply { which, node } if !passed.is_empty() => {
                     let rpc = passed[passed.len() - 1 - which % passed.len().min(5)];
                     outboxes[node].answered(Feedback { rid: rpc.rid, client: rpc.client });
                     outboxes[node].flush(&mut |packet| sent.push((node, packet)));
@@ -414,7 +414,7 @@ proptest! {
                     hand_in(&mut gateway, now, from, &write_feedback(&feedback(number, rid)));
                     prop_assert!(gateway.in_flight() + usize::from(from == NODE) >= before);
                 }
-                Step::Answer { .. } | Step::Deliver { .. } => {}
+                Step::Reply { .. } | Step::Deliver { .. } => {}
                 Step::Pass(ms) => {
                     now += Duration::from_millis(ms);
                     gateway.handle_timeout(now);

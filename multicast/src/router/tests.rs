@@ -258,7 +258,7 @@ enum Step {
         long: bool,
     },
     /// A worker answers its oldest request, if any. Its FEEDBACK arrives this many times.
-    Answer {
+    Reply {
         worker: u8,
         times: u8,
     },
@@ -278,7 +278,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (0..3u8, 0..40u16, prop::bool::weighted(0.2))
             .prop_map(|(client, rid, long)| Step::Request { client, rid, long }),
-        8 => (0..3u8, 0..3u8).prop_map(|(worker, times)| Step::Answer { worker, times }),
+        8 => (0..3u8, 0..3u8).prop_map(|(worker, times)| Step::Reply { worker, times }),
         1 => (0..3u8).prop_map(|worker| Step::Restart { worker }),
         1 => (0..3u8).prop_map(|worker| Step::Leave { worker }),
         2 => (0..3u8).prop_map(|worker| Step::Register { worker }),
@@ -304,7 +304,7 @@ proptest! {
                         router.handle_packet(now, client(number), &packet);
                     }
                 }
-                Step::Answer { worker: number, times } => {
+                Step::Reply { worker: number, times } => {
                     let index = usize::from(number);
                     if !queues[index].is_empty() {
                         let (client, rid) = queues[index].remove(0);

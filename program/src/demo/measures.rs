@@ -23,7 +23,7 @@ pub(crate) struct Measures {
     /// operation submitted after the kill. `None` if no such operation completed.
     pub(crate) failover: Option<Duration>,
     /// Number of operations that completed in each interval of [`STEP_MS`] milliseconds.
-    pub(crate) timeline: Vec<u32>,
+    pub(crate) replies_by_step: Vec<u32>,
 }
 
 /// Measures the operations submitted from `start` to `end`. The leader got the kill signal at
@@ -41,7 +41,7 @@ pub(crate) fn measure(
         throughput_ops_s: 0,
         latency_us: Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).expect("the bounds of the histogram are valid"),
         failover: None,
-        timeline: Vec::new(),
+        replies_by_step: Vec::new(),
     };
     let (mut last_before, mut first_after, mut last) = (start, None::<Instant>, end);
     for operation in history.operations().filter(|operation| (start..end).contains(&operation.call)) {
@@ -52,10 +52,10 @@ pub(crate) fn measure(
         measures.answered += 1;
         measures.latency_us.saturating_record(ret.since(operation.call).as_micros() as u64);
         let step = (ret.since(start).as_millis() as u64 / STEP_MS) as usize;
-        if measures.timeline.len() <= step {
-            measures.timeline.resize(step + 1, 0);
+        if measures.replies_by_step.len() <= step {
+            measures.replies_by_step.resize(step + 1, 0);
         }
-        measures.timeline[step] += 1;
+        measures.replies_by_step[step] += 1;
         last = last.max(ret);
         if ret <= killed {
             last_before = last_before.max(ret);
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(measures.failover, Some(Duration::from_millis(100)));
         assert_eq!((measures.answered, measures.unknown), (5, 1));
         assert_eq!(measures.throughput_ops_s, 25);
-        assert_eq!(measures.timeline, [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
+        assert_eq!(measures.replies_by_step, [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
         assert_eq!(measures.latency_us.max() / 1000, 97);
         assert_eq!(measures.latency_us.value_at_quantile(0.5) / 1000, 13);
     }

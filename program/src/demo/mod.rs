@@ -212,7 +212,7 @@ impl<'a> Run<'a> {
         let reports = cluster.reports();
         progress
             .tell(format_args!("checking the history of {} operations", grouped(history.operations().count() as u64)));
-        let Measures { answered, unknown, throughput_ops_s, latency_us, failover, timeline } =
+        let Measures { answered, unknown, throughput_ops_s, latency_us, failover, replies_by_step } =
             measures::measure(&history, self.start, end, killed, dead);
         let mut judgement = self.clients.judge(load, history);
         let no_recovery = failover.is_none().then(|| "no operation submitted after the kill was answered".to_owned());
@@ -250,7 +250,7 @@ impl<'a> Run<'a> {
             retransmitted,
             bundled,
             report: None,
-            timeline,
+            replies_by_step,
         })
     }
 

@@ -76,7 +76,7 @@ pub(crate) struct Report {
     pub report: Option<PathBuf>,
     /// Number of operations that completed in each interval of [`STEP_MS`] milliseconds.
     #[serde(skip)]
-    pub timeline: Vec<u32>,
+    pub replies_by_step: Vec<u32>,
 }
 
 /// Number of replies from one node.
@@ -108,8 +108,8 @@ impl Report {
         let html = directory.join("report.html");
         self.report = Some(html.clone());
         let mut value = serde_json::to_value(&*self).map_err(io::Error::other)?;
-        value["timeline_step_ms"] = STEP_MS.into();
-        value["timeline"] = self.timeline.clone().into();
+        value["step_ms"] = STEP_MS.into();
+        value["replies_by_step"] = self.replies_by_step.clone().into();
         trusted::write(&directory.join("report.json"), serde_json::to_string_pretty(&value)?)?;
         trusted::write(&html, self.to_html())?;
         Ok(html)
@@ -166,14 +166,14 @@ impl Report {
         const LEFT: f64 = 70.0;
         const TOP: f64 = 30.0;
         const BOTTOM: f64 = TOP + HEIGHT;
-        let steps = self.timeline.len().max(1) as f64;
+        let steps = self.replies_by_step.len().max(1) as f64;
         let per_second = 1000.0 / STEP_MS as f64;
-        let highest = f64::from(self.timeline.iter().copied().max().unwrap_or(0).max(1));
+        let highest = f64::from(self.replies_by_step.iter().copied().max().unwrap_or(0).max(1));
         let x = |ms: f64| LEFT + ms / (steps * STEP_MS as f64) * WIDTH;
         let y = |count: f64| BOTTOM - count / highest * HEIGHT;
 
         let mut area = format!("M{:.1} {BOTTOM:.1}", x(0.0));
-        for (step, &count) in self.timeline.iter().enumerate() {
+        for (step, &count) in self.replies_by_step.iter().enumerate() {
             let (from, to) = (x((step as u64 * STEP_MS) as f64), x(((step as u64 + 1) * STEP_MS) as f64));
             _ = write!(area, "L{from:.1} {level:.1}L{to:.1} {level:.1}", level = y(f64::from(count)));
         }
@@ -242,7 +242,7 @@ mod tests {
             killed: 2,
             killed_at_ms: 20.0,
             failover_ms: 10.0,
-            timeline: vec![5, 9, 0, 7],
+            replies_by_step: vec![5, 9, 0, 7],
             judgement: Judgement { linearizable: true, reason: Some("a < b & c".into()), ..Judgement::default() },
             ..Report::default()
         }
@@ -278,7 +278,7 @@ mod tests {
         assert!(!outside.contains("http"), "the page must not load anything");
         let json = fs::read_to_string(directory.join("report.json")).expect("JSON");
         let value: serde_json::Value = serde_json::from_str(&json).expect("JSON");
-        assert_eq!(value["timeline"], serde_json::json!([5, 9, 0, 7]));
+        assert_eq!(value["replies_by_step"], serde_json::json!([5, 9, 0, 7]));
         fs::remove_dir_all(directory).expect("tidy up");
     }
 }

@@ -45,7 +45,12 @@ pub(crate) enum Action {
 
 impl Action {
     /// Calls the service. Only requests write to `reply`.
-    pub(super) fn execute(&self, machine: &mut dyn Machine, context: &mut Context<'_>, reply: &mut Reply) -> Answer {
+    pub(super) fn execute(
+        &self,
+        machine: &mut dyn Machine,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) -> CallResult {
         match self {
             Self::Write(request) => machine.apply(context, request, reply),
             Self::Read(request) => machine.query(context, request, reply),
@@ -53,21 +58,21 @@ impl Action {
             Self::SessionOpened(client) => machine.session_opened(*client, context),
             Self::SessionClosed(client, reason) => machine.session_closed(*client, *reason, context),
         }
-        if matches!(self, Self::Write(_) | Self::Read(_)) { Answer::of(reply) } else { Answer::None }
+        if matches!(self, Self::Write(_) | Self::Read(_)) { CallResult::of(reply) } else { CallResult::None }
     }
 }
 
 /// Result of a [`Call`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Done {
-    pub(crate) answer: Answer,
+    pub(crate) answer: CallResult,
     /// Messages to clients.
     pub(crate) messages: Vec<(ClientId, Bytes)>,
 }
 
 /// Reply to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum CallResult {
     /// The reply of the service.
     Reply(Bytes),
     /// An error of the service.
@@ -80,7 +85,7 @@ pub enum Answer {
     None,
 }
 
-impl Answer {
+impl CallResult {
     pub(super) fn of(reply: &Reply) -> Self {
         if reply.overflowed() {
             return Self::TooLong;
@@ -255,7 +260,7 @@ impl Progress {
 
 impl Executed {
     /// Returns each write with its context and its reply, in the order of the log.
-    pub fn writes(&self) -> impl Iterator<Item = (&Bytes, QueryContext, &Answer)> {
+    pub fn writes(&self) -> impl Iterator<Item = (&Bytes, QueryContext, &CallResult)> {
         self.calls.values().filter_map(|(call, done, _)| match &call.action {
             Action::Write(request) => Some((request, call.context, &done.answer)),
             _ => None,
@@ -365,7 +370,7 @@ impl Executed {
 
     fn note(&mut self, call: &Call, done: &Done) {
         let (Action::Write(request) | Action::Read(request)) = &call.action else { return };
-        if matches!(done.answer, Answer::Refused(_)) {
+        if matches!(done.answer, CallResult::Refused(_)) {
             self.refused.insert(request.clone());
         } else {
             self.indices.entry(request.clone()).or_default().insert(call.context.index());
@@ -398,7 +403,7 @@ impl Executed {
     }
 
     /// Returns the calls of a request at this index, with their replies.
-    pub(crate) fn answers(&self, index: LogIndex, request: &Bytes) -> impl Iterator<Item = (&Call, &Answer)> {
+    pub(crate) fn answers(&self, index: LogIndex, request: &Bytes) -> impl Iterator<Item = (&Call, &CallResult)> {
         let writes = self.calls.range((index, 0)..=(index, u32::MAX)).map(|(_, call)| call);
         let reads = self.reads.get(&index).into_iter().flatten();
         let is_it =

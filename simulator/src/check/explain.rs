@@ -7,7 +7,7 @@ use bytes::Bytes;
 use history::subject::{Difference, Value, shorten};
 use hovercraft_core::service::audit::Mistake;
 
-use super::executed::{Action, Answer, Call, Done, Executed, Finding, Place, Replica};
+use super::executed::{Action, Call, CallResult, Done, Executed, Finding, Place, Replica};
 use super::plan::{Age, Plan};
 use super::replay::ServiceCopy;
 use super::shortest::shortest;
@@ -47,7 +47,7 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
         Finding::Results { call, by: by @ [one, other], found: [known, found] } => {
             let texts = texts_of(call);
             let difference = match (&known.answer, &found.answer) {
-                (Answer::Reply(known), Answer::Reply(found)) => difference(texts.reply_value, known, found),
+                (CallResult::Reply(known), CallResult::Reply(found)) => difference(texts.reply_value, known, found),
                 _ => None,
             };
             _ = write!(what, "{one} and {other} have executed the same log, but differ at index {index}");
@@ -209,7 +209,7 @@ fn cause_in_upgrade(plan: &Plan, log: &Executed, call: &Call, by: [Replica; 2], 
     }
     let before = plan.build(Age::Old);
     let is_unreadable = |done: &&Done| {
-        matches!(&done.answer, Answer::Reply(reply) if (before.texts.reply_value)(reply).is_none())
+        matches!(&done.answer, CallResult::Reply(reply) if (before.texts.reply_value)(reply).is_none())
             || done.messages.iter().any(|(_, event)| (before.texts.event_value)(event).is_none())
     };
     let when = format!("only when `Context::version` is at least {new}");

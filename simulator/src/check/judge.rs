@@ -21,7 +21,7 @@ use history::linearizability::BUDGET_DEFAULT;
 use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::{NotExecuted, Outcome};
 
-use super::executed::{Action, Answer, Call, Executed, Logs, lock};
+use super::executed::{Action, Call, CallResult, Executed, Logs, lock};
 use super::explain::{explain, last_calls};
 use super::operation::Operation;
 use super::plan::{Age, Plan};
@@ -107,19 +107,22 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
 /// produced.
 fn wrong_reply(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Operation) -> Option<String> {
     let received = match &operation.end.as_ref()?.1 {
-        Outcome::Ok(reply) => Answer::Reply(reply.clone()),
-        Outcome::ServiceError(message) => Answer::Error(message.clone()),
+        Outcome::Ok(reply) => CallResult::Reply(reply.clone()),
+        Outcome::ServiceError(message) => CallResult::Error(message.clone()),
         _ => return None,
     };
     // If a reply is too long, the node explains the limit to the client.
-    let is_equal =
-        |answer: &Answer| *answer == received || matches!((answer, &received), (Answer::TooLong, Answer::Error(_)));
+    let is_equal = |answer: &CallResult| {
+        *answer == received || matches!((answer, &received), (CallResult::TooLong, CallResult::Error(_)))
+    };
     // A write that `query` has answered is lost.
-    let is_right = |(call, answer): (&Call, &Answer)| {
+    let is_right = |(call, answer): (&Call, &CallResult)| {
         is_equal(answer) && (operation.is_read || matches!(call.action, Action::Write(_)))
     };
     let is_known = |log: &Executed| match operation.index {
-        Some(index) if log.skipped.contains_key(&index) && !operation.is_read => matches!(received, Answer::Error(_)),
+        Some(index) if log.skipped.contains_key(&index) && !operation.is_read => {
+            matches!(received, CallResult::Error(_))
+        }
         Some(index) => log.answers(index, &operation.request).any(is_right),
         None => log.indices(&operation.request).any(|index| log.answers(index, &operation.request).any(is_right)),
     };
@@ -184,7 +187,7 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
     for ((index, _), (call, done, _)) in &log.calls {
         if let Action::Write(request) = &call.action
             && !submitted.contains_key(&(request, meaning(call.context.version())))
-            && !matches!(done.answer, Answer::Refused(_))
+            && !matches!(done.answer, CallResult::Refused(_))
         {
             let request = plan.build_of(call.context.version()).request_text(request);
             return Some(format!("no client has submitted `{request}`, which was executed at index {index}"));

@@ -78,7 +78,7 @@ use history::linearizability::{self, Model, Verdict as Linearizability};
 use r2p2::client::{Kind as RequestKind, Outcome};
 use rand::rngs::SmallRng;
 
-pub use executed::{Answer, Executed};
+pub use executed::{CallResult, Executed};
 pub use history::subject::{Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};
 pub use observed::PLANNED_PANIC;

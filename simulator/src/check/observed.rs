@@ -18,7 +18,7 @@ use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd}
 use r2p2::Instant;
 use r2p2::client::Kind;
 
-use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, Replica, State, lock};
+use super::executed::{Action, Call, CallResult, Done, Finding, Log, Logs, Progress, Replica, State, lock};
 use super::plan::{Age, Plan};
 use crate::panics;
 
@@ -109,8 +109,8 @@ impl Observed {
     fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
         let in_force = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.answer, &call.action) {
-            (Answer::Refused(_), Action::Write(request)) => in_force().knows(request),
-            (Answer::Refused(_), Action::Read(request)) => {
+            (CallResult::Refused(_), Action::Write(request)) => in_force().knows(request),
+            (CallResult::Refused(_), Action::Read(request)) => {
                 let new = &self.plan.new;
                 let is_new_write = new.knows(request) && new.kind_of(request) == Kind::Write;
                 in_force().knows(request) || is_new_write && !self.plan.changes_interface()
@@ -183,7 +183,7 @@ impl Machine for Observed {
         let Some(log) = &self.log else { return self.machine.query(context, request, reply) };
         let call = Call { action: Action::Read(request.clone()), context: *context, reply_max: reply.remaining() };
         reporting_panics(log, &call, || self.machine.query(context, request, reply));
-        let done = Done { answer: Answer::of(reply), messages: Vec::new() };
+        let done = Done { answer: CallResult::of(reply), messages: Vec::new() };
         self.check_refusal(log, &call, &done);
         self.made.borrow_mut().push(Made { call: call.clone(), done: done.clone(), next_timer: None });
         lock(log).read(&self.progress, call, done);

@@ -10,7 +10,7 @@ use hovercraft_core::service::{Fit, Machine, Versions};
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 
-use super::executed::{Action, Answer, Call, Done, Executed};
+use super::executed::{Action, Call, CallResult, Done, Executed};
 use super::operation::Operation;
 use crate::swarm::Schemas;
 use crate::swarm::options::Options;
@@ -327,13 +327,13 @@ impl Texts {
     }
 
     /// Describes the reply to a request.
-    pub(super) fn answer(&self, answer: &Answer) -> String {
+    pub(super) fn answer(&self, answer: &CallResult) -> String {
         match answer {
-            Answer::Reply(reply) => shorten(&(self.reply)(reply)),
-            Answer::Refused(reason) => format!("not executed: {}", shorten(&String::from_utf8_lossy(reason))),
-            Answer::Error(message) => format!("error: {}", shorten(&String::from_utf8_lossy(message))),
-            Answer::TooLong => "a reply that is too long".to_owned(),
-            Answer::None => "done".to_owned(),
+            CallResult::Reply(reply) => shorten(&(self.reply)(reply)),
+            CallResult::Refused(reason) => format!("not executed: {}", shorten(&String::from_utf8_lossy(reason))),
+            CallResult::Error(message) => format!("error: {}", shorten(&String::from_utf8_lossy(message))),
+            CallResult::TooLong => "a reply that is too long".to_owned(),
+            CallResult::None => "done".to_owned(),
         }
     }
 }

@@ -94,7 +94,7 @@ impl Outcomes {
                 .any(|(answer, body)| answer.kind == kind && names(&answer, request) && fits(*source, &answer, body))
         };
         // Only the first packet of a reply has its status.
-        let is_answer = |status, reply: Option<&Bytes>| {
+        let is_reply = |status, reply: Option<&Bytes>| {
             has_arrived(MessageType::Response, &|source, Header { first, last, extensions, .. }, body| {
                 let has_body = |reply: &Bytes| (!first || reply.starts_with(body)) && (!last || reply.ends_with(body));
                 *from == Some(source)
@@ -104,12 +104,12 @@ impl Outcomes {
             })
         };
         let is_justified = match outcome {
-            Outcome::Ok(reply) => is_answer(None, Some(reply)),
-            Outcome::ServiceError(reason) => is_answer(Some(ReplyStatus::ServiceError), Some(reason)),
-            Outcome::Expired => is_answer(Some(ReplyStatus::Expired), None),
-            Outcome::ReplyGone => is_answer(Some(ReplyStatus::ReplyGone), None),
-            Outcome::TooLarge { .. } => is_answer(Some(ReplyStatus::TooLarge), None),
-            Outcome::NotExecuted(NotExecuted::Refused(_)) => is_answer(Some(ReplyStatus::Refused), None),
+            Outcome::Ok(reply) => is_reply(None, Some(reply)),
+            Outcome::ServiceError(reason) => is_reply(Some(ReplyStatus::ServiceError), Some(reason)),
+            Outcome::Expired => is_reply(Some(ReplyStatus::Expired), None),
+            Outcome::ReplyGone => is_reply(Some(ReplyStatus::ReplyGone), None),
+            Outcome::TooLarge { .. } => is_reply(Some(ReplyStatus::TooLarge), None),
+            Outcome::NotExecuted(NotExecuted::Refused(_)) => is_reply(Some(ReplyStatus::Refused), None),
             Outcome::NotExecuted(NotExecuted::Dropped) => {
                 request.is_some_and(|request| request.extensions.session.is_none())
                     && has_arrived(MessageType::Drop, &|_, _, _| true)

@@ -18,7 +18,7 @@ use r2p2::{Address, invariant};
 
 use super::{Result, Violation};
 use crate::bundles;
-use crate::check::executed::{Action, Answer};
+use crate::check::executed::{Action, CallResult};
 use crate::check::observed::Made;
 
 /// The result of a check. The error is the text of the violated rule.
@@ -62,11 +62,11 @@ impl Contents {
     /// unknown if the checker has not seen the call.
     fn of_call(index: LogIndex, made: Option<&Made>) -> Self {
         let (status, body) = match made.map(|made| &made.done.answer) {
-            Some(Answer::Reply(body)) => (Some(None), Some(body)),
-            Some(Answer::Error(body)) => (Some(Some(ReplyStatus::ServiceError)), Some(body)),
-            Some(Answer::Refused(body)) => (Some(Some(ReplyStatus::Refused)), Some(body)),
-            Some(Answer::TooLong) => (Some(Some(ReplyStatus::ServiceError)), None),
-            Some(Answer::None) | None => (None, None),
+            Some(CallResult::Reply(body)) => (Some(None), Some(body)),
+            Some(CallResult::Error(body)) => (Some(Some(ReplyStatus::ServiceError)), Some(body)),
+            Some(CallResult::Refused(body)) => (Some(Some(ReplyStatus::Refused)), Some(body)),
+            Some(CallResult::TooLong) => (Some(Some(ReplyStatus::ServiceError)), None),
+            Some(CallResult::None) | None => (None, None),
         };
         Self { index: Some(index), status, body: body.cloned() }
     }
@@ -102,11 +102,11 @@ impl Replies {
         let checked = match work {
             Work::Apply(operation) => self.applied(operation, effect, calls, applier),
             Work::Query { request, body, .. } if effect == Effect::Queried => self.read(request, body, calls, applier),
-            Work::Query { request, .. } | Work::Answer { request } => {
+            Work::Query { request, .. } | Work::RetransmitReply { request } => {
                 self.owe(request, request.client, Contents::of_table(request, applier));
                 Ok(())
             }
-            Work::AnswerAt(index, address) => {
+            Work::ReplyAt(index, address) => {
                 self.translated = Some((*index, *address));
                 Ok(())
             }

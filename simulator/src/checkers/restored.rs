@@ -75,7 +75,7 @@ impl Restored {
         self.is_due = false;
         // The address belongs to the process and not to its state. So the original still has it when
         // it executes the entry again after a panic.
-        if matches!(work, Work::AnswerAt(..)) {
+        if matches!(work, Work::ReplyAt(..)) {
             _ = self.copy.handle(work.clone(), &mut |_, _| ());
             return Ok(());
         }
@@ -108,7 +108,7 @@ impl Restored {
     /// The copy sends different replies, or cannot be restored.
     pub fn flush(&mut self, replies: &[(Address, Bytes)], original: &Applier) -> Result {
         let mut sent = Vec::new();
-        self.copy.flush(&mut |to, packet| sent.extend(bundles::has_answers(&packet).then_some((to, packet))));
+        self.copy.flush(&mut |to, packet| sent.extend(bundles::has_replies(&packet).then_some((to, packet))));
         if self.since.is_some() && sent != replies {
             return Err(self.violation(format!("at index {} it sends {sent:?}, not {replies:?}", original.applied())));
         }

@@ -134,7 +134,7 @@ impl SealedPackets {
         // A client has one key, and so has a node that asks to be added.
         let is_for_it = match party {
             Party::Aggregator(_) => name.has(&[Purpose::Aggregation]),
-            Party::Node(_) | Party::Gateway => !name.has(&[Purpose::Answer, Purpose::Refusal]),
+            Party::Node(_) | Party::Gateway => !name.has(&[Purpose::Reply, Purpose::Refusal]),
             Party::Client(_) | Party::Raw => false,
         };
         if steps > 0 && is_for_it && (steps / 3..=steps.div_ceil(3)).contains(&packet.secret) {
@@ -187,7 +187,7 @@ impl SealedPackets {
     /// Records the destination of a sealed packet. If the packet is a reply or a challenge to a
     /// client, its address token counts as issued for `to`.
     pub fn addressed(&mut self, wire: &[u8], to: Address) {
-        if PacketName::of(wire).is_some_and(|name| name.has(&[Purpose::Answer])) {
+        if PacketName::of(wire).is_some_and(|name| name.has(&[Purpose::Reply])) {
             self.tokens.extend(token_of(wire).map(|token| (token, to.ip())));
         }
     }
@@ -214,7 +214,7 @@ impl SealedPackets {
             return broken(format!("accepts a packet of {sender} under a key that was dropped"));
         }
         // The cores recognise old replies and old FEEDBACK by their names (rules 9 and 15).
-        if name.has(&[Purpose::Answer, Purpose::Refusal, Purpose::Feedback]) {
+        if name.has(&[Purpose::Reply, Purpose::Refusal, Purpose::Feedback]) {
             return Ok(());
         }
         if packet.passed_by.contains(&id) {
@@ -309,7 +309,7 @@ mod tests {
             // The request has a single packet.
             (request[3], request[7]) = (0xc0, 1);
             let [client, node] = [Party::Client(1), N1].map(|party| checker.started(party, NOW));
-            hosts.iter().for_each(|host| checker.addressed(&wire(Purpose::Answer, 1), client_address(*host)));
+            hosts.iter().for_each(|host| checker.addressed(&wire(Purpose::Reply, 1), client_address(*host)));
             assert_eq!(checker.sealed(client, NOW, None, None, &request.clone().into()), Ok(()));
             assert_eq!(checker.passed(node, client_address(0), &request).is_ok(), is_exempt, "{hosts:?}");
         }
@@ -320,7 +320,7 @@ mod tests {
         for (purpose, lead, is_exempt) in [
             (Purpose::Request, CLOCK_TOLERANCE, false),
             (Purpose::Request, CLOCK_TOLERANCE + 1, true),
-            (Purpose::Answer, 0, true),
+            (Purpose::Reply, 0, true),
         ] {
             let (mut checker, packet) = (SealedPackets::default(), wire(purpose, 1));
             let sender = checker.started(N1, NOW);

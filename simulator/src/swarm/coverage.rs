@@ -106,7 +106,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("requests executed on workers", "requests_on_workers"),
     ("timers fired", "timers_fired"),
     ("messages sent to clients", "messages_sent"),
-    ("messages repeated", "messages_retransmitted"),
+    ("messages retransmitted", "messages_retransmitted"),
     ("clients probed for their messages", "message_probes_sent"),
     ("messages dropped: too long", "messages_too_long"),
     ("session updates received", "session_updates_received"),

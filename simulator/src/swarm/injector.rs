@@ -321,7 +321,7 @@ impl Injector {
                 .for_each(|id| world.host_mut(id).volume_mut().rot_at_vote()),
             FaultKind::LateReplies => {
                 let client = options.plain_clients + rng.random_range(0..options.clients);
-                self.stragglers.start_answers(world, fault.id, client);
+                self.stragglers.start_replies(world, fault.id, client);
             }
             FaultKind::SlowStep => match STEPS[rng.random_range(0..STEPS.len())] {
                 Some(step) => {

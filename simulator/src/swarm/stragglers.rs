@@ -109,7 +109,7 @@ impl Stragglers {
     }
 
     /// Begins to hold back copies of the replies to a client with a session.
-    pub(super) fn start_answers(&mut self, world: &mut World, id: FaultId, client: usize) {
+    pub(super) fn start_replies(&mut self, world: &mut World, id: FaultId, client: usize) {
         let shared = Rc::<RefCell<Held>>::default();
         let held = shared.clone();
         let rule = world.lose_when(move |flight| {

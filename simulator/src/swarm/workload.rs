@@ -16,7 +16,7 @@ use super::faults::wait;
 use super::options::Options;
 use super::sessions::Sessions;
 use crate::World;
-use crate::check::executed::{Answer, Logs, lock};
+use crate::check::executed::{CallResult, Logs, lock};
 use crate::check::operation::Operation;
 use crate::check::plan::{Age, Generator, Plan, SimulatedClient};
 use crate::checkers::Violation;
@@ -405,8 +405,8 @@ impl Workload {
         let is_executed = matches!(completion.outcome, Outcome::Ok(_) | Outcome::ServiceError(_));
         // A direct copy of a read may be executed behind the bundle that has the read.
         let is_from = |index: &u64| {
-            let is_received = |answer: &Answer| match (answer, &completion.outcome) {
-                (Answer::Reply(given), Outcome::Ok(received)) => given == received,
+            let is_received = |answer: &CallResult| match (answer, &completion.outcome) {
+                (CallResult::Reply(given), Outcome::Ok(received)) => given == received,
                 (_, outcome) => !matches!(outcome, Outcome::Ok(_)),
             };
             self.logs

@@ -316,7 +316,7 @@ impl Process {
         let earlier = drained.replies.len();
         (self.batch_began, self.is_unflushed) = (now, false);
         self.applier.flush(&mut |to, packet| {
-            if bundles::has_answers(&packet) { &mut drained.replies } else { &mut drained.feedback }.push((to, packet));
+            if bundles::has_replies(&packet) { &mut drained.replies } else { &mut drained.feedback }.push((to, packet));
         });
         let owed_replies = &drained.replies[earlier..];
         let owed =
@@ -599,7 +599,7 @@ impl Process {
 fn is_from_bundle(work: &Work) -> bool {
     let request = match work {
         Work::Apply(committed) => &committed.entry.request,
-        Work::Query { request, .. } | Work::Answer { request } => request,
+        Work::Query { request, .. } | Work::RetransmitReply { request } => request,
         _ => return false,
     };
     request.bundling != Bundling::Alone

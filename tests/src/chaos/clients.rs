@@ -18,8 +18,8 @@ use super::setup::{Host, Setup};
 
 /// Maximum rate over all clients in a round. Bounds memory and the time for the check.
 const OPERATIONS_PER_SECOND_MAX: f64 = 20_000.0;
-/// Time after which the patient half of the clients gives up. The others give up early.
-const PATIENT: Duration = Duration::from_secs(20);
+/// Time after which one half of the clients gives up. The others give up early.
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// Average number of turns after which a client is replaced, together with its operations in
 /// flight.
 const CRASH_ONCE_IN: u32 = 4_000;
@@ -31,8 +31,11 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
         let explain = |error| io::Error::other(format!("cannot enter its namespace: {error}"));
         Lab::move_thread(Host::Clients).map_err(explain)?;
         // Client 0 sends the final reads, which must not time out early.
-        let impatient = Duration::from_millis(stream(seed, "client", number).random_range(300..3_000));
-        Ok(ClientOptions { give_up: if number.is_multiple_of(2) { PATIENT } else { impatient }, ..options.clone() })
+        let short_timeout = Duration::from_millis(stream(seed, "client", number).random_range(300..3_000));
+        Ok(ClientOptions {
+            give_up: if number.is_multiple_of(2) { LONG_TIMEOUT } else { short_timeout },
+            ..options.clone()
+        })
     };
     let may_submit = |it: Progress| it.all as f64 <= (it.elapsed.as_secs_f64() + 0.5) * OPERATIONS_PER_SECOND_MAX;
     Clients::start(Plan {

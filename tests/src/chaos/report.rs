@@ -54,7 +54,7 @@ pub struct Report {
     /// Number of operations, by outcome.
     pub outcomes: BTreeMap<&'static str, u64>,
     /// Number of retransmissions.
-    pub repeated: u64,
+    pub retransmitted: u64,
     /// Number of clients that were replaced together with their operations in flight.
     pub client_crashes: u64,
     /// Result of checking all histories.
@@ -88,7 +88,7 @@ impl Report {
             faults: BTreeMap::new(),
             dropped: (0, 0),
             outcomes: BTreeMap::new(),
-            repeated: 0,
+            retransmitted: 0,
             client_crashes: 0,
             judgement: Findings::default(),
             read_again: 0,
@@ -149,7 +149,7 @@ impl Report {
             "datagrams_dropped_unicast": self.dropped.1,
             "operations": judgement.operations,
             "outcomes": self.outcomes,
-            "repeated": self.repeated,
+            "retransmitted": self.retransmitted,
             "client_crashes": self.client_crashes,
             "acknowledged_writes": judgement.acknowledged_writes,
             "acknowledged_increments": judgement.increments,
@@ -194,7 +194,7 @@ impl fmt::Display for Report {
         }
         writeln!(f, "dropped          {} multicast and {} unicast datagrams", self.dropped.0, self.dropped.1)?;
         writeln!(f, "operations       {}", operations.join(", "))?;
-        writeln!(f, "                 {} retransmissions, {} client crashes", self.repeated, self.client_crashes)?;
+        writeln!(f, "                 {} retransmissions, {} client crashes", self.retransmitted, self.client_crashes)?;
         writeln!(
             f,
             "longest gap      {:.0} ms without a completed operation, ending at {:.1} s",

@@ -238,7 +238,7 @@ impl Chaos {
         for (outcome, count) in record.outcomes {
             *self.report.outcomes.entry(outcome).or_default() += count;
         }
-        self.report.repeated += record.retransmitted;
+        self.report.retransmitted += record.retransmitted;
         self.report.client_crashes += record.crashes;
         self.judged();
         self.judging = Some((round, thread::spawn(move || checked::judge(&history))));

@@ -150,10 +150,10 @@ fn nodes_with_full_disks_take_no_entries_and_nothing_is_lost() {
     load.answered(100);
     cluster.fill(2);
     // One of three nodes is left, so it acknowledges nothing.
-    let mut impatient = cluster.nodes.config.clone();
-    impatient.client.operation_timeout_ms = 500;
-    let path = cluster.nodes.directory().join("impatient.toml");
-    fs::write(&path, impatient.to_toml()).expect("the file can be written");
+    let mut short_timeout = cluster.nodes.config.clone();
+    short_timeout.client.operation_timeout_ms = 500;
+    let path = cluster.nodes.directory().join("short_timeout.toml");
+    fs::write(&path, short_timeout.to_toml()).expect("the file can be written");
     let before = load.total();
     let refused =
         run(["kv".as_ref(), "--config".as_ref(), path.as_os_str(), "set".as_ref(), "a".as_ref(), "1".as_ref()]);

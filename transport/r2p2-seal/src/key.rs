@@ -106,7 +106,7 @@ pub enum Purpose {
     /// The key protects the requests of one client.
     Request = 3,
     /// Replies of nodes to one client.
-    Answer = 4,
+    Reply = 4,
     /// Packets in which a gateway or router tells one client that it has refused a request.
     Refusal = 5,
     /// Messages that the aggregator reads or writes.
@@ -125,7 +125,7 @@ impl Purpose {
             1 => Self::Members,
             2 => Self::Roles,
             3 => Self::Request,
-            4 => Self::Answer,
+            4 => Self::Reply,
             5 => Self::Refusal,
             6 => Self::Aggregation,
             7 => Self::Feedback,
@@ -142,7 +142,7 @@ impl Purpose {
             Self::Roles => &[Request, Response],
             Self::Feedback | Self::Announcement => &[Feedback],
             Self::Request => &[Request],
-            Self::Answer => &[Response, Event, Ack, Drop],
+            Self::Reply => &[Response, Event, Ack, Drop],
             Self::Refusal => &[Drop],
         };
         kinds.iter().any(|covered| *covered as u8 == kind)
@@ -155,7 +155,7 @@ impl Purpose {
         match self {
             Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
             Self::Roles => kind == MessageType::Request as u8,
-            Self::Answer | Self::Refusal | Self::Feedback => false,
+            Self::Reply | Self::Refusal | Self::Feedback => false,
         }
     }
 }
@@ -187,7 +187,7 @@ impl KeyName {
 
     /// Name of the key for replies to the client with this number.
     pub const fn to_client(purpose: Purpose, epoch: u8, number: u32) -> Self {
-        Self { client: ClientKey::of_answer(number), purpose, epoch, expiry: 0 }
+        Self { client: ClientKey::of_reply(number), purpose, epoch, expiry: 0 }
     }
 
     pub(crate) fn emit(&self) -> [u8; NAME_LEN] {

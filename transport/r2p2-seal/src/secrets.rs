@@ -122,7 +122,7 @@ impl ClusterSecrets {
         let client = Some(ClientKey { number, rights });
         ClientKeys {
             request: source.key(KeyName { client, purpose: Purpose::Request, epoch: *epoch, expiry }),
-            answer: source.key(KeyName::to_client(Purpose::Answer, *epoch, number)),
+            answer: source.key(KeyName::to_client(Purpose::Reply, *epoch, number)),
             refusal: Source::new(&secret.derive(REFUSALS)).key(KeyName::to_client(Purpose::Refusal, *epoch, number)),
         }
     }
@@ -171,7 +171,7 @@ impl ClusterSecrets {
             messages: in_use(Purpose::Members, &self.members),
             feedback: in_use(Purpose::Feedback, &feedback),
             announcements: in_use(Purpose::Announcement, &feedback),
-            clients: Some((Purpose::Answer, sources(&self.clients))),
+            clients: Some((Purpose::Reply, sources(&self.clients))),
             // A request has one token for all nodes, also while they replace their keys one by one.
             addresses: Some(self.archive.derive("addresses")),
             ..blank

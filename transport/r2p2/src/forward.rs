@@ -141,7 +141,7 @@ mod tests {
     fn packets_share_one_allocation() {
         let mut forwarder = Forwarder::new();
         assert_eq!(forwarder.write_drop(0x1234, &Extensions::default()), write_drop(0x1234));
-        let request = Extensions { key: ClientKey::of_answer(7), entry_index: Some(9), ..Extensions::default() };
+        let request = Extensions { key: ClientKey::of_reply(7), entry_index: Some(9), ..Extensions::default() };
         assert_eq!(forwarder.write_drop(0x1234, &request), write_drop_for(0x1234, &request));
         let first = forwarder.write_drop(1, &Extensions::default());
         let second = forwarder.write_drop(2, &Extensions::default());

@@ -57,7 +57,7 @@ pub(super) enum News {
     /// The commands of `parts` were not executed. Each command gets the error `reply`.
     Refused { parts: Parts, reply: Vec<u8> },
     /// The commands of these connections were not executed, and must be sent again.
-    Repeat(Parts),
+    Retry(Parts),
     /// The service may not have learnt that the connections with these ids have ended or were
     /// reset. The list may include [`COLLECT`], a placeholder id that belongs to no connection.
     LeavesLost(Vec<u64>),
@@ -392,7 +392,7 @@ impl Link {
             }
             Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
             // A long partition ends the session. The next one repeats these reads.
-            Outcome::Expired if !is_write => return News::Repeat(parts),
+            Outcome::Expired if !is_write => return News::Retry(parts),
             outcome if !is_write || matches!(outcome, Outcome::NotExecuted(_)) => {
                 format!("not executed: {}", self.client.last_error())
             }
@@ -587,7 +587,7 @@ mod tests {
     fn an_expired_session_repeats_reads_and_leaves_writes_unknown() {
         let (link, _node) = link();
         let conclude = |is_write, outcome| link.conclude(Sent { is_write, ..Sent::default() }, outcome);
-        assert!(matches!(conclude(false, Outcome::Expired), News::Repeat(_)));
+        assert!(matches!(conclude(false, Outcome::Expired), News::Retry(_)));
         assert!(matches!(conclude(true, Outcome::Expired), News::Unknown { .. }));
         assert!(matches!(conclude(true, Outcome::Ok("no notices".into())), News::Refused { .. }));
     }

@@ -330,7 +330,7 @@ impl FrontEnd {
                     self.complete(id, answered, &reply.repeat(answered));
                 }
             }
-            News::Repeat(parts) => parts.into_iter().for_each(|(id, _)| self.complete(id, 0, b"")),
+            News::Retry(parts) => parts.into_iter().for_each(|(id, _)| self.complete(id, 0, b"")),
             // A connection that still exists has sent RESET, and gets an error for it.
             News::LeavesLost(ids) => {
                 for id in ids {

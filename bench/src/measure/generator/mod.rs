@@ -126,7 +126,7 @@ pub struct Options {
     pub operations_max: Option<u64>,
     /// Whether an operation is resubmitted if it has timed out in its client's queue without being
     /// sent. If the system never replies, only `silence_max` ends such a run.
-    pub repeats_unsent: bool,
+    pub retries_unsent: bool,
     /// Time after which the run fails if operations end without any reply. `None` for runs that
     /// measure outages or overload.
     pub silence_max: Option<Duration>,
@@ -152,7 +152,7 @@ impl Options {
             warm_up: Duration::ZERO,
             duration,
             operations_max: None,
-            repeats_unsent: false,
+            retries_unsent: false,
             silence_max: None,
             seed: 0,
             cores: Vec::new(),
@@ -428,7 +428,7 @@ mod tests {
             options(Target::Cluster(Box::new(client)), Pace::Closed { window: 1 }, Duration::ZERO, LONG, Some(2));
         let load = |options| run(&options, &|_| Box::new(Ping), &mut Heard::default());
         assert_eq!(load(once.clone()).expect("the load runs").measured.total.refused, 2);
-        let repeated = load(Options { repeats_unsent: true, silence_max: Some(Duration::from_millis(100)), ..once });
+        let repeated = load(Options { retries_unsent: true, silence_max: Some(Duration::from_millis(100)), ..once });
         assert!(matches!(repeated, Err(GeneratorError::Silent { .. })), "{repeated:?}");
     }
 

@@ -238,7 +238,7 @@ impl<'a> Worker<'a> {
             {
                 budget -= 1;
                 let request = requests.draw();
-                let again = self.shared.options.repeats_unsent.then(|| (request.kind, request.body.clone()));
+                let again = self.shared.options.retries_unsent.then(|| (request.kind, request.body.clone()));
                 let client = &mut self.clients[due.client];
                 match client.core.submit(now, request.kind, request.body) {
                     Ok(ticket) => {
@@ -307,7 +307,7 @@ impl<'a> Worker<'a> {
             if let Some((kind, body)) = next
                 && let Ok(ticket) = client.core.submit(now, kind, body.clone())
             {
-                let again = self.shared.options.repeats_unsent.then_some((kind, body));
+                let again = self.shared.options.retries_unsent.then_some((kind, body));
                 return client.waiting.insert(ticket, Waiting::new(operation, then, again));
             }
         }

@@ -96,7 +96,7 @@ fn is_no_heartbeat(flight: &simulator::Flight<'_>) -> bool {
 /// 3. Another aggregator starts. The leader must arm it and use it.
 #[test]
 fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
-    let mut s = cluster(5).patient_clients().registers();
+    let mut s = cluster(5).clients_send_once().registers();
     let [leader, ..] = s.cast::<5>();
     begin(&mut s);
     s.kill_aggregator(0);
@@ -131,7 +131,7 @@ fn doing_without_a_dead_aggregator_begins_within_three_deadlines() {
     println!("deadline of an AggCommit: {deadline:?}");
     println!("nodes  copies by   leader goes on after  longest operation");
     for (nodes, unicast) in [(3, false), (5, false), (9, false), (3, true), (9, true)] {
-        let mut s = cluster(nodes).with(|config| config.unicast = unicast).clients(8).patient_clients().registers();
+        let mut s = cluster(nodes).with(|config| config.unicast = unicast).clients(8).clients_send_once().registers();
         let leader = s.elect();
         until_armed(&mut s, 0);
         for client in 0..8 {
@@ -375,7 +375,7 @@ fn the_aggregator_is_disarmed_while_the_membership_changes() {
 #[test]
 fn lost_agg_commits_cause_no_client_retransmissions() {
     for to_leader in [true, false] {
-        let mut s = cluster(5).patient_clients().registers();
+        let mut s = cluster(5).clients_send_once().registers();
         let [leader, ..] = s.cast::<5>();
         begin(&mut s);
         let lost = s.lose("agg_commit");

@@ -9,7 +9,7 @@ use crate::common::{MS, SECOND};
 /// retransmission by the client.
 #[test]
 fn followers_fetch_a_body_that_only_the_leader_received() {
-    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [leader, n2, n3] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     let requests = s.lose("request").not_to(leader);
@@ -75,7 +75,7 @@ fn the_leader_orders_no_request_whose_body_followers_have_dropped() {
 ///    retransmission.
 #[test]
 fn the_request_of_a_replaced_entry_is_ordered_again() {
-    let mut s = Scenario::cluster(5).patient_clients().registers();
+    let mut s = Scenario::cluster(5).clients_send_once().registers();
     let [old, f, _, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     s.lose("request").not_to(old).not_to(f);
@@ -219,7 +219,7 @@ fn forward_ids_begin_again_after_a_retransmission() {
 /// §7.1: the same without a retransmission, when another node becomes the leader.
 #[test]
 fn forward_ids_begin_again_for_a_new_leader() {
-    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [leader, f, successor] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     s.lose("request").not_to(f);
@@ -241,7 +241,7 @@ fn forward_ids_begin_again_for_a_new_leader() {
 ///    have 76 datagrams here.
 #[test]
 fn a_leader_that_gives_up_one_forwarded_id_after_the_other_is_in_no_endless_exchange() {
-    let setup = Scenario::cluster(3).patient_clients().with(|config| {
+    let setup = Scenario::cluster(3).clients_send_once().with(|config| {
         (config.client.congestion_control, config.node.limits.fetch.in_flight_max) = (false, 1);
         (config.node.limits.request_max, config.node.limits.reply_max) = (3_000, 3_000);
         config.node.timing.order_age_max = 200 * MS;

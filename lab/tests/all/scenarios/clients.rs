@@ -20,7 +20,7 @@ const CLIENT: Party = Party::Client(0);
 /// execution of the later one must not fence the earlier one.
 #[test]
 fn a_later_operation_may_overtake_an_earlier_one() {
-    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let mut s = Scenario::cluster(3).clients_send_once().registers();
     s.elect();
     assert_eq!(s.add(1, 1), 1);
     let six = s.hold("request").from(CLIENT);
@@ -161,7 +161,7 @@ fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
 /// and advances only while there is a leader. An hour without a leader must not expire sessions.
 #[test]
 fn an_hour_without_a_leader_expires_no_session() {
-    let setup = Scenario::cluster(3).patient_clients().with(|config| {
+    let setup = Scenario::cluster(3).clients_send_once().with(|config| {
         config.node.timing.tick = 100 * MS;
         config.node.timing.fresh = SECOND;
     });

@@ -49,7 +49,7 @@ pub(super) enum Request {
 }
 
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(super) enum DeskReply {
     Done,
     Acquired(bool),
     Time(UnixTime),
@@ -76,14 +76,14 @@ impl Desk {
 
 impl Service for Desk {
     type Request = Request;
-    type Reply = Answer;
+    type Reply = DeskReply;
     type Event = Note;
 
     fn classify(_: &Request) -> Class {
         Class::Write
     }
 
-    fn apply(&mut self, request: Request, context: &mut Context<'_, Note>) -> Answer {
+    fn apply(&mut self, request: Request, context: &mut Context<'_, Note>) -> DeskReply {
         let client = context.client().expect("all clients have sessions");
         match request {
             Request::Remind(after) => {
@@ -109,21 +109,21 @@ impl Service for Desk {
                     self.holder = Some(client);
                     context.set_timer(LEASE, context.now() + lease).expect("there are few timers");
                 }
-                return Answer::Acquired(is_free);
+                return DeskReply::Acquired(is_free);
             }
-            Request::Time => return Answer::Time(context.wall_clock()),
+            Request::Time => return DeskReply::Time(context.wall_clock()),
             Request::Token(lease) => {
-                return Answer::Token(
+                return DeskReply::Token(
                     context.token(),
                     context.timeline().earlier_leases_end(lease).since(context.now()),
                 );
             }
         }
-        Answer::Done
+        DeskReply::Done
     }
 
-    fn query(&self, _: Request, _: &QueryContext) -> Answer {
-        Answer::Done
+    fn query(&self, _: Request, _: &QueryContext) -> DeskReply {
+        DeskReply::Done
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, Note>) {
@@ -210,7 +210,7 @@ pub(super) fn submit(world: &mut Office, client: usize, request: &Request) {
     world.submit(client, Kind::Write, encode(request));
 }
 
-pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> Answer {
+pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> DeskReply {
     submit(world, client, request);
     let mut done = Vec::new();
     world.run_until(9 * SECOND, |world| {

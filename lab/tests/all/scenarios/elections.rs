@@ -25,7 +25,7 @@ fn leader_and_term(s: &Scenario) -> (Option<u16>, u64) {
 #[test]
 fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
     for nodes in [3, 5, 9] {
-        let mut s = Scenario::cluster(nodes).patient_clients().registers();
+        let mut s = Scenario::cluster(nodes).clients_send_once().registers();
         s.elect();
         for round in 1..=u64::from(nodes - 1) / 2 {
             assert_eq!(s.add(1, 1), 2 * round - 1);
@@ -69,7 +69,7 @@ fn of_two_possible_candidates_one_gives_way() {
 /// 3. The other follower must campaign at once and win.
 #[test]
 fn a_node_with_a_longer_log_campaigns_at_once() {
-    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [old, first, second] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     let lost = s.lose("append").to(first);
@@ -121,7 +121,7 @@ fn the_end_of_an_earlier_process_causes_no_election() {
 /// delay the election.
 #[test]
 fn a_late_heartbeat_does_not_delay_the_election() {
-    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     let last = s.hold("heartbeat").from(old);
@@ -142,7 +142,7 @@ fn a_late_heartbeat_does_not_delay_the_election() {
 #[test]
 fn the_leader_answers_for_a_dead_replier() {
     for leader_dies in [false, true] {
-        let mut s = Scenario::cluster(3).patient_clients().registers();
+        let mut s = Scenario::cluster(3).clients_send_once().registers();
         let [leader, follower, _] = s.cast();
         assert_eq!(s.add(1, 1), 1);
         let dies = if leader_dies { leader } else { follower };
@@ -162,7 +162,7 @@ fn the_leader_answers_for_a_dead_replier() {
 #[test]
 fn a_leader_with_a_short_log_answers_for_its_predecessor() {
     let setup = Scenario::cluster(5).with(|config| config.node.limits.retention.entries_max = 2);
-    let mut s = setup.patient_clients().registers();
+    let mut s = setup.clients_send_once().registers();
     let [old, ..] = s.cast::<5>();
     assert_eq!(s.add(1, 1), 1);
     s.lose("append_ack").to(old);
@@ -176,7 +176,7 @@ fn a_leader_with_a_short_log_answers_for_its_predecessor() {
 /// within 16 ms.
 #[test]
 fn a_dead_leader_is_replaced_after_silence_alone() {
-    let mut s = Scenario::cluster(3).with(|config| config.ends.never = 1.0).patient_clients().registers();
+    let mut s = Scenario::cluster(3).with(|config| config.ends.never = 1.0).clients_send_once().registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     // After 5 s without pauses the nodes expect short silences only.

@@ -44,7 +44,7 @@ fn a_leader_deaf_to_client_multicast_transfers_leadership() {
 /// without a retransmission by the client.
 #[test]
 fn a_new_leader_orders_requests_that_the_old_one_never_received() {
-    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     s.kill(old);
@@ -65,7 +65,7 @@ fn a_new_leader_orders_requests_that_the_old_one_never_received() {
 fn requests_survive_a_change_of_leader_and_take_effect_once() {
     for seed in 0..4 {
         let setup = Scenario::cluster(5).with(|config| config.client.congestion_control = false);
-        let mut s = setup.seed(seed).patient_clients().registers();
+        let mut s = setup.seed(seed).clients_send_once().registers();
         let [old, _, _, _, _] = s.cast();
         assert_eq!(s.add(1, 1), 1);
         s.lose("append").from(old);

@@ -54,7 +54,7 @@ fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
     for nodes in [3, 5] {
         for what in ["append", "commit_notice", "append_ack"] {
             for victims in 1..u64::from(nodes) {
-                let mut s = Scenario::cluster(nodes).patient_clients().registers();
+                let mut s = Scenario::cluster(nodes).clients_send_once().registers();
                 let leader = s.elect();
                 assert_eq!(s.add(1, 1), 1);
                 s.run_for(200 * MS);
@@ -73,7 +73,7 @@ fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
 /// §5.6: a replier that cannot know that an entry is committed gets a commit notice at once.
 #[test]
 fn a_reply_does_not_wait_for_a_heartbeat() {
-    let mut s = Scenario::cluster(5).clients(2).patient_clients().registers();
+    let mut s = Scenario::cluster(5).clients(2).clients_send_once().registers();
     s.elect();
     (0..2).for_each(|client| _ = s.client(client).value(Add(1, 1)));
     let heartbeats = s.lose("heartbeat");

@@ -17,7 +17,7 @@ fn cluster(change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
         // Each request is sent once to all nodes, so the load does not depend on the replies.
         (config.plain_clients, config.client.congestion_control) = (1, false);
     });
-    let mut s = setup.patient_clients().with(change).registers();
+    let mut s = setup.clients_send_once().with(change).registers();
     let nodes = s.cast();
     assert_eq!(s.client(1).value(Add(1, 1)), 1);
     s.run_for(20 * MS);

@@ -8,7 +8,7 @@ use hovercraft_core::service::encode;
 use r2p2::client::Kind;
 use simulator::Party;
 
-use super::desk::{Answer, Office, Request, call, desk, last_index, office, submit};
+use super::desk::{DeskReply, Office, Request, call, desk, last_index, office, submit};
 use crate::common::{MS, SECOND};
 
 const YEAR_S: i64 = 365 * 24 * 3600;
@@ -53,7 +53,7 @@ fn accept(world: &mut Office) {
 /// Asserts that the agreed time is so many seconds ahead of the true one.
 #[track_caller]
 fn assert_agreed(world: &mut Office, error_s: i64) {
-    let Answer::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the reply is no time") };
+    let DeskReply::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the reply is no time") };
     let nanos = world.true_time_of_day().as_nanos().saturating_add_signed(error_s * 1_000_000_000);
     let expected = UnixTime::from_nanos(nanos);
     assert!(agreed.since(expected).max(expected.since(agreed)) < SECOND, "{agreed:?} instead of {expected:?}");
@@ -67,7 +67,7 @@ fn refusing(world: &Office) -> usize {
 
 /// A token, and the time until earlier leases of 5 s are over.
 fn token(world: &mut Office, client: usize) -> (u64, Duration) {
-    let Answer::Token(token, wait) = call(world, client, &Request::Token(5 * SECOND)) else { panic!("no token") };
+    let DeskReply::Token(token, wait) = call(world, client, &Request::Token(5 * SECOND)) else { panic!("no token") };
     (token, wait)
 }
 

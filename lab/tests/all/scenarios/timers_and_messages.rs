@@ -11,14 +11,14 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::{NetworkConfig, Party};
 
-use super::desk::{Answer, Note, Office, Request, call, desk, last_index, notes, office, submit};
+use super::desk::{DeskReply, Note, Office, Request, call, desk, last_index, notes, office, submit};
 use crate::common::{MS, SECOND};
 
 #[test]
 fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
     let mut world = office(1, |_| ());
     world.elect();
-    assert_eq!(call(&mut world, 0, &Request::Remind(300 * MS)), Answer::Done);
+    assert_eq!(call(&mut world, 0, &Request::Remind(300 * MS)), DeskReply::Done);
     let asked = world.now();
     world.run_for(290 * MS);
     assert_eq!(world.events(0), []);
@@ -172,7 +172,7 @@ fn keep_alives_of_many_clients_share_entries() {
 }
 
 fn time_of_day(world: &mut Office) -> (UnixTime, UnixTime) {
-    let Answer::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the reply is no time") };
+    let DeskReply::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the reply is no time") };
     (agreed, world.true_time_of_day())
 }
 
@@ -233,14 +233,14 @@ fn the_time_of_a_replaced_entry_ends_no_lease() {
     world.run_for(10 * MS);
     world.kill(old);
     others.for_each(|id| world.start(id));
-    assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), Answer::Acquired(true));
+    assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), DeskReply::Acquired(true));
     world.start(old);
     world.run_for(200 * MS);
     let leader = world.elect();
     world.lose_when(move |flight| flight.what == "vote" && flight.from != Party::Node(old));
     world.kill(leader);
     assert_eq!(world.elect(), old);
-    assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), Answer::Acquired(false));
+    assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), DeskReply::Acquired(false));
 }
 
 /// Faults of one random schedule.
@@ -350,7 +350,7 @@ fn a_lease_never_has_two_holders_as_the_clients_see_it() {
                 for (_, completion) in world.completions(client) {
                     let is_asked = asked[client].take_if(|(ticket, _)| *ticket == completion.ticket);
                     if let (Some((_, at)), Outcome::Ok(reply)) = (is_asked, &completion.outcome)
-                        && decode(reply) == Ok(Answer::Acquired(true))
+                        && decode(reply) == Ok(DeskReply::Acquired(true))
                     {
                         until[client] = at + (LEASE_TIME - LEASE_TIME / 500);
                         acquired += 1;

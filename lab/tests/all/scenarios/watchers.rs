@@ -163,8 +163,11 @@ fn lost_messages_are_repaired_as_fast_as_they_flow() {
         watch.publish(400, per_milli, 20);
         let (median, longest) = watch.finish_complete();
         assert!(median < 10 * MS && longest < 200 * MS, "seed {seed}: {median:?}, at most {longest:?}");
-        let repeated = watch.count(|applier| applier.messages_retransmitted);
-        assert!(repeated < watch.published.len() as u64 / 3, "seed {seed}: {repeated} messages are retransmitted");
+        let retransmitted = watch.count(|applier| applier.messages_retransmitted);
+        assert!(
+            retransmitted < watch.published.len() as u64 / 3,
+            "seed {seed}: {retransmitted} messages are retransmitted"
+        );
     }
 }
 
@@ -178,8 +181,8 @@ fn a_distant_watcher_misses_nothing() {
     // A message waits for the repair of all earlier ones, and a few of those are lost three times.
     let (median, longest) = watch.finish_complete();
     assert!(median < 250 * MS && longest < 450 * MS, "{median:?}, at most {longest:?}");
-    let repeated = watch.count(|applier| applier.messages_retransmitted);
-    assert!(repeated < watch.published.len() as u64 / 10, "{repeated} messages are retransmitted");
+    let retransmitted = watch.count(|applier| applier.messages_retransmitted);
+    assert!(retransmitted < watch.published.len() as u64 / 10, "{retransmitted} messages are retransmitted");
 }
 
 #[test]
@@ -229,8 +232,8 @@ fn long_messages_are_completed_by_packets_of_several_copies() {
     watch.publish(30, 1, LONG);
     watch.finish_complete();
     // Only one copy in nine has all its packets.
-    let repeated = watch.count(|applier| applier.messages_retransmitted);
-    assert!(repeated < 3 * 30, "{repeated} messages are retransmitted");
+    let retransmitted = watch.count(|applier| applier.messages_retransmitted);
+    assert!(retransmitted < 3 * 30, "{retransmitted} messages are retransmitted");
 }
 
 #[test]

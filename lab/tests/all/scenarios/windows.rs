@@ -42,7 +42,7 @@ impl StateMachine for Ballast {
 /// Three durable nodes with the default timing, and the leader first. Only the nodes have windows,
 /// and datagrams keep their order.
 fn cluster(state_len: usize, change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
-    let setup = Scenario::cluster(3).patient_clients().with(|config| {
+    let setup = Scenario::cluster(3).clients_send_once().with(|config| {
         (config.node.timing.tick, config.node.durable, config.network.in_order) = (5 * MS, true, true);
         config.client.congestion_control = false;
         change(config);
@@ -414,7 +414,7 @@ fn narrow_links() -> overload::Setup {
 /// Returns nine nodes, their leader, and the followers, which receive no further requests.
 fn nine_with_deaf_followers() -> (Scenario, u16, [u16; 8]) {
     let mut s =
-        Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
+        Scenario::cluster(9).clients_send_once().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
     let [leader, followers @ ..] = s.cast::<9>();
     write(&mut s, 1, 0);
     followers.iter().for_each(|id| _ = s.lose("request").to(*id));

@@ -194,7 +194,7 @@ impl Upgrade {
             }
             let next = self.world.now() + MS;
             while self.world.step(next.min(end)) && !self.world.has_completions() {}
-            self.collect_answers();
+            self.collect_replies();
         }
     }
 
@@ -213,7 +213,7 @@ impl Upgrade {
 
     /// Collects replies, and checks that the version in force is allowed.
     #[track_caller]
-    fn collect_answers(&mut self) {
+    fn collect_replies(&mut self) {
         for client in 0..self.clients {
             for (at, completion) in self.world.completions(client) {
                 let called = self.waiting.remove(&(client, completion.ticket)).expect("each operation ends once");
@@ -260,7 +260,7 @@ impl Upgrade {
         let end = self.world.now() + 20 * SECOND;
         while !self.waiting.is_empty() {
             assert!(self.world.step(end), "not answered: {:?}", self.waiting);
-            self.collect_answers();
+            self.collect_replies();
         }
         let together = self.world.run_until(20 * SECOND, |world| {
             let ids = world.running();

@@ -44,13 +44,13 @@ pub enum Effect {
     /// The work was ignored, because the service has panicked.
     Halted,
     /// A retransmitted request was answered from the session table, without being executed again.
-    AnsweredAgain,
+    ReplyRetransmitted,
     /// A retransmitted request gets no reply: the write has not been executed, or the client no
     /// longer waits for it.
-    NothingToAnswer,
+    NoCachedReply,
     /// The applier has probed clients, retransmitted messages of the service, or sent requested
     /// packets of a long reply.
-    Repeated,
+    Retransmitted,
     /// The replicated state was hashed, for comparison with other replicas.
     Hashed,
 }
@@ -154,7 +154,7 @@ impl ApplierCounters {
     pub(super) fn count(&mut self, effect: Effect) {
         let counter = match effect {
             Effect::TermStart | Effect::Membership | Effect::Settings | Effect::Tick => return,
-            Effect::Repeated | Effect::Hashed => return,
+            Effect::Retransmitted | Effect::Hashed => return,
             Effect::SessionOpened => &mut self.sessions_opened,
             Effect::Wrote => &mut self.writes_applied,
             Effect::Queried => &mut self.reads_executed,
@@ -166,8 +166,8 @@ impl ApplierCounters {
             Effect::AboveWindow => &mut self.entries_ignored_above_window,
             Effect::Skipped => &mut self.entries_ignored_excluded,
             Effect::Halted => &mut self.work_ignored_service_halted,
-            Effect::AnsweredAgain => &mut self.retransmissions_answered,
-            Effect::NothingToAnswer => &mut self.retransmissions_unanswered,
+            Effect::ReplyRetransmitted => &mut self.retransmissions_answered,
+            Effect::NoCachedReply => &mut self.retransmissions_unanswered,
         };
         *counter += 1;
     }

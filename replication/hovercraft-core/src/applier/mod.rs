@@ -6,7 +6,7 @@
 //! | part | owns | in a snapshot |
 //! |---|---|---|
 //! | `Replicated` | service, sessions, settings, timers, messages, time of day | yes |
-//! | `Answering` | the packets to clients, gateways and routers | no |
+//! | `ReplyWriter` | the packets to clients, gateways and routers | no |
 //! | `Health` | panics of the service, and the entry that an operator skips | no |
 //! | `Pipeline` | requests that the service has begun before their turn | no |
 //! | `Scheduler` | requests that wait for worker threads or run on them | no |
@@ -14,7 +14,6 @@
 //! The effect of an entry on `Replicated` depends only on the entry and on `Replicated` itself.
 //! Which node answers decides only which packets are sent.
 
-mod answering;
 mod config;
 pub(crate) mod digests;
 mod effect;
@@ -25,6 +24,7 @@ mod numbering;
 mod pipeline;
 mod refusal;
 mod replicated;
+mod reply_writer;
 mod retransmitter;
 mod scheduler;
 #[cfg(test)]
@@ -54,7 +54,6 @@ use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store};
-use answering::{Answering, Response};
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};
 pub use failure::{ApplyPanic, Halt};
@@ -67,6 +66,7 @@ pub use r2p2::wire::MESSAGE_COST;
 pub use refusal::ONLY_READS;
 pub use replicated::ApplyReport;
 use replicated::{Replicated, Turn};
+use reply_writer::{ReplyWriter, Response};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
 use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::MESSAGE_BYTES_MAX;
@@ -96,7 +96,7 @@ pub type GoesOn<'a> = dyn FnMut(&mut Applier, &Committed, Effect) -> bool + 'a;
 pub struct Applier {
     me: NodeId,
     replicated: Replicated,
-    answering: Answering,
+    reply_writer: ReplyWriter,
     health: Health,
     pipeline: Pipeline,
     scheduler: Scheduler,
@@ -140,7 +140,7 @@ impl Applier {
         let mut service = service.into();
         Self {
             me: config.me,
-            answering: Answering::new(&config),
+            reply_writer: ReplyWriter::new(&config),
             health: Health::default(),
             pipeline: Pipeline::new(config.me, service.in_flight_max()),
             scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
@@ -208,30 +208,30 @@ impl Applier {
                 last
             }
             Work::Query { ref request, ref body, .. } => {
-                self.answering.set_timing(work.timing());
+                self.reply_writer.set_timing(work.timing());
                 self.answer_read(request, body, send)
             }
-            Work::Answer { request } => {
-                self.answering.set_timing(None);
+            Work::RetransmitReply { request } => {
+                self.reply_writer.set_timing(None);
                 self.answer_again(&request, send)
             }
             Work::Pull { request, index, pull } => {
-                self.answering.send_pulled((&request, index, pull), &mut self.counters, send);
-                Effect::Repeated
+                self.reply_writer.send_pulled((&request, index, pull), &mut self.counters, send);
+                Effect::Retransmitted
             }
             Work::Retransmit { now, client, number, sack } => {
                 self.replicated.retransmit(now, client, (number, &sack), self.rounds_after, &mut |message, to| {
                     let ApplierCounters { message_probes_sent, messages_retransmitted, .. } = &mut self.counters;
                     *if message.number == 0 { message_probes_sent } else { messages_retransmitted } += 1;
-                    self.answering.send_message(message, to, send);
+                    self.reply_writer.send_message(message, to, send);
                 });
-                Effect::Repeated
+                Effect::Retransmitted
             }
             Work::Probe { now, all } => {
                 self.replicated.probe(now, all, &mut self.counters, &mut |message, to| {
-                    self.answering.send_message(message, to, send)
+                    self.reply_writer.send_message(message, to, send)
                 });
-                Effect::Repeated
+                Effect::Retransmitted
             }
             Work::Digest => {
                 let (digest, premature) = self.replicated.digest();
@@ -251,16 +251,16 @@ impl Applier {
                 self.health.skip(index, parts);
                 Effect::Settings
             }
-            Work::AnswerAt(index, address) => {
-                self.answering.translate(index, address);
+            Work::ReplyAt(index, address) => {
+                self.reply_writer.translate(index, address);
                 Effect::Settings
             }
             Work::Forwarders(forwarders) => {
-                self.answering.set_forwarders(forwarders);
+                self.reply_writer.set_forwarders(forwarders);
                 Effect::Settings
             }
             Work::Epoch(epoch) => {
-                self.answering.raise_epoch(epoch);
+                self.reply_writer.raise_epoch(epoch);
                 Effect::Membership
             }
             work @ (Work::Snapshot(_) | Work::Checkpoint(_) | Work::Install(_)) => {
@@ -292,7 +292,7 @@ impl Applier {
             self.count(Effect::Halted);
             return Ok(true);
         }
-        let next = self.execute(committed, self.answering.translation(committed.index), None, send, goes_on)?;
+        let next = self.execute(committed, self.reply_writer.translation(committed.index), None, send, goes_on)?;
         committed.part.position = next.unwrap_or(committed.part.position);
         Ok(next.is_none())
     }
@@ -301,8 +301,8 @@ impl Applier {
     /// routers. The driver calls it after each batch of work, and before it reports the applied
     /// index.
     pub fn flush(&mut self, send: &mut Transmit<'_>) {
-        self.answering.flush_replies(send);
-        self.answering.flush_feedback(send);
+        self.reply_writer.flush_replies(send);
+        self.reply_writer.flush_feedback(send);
     }
 
     /// Lets the service [begin](crate::StateMachine::begin) the requests at the front of
@@ -378,9 +378,9 @@ impl Applier {
         }
         let (is_replier, growth) = (entry.replier == self.me && !replayed, scope::growth());
         if is_replier {
-            self.answering.set_timing(committed.timing());
+            self.reply_writer.set_timing(committed.timing());
         }
-        self.answering.set_detour(translated.map(|seen| (entry.request.client, seen)));
+        self.reply_writer.set_detour(translated.map(|seen| (entry.request.client, seen)));
         let time = self.replicated.begin_entry(index, entry.time);
         let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
         let called = if part.position == 0 { self.replicated.call_back(turn, &mut self.counters) } else { Ok(()) };
@@ -399,7 +399,7 @@ impl Applier {
                 Err(panic) => Err(self.halt_at(committed, panic)),
             },
         };
-        self.answering.set_detour(None);
+        self.reply_writer.set_detour(None);
         self.table_growth += scope::growth() - growth;
         executed
     }
@@ -444,11 +444,11 @@ impl Applier {
     fn conclude(&mut self, is_replier: bool, done: &Committed, effect: Effect, send: &mut Transmit<'_>) {
         if self.replicated.has_new_messages() {
             let deliver: &mut replicated::Deliver<'_> =
-                &mut |message, to| self.answering.send_message(message, to, send);
+                &mut |message, to| self.reply_writer.send_message(message, to, send);
             self.replicated.post(done.index, &mut self.counters, is_replier.then_some(deliver));
         }
         if is_replier && done.entry.is_request() && !mutated!(FeedbackForgotten) {
-            self.answering.finished(&done.entry.request);
+            self.reply_writer.finished(&done.entry.request);
         }
         self.replicated.end_part(done.part);
         self.count(effect);
@@ -479,14 +479,14 @@ impl Applier {
             EntryKind::Tick => self.update_clock_and_sessions(turn, is_replier, body, send)?,
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
-                self.answering.raise_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
+                self.reply_writer.raise_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
                 Effect::Membership
             }
             EntryKind::Settings => {
                 let settings = Settings::parse(body).expect("the node core has parsed the settings");
                 let former = Arc::clone(&self.settings().service);
                 self.replicated.change_settings(turn.index, settings)?;
-                self.answering.follow(self.replicated.settings());
+                self.reply_writer.follow(self.replicated.settings());
                 self.replicated.judge_sessions(turn, &former)?;
                 self.replicated.close_sessions(turn, &mut self.counters)?;
                 Effect::Settings
@@ -511,20 +511,20 @@ impl Applier {
             Admission::Duplicate(remembered) => {
                 if is_replier {
                     let reply = Response::of_duplicate(&remembered, &mut self.counters);
-                    self.answering.send(request, &reply, &mut self.counters, send);
+                    self.reply_writer.send(request, &reply, &mut self.counters, send);
                 }
                 Effect::Duplicate
             }
             Admission::Expired => {
                 if is_replier {
                     let reply = Response::empty(Some(index), Some(ReplyStatus::Expired));
-                    self.answering.send(request, &reply, &mut self.counters, send);
+                    self.reply_writer.send(request, &reply, &mut self.counters, send);
                 }
                 Effect::Expired
             }
             Admission::AboveWindow => {
                 if is_replier {
-                    self.answering.drop_request(request, &mut self.counters, send);
+                    self.reply_writer.drop_request(request, &mut self.counters, send);
                 }
                 Effect::AboveWindow
             }
@@ -536,11 +536,11 @@ impl Applier {
     /// so that no retransmission is executed after the cause is gone.
     fn refuse(&mut self, shared: &Shared, of: &Committed, reason: &str, send: &mut Transmit<'_>) -> Effect {
         let Committed { index, ref entry, .. } = *of;
-        let reply = self.answering.new_reply();
+        let reply = self.reply_writer.new_reply();
         reply.refuse(reason);
         self.replicated.record_reply(shared.session, of, reply);
         if shared.is_replier {
-            self.answering.send_reply(&entry.request, index, &mut self.counters, send);
+            self.reply_writer.send_reply(&entry.request, index, &mut self.counters, send);
         }
         Effect::Refused
     }
@@ -563,7 +563,7 @@ impl Applier {
         // A job has answered its client when it was complete.
         let replies = *is_replier && started.is_none();
         let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
-        let reply = self.answering.new_reply();
+        let reply = self.reply_writer.new_reply();
         if started.is_some() {
             if let Some(Started::Write(mut job)) = started.take() {
                 self.table_growth += job.table_growth();
@@ -581,12 +581,12 @@ impl Applier {
         } else if let Err(panic) = self.replicated.write(*context, body, reply) {
             return Err(self.halt_at(operation, panic));
         }
-        answering::finish_reply(reply, &mut self.counters);
+        reply_writer::finish_reply(reply, &mut self.counters);
         if !entry.read_only || mutated!(ReadChangesState) {
             self.replicated.record_reply(*session, operation, reply);
         }
         if replies {
-            self.answering.send_reply(&entry.request, index, &mut self.counters, send);
+            self.reply_writer.send_reply(&entry.request, index, &mut self.counters, send);
         }
         Ok(effect)
     }
@@ -610,7 +610,7 @@ impl Applier {
             let rejection =
                 difference.map(|difference| refusal::of_client_hello(client_hello.len(), &difference, service));
             let rejection = rejection.filter(|rejection| rejection.len() <= reply_max).unwrap_or_default();
-            self.answering.send(
+            self.reply_writer.send(
                 &request,
                 &Response::of_opening(client, rejection.as_bytes()),
                 &mut self.counters,
@@ -647,8 +647,8 @@ impl Applier {
                     ..RequestHead::NONE
                 };
                 let reply = Response::empty(Some(turn.index), (!was_open).then_some(ReplyStatus::Expired));
-                self.answering.send(&request, &reply, &mut self.counters, send);
-                self.answering.finished(&request);
+                self.reply_writer.send(&request, &reply, &mut self.counters, send);
+                self.reply_writer.finished(&request);
             }
         }
         self.replicated.close_sessions(turn, &mut self.counters)?;
@@ -666,11 +666,11 @@ impl Applier {
             return self.answer_again(request, send);
         }
         let context = self.replicated.context(self.replicated.number(), sessions.time(), sessions.caller(request));
-        let reply = self.answering.new_reply();
+        let reply = self.reply_writer.new_reply();
         query(self.replicated.service(), (index, &context), body, reply, &mut self.counters);
         if !reply.needs_entry() {
-            answering::finish_reply(reply, &mut self.counters);
-            self.answering.send_reply(request, index, &mut self.counters, send);
+            reply_writer::finish_reply(reply, &mut self.counters);
+            self.reply_writer.send_reply(request, index, &mut self.counters, send);
         }
         self.count(Effect::Queried)
     }
@@ -678,7 +678,7 @@ impl Applier {
     /// Answers a retransmission from the session table. The retransmission has no log entry, so it
     /// must not change the table.
     fn answer_again(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
-        let Some(session) = request.session else { return self.count(Effect::NothingToAnswer) };
+        let Some(session) = request.session else { return self.count(Effect::NoCachedReply) };
         let lookup = self.sessions().lookup(session.client, request.key, session.seq);
         let reply = match &lookup {
             Lookup::Executed(remembered) => Response::of_duplicate(remembered, &mut self.counters),
@@ -688,12 +688,12 @@ impl Applier {
                 Response::empty(None, Some(ReplyStatus::Expired))
             }
             Lookup::NotExecuted | Lookup::BelowWindow | Lookup::NoSession => {
-                return self.count(Effect::NothingToAnswer);
+                return self.count(Effect::NoCachedReply);
             }
         };
-        self.answering.send(request, &reply, &mut self.counters, send);
-        self.answering.finished(request);
-        self.count(Effect::AnsweredAgain)
+        self.reply_writer.send(request, &reply, &mut self.counters, send);
+        self.reply_writer.finished(request);
+        self.count(Effect::ReplyRetransmitted)
     }
 
     #[inline(always)]
@@ -718,7 +718,7 @@ impl Applier {
     /// for it. The returned ticket identifies the work. It reappears once, in [`Step::Executed`] or
     /// in a job, unless `step` returns an error for it.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
-        let translated = if let Work::Apply(entry) = &work { self.answering.translation(entry.index) } else { None };
+        let translated = if let Work::Apply(entry) = &work { self.reply_writer.translation(entry.index) } else { None };
         self.scheduler.push(self.replicated.sessions(), (work, plan), translated)
     }
 
@@ -751,7 +751,7 @@ impl Applier {
 
     /// Takes back a job that has [run](Job::run), and answers its client.
     pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
-        job.answer(&mut self.answering, &mut self.counters, send);
+        job.answer(&mut self.reply_writer, &mut self.counters, send);
         self.scheduler.complete(self.replicated.partitions_and_sessions().0, job);
     }
 
@@ -773,7 +773,7 @@ impl Applier {
     fn lender(&mut self) -> (&mut Scheduler, Lender<'_>) {
         let (applied, reply_max) = ((self.applied(), self.replicated.number()), self.settings().reply_max);
         let (service, sessions) = self.replicated.partitions_and_sessions();
-        let (health, counters, origin) = (&self.health, &mut self.counters, self.answering.origin());
+        let (health, counters, origin) = (&self.health, &mut self.counters, self.reply_writer.origin());
         (&mut self.scheduler, Lender { service, sessions, health, counters, applied, reply_max, origin })
     }
 
@@ -842,7 +842,7 @@ impl Applier {
         recount_tables();
         self.health.restored(restored.is_ok());
         if !mutated!(RestoredSettingsIgnored) {
-            self.answering.follow(self.replicated.settings());
+            self.reply_writer.follow(self.replicated.settings());
         }
         restored
     }
@@ -879,7 +879,7 @@ impl Applier {
             tracing::error!(error, "the service cannot restore its initial state; start this node again");
             return Effect::Halted;
         }
-        self.answering.follow(self.replicated.settings());
+        self.reply_writer.follow(self.replicated.settings());
         self.health = Health::default();
         self.pipeline.reset();
         Effect::Settings
@@ -892,7 +892,7 @@ impl Applier {
     /// The first violated invariant.
     pub fn check(&self) -> Result<(), String> {
         self.health.check(self.applied())?;
-        self.answering.check(self.settings())?;
+        self.reply_writer.check(self.settings())?;
         self.pipeline.check(self.replicated.number())?;
         self.scheduler.check(self.applied())?;
         // A panic leaves an entry half applied.
@@ -950,7 +950,7 @@ impl Applier {
 
     /// Whether a reply waits for [`flush`](Self::flush).
     pub fn has_waiting_replies(&self) -> bool {
-        self.answering.has_waiting()
+        self.reply_writer.has_waiting()
     }
 
     /// Whether the service begins requests early, before the preceding entries are applied. A
@@ -977,7 +977,7 @@ impl Applier {
     /// Returns the epoch (version number) of the membership that responses report. A client with an
     /// older epoch then asks for the members.
     pub fn membership_epoch(&self) -> u64 {
-        self.answering.epoch()
+        self.reply_writer.epoch()
     }
 
     /// Counters of this applier since its start. They are not part of the replicated state.
@@ -1028,6 +1028,6 @@ fn query(
     counters: &mut ApplierCounters,
 ) {
     if let Err(message) = catch(|| service.query(context, body, reply)) {
-        answering::fail_read(index, &message, reply, counters);
+        reply_writer::fail_read(index, &message, reply, counters);
     }
 }

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use r2p2::wire::{Sack, Session, SessionTerms};
 use r2p2::{Address, Handle, Instant};
 
-use super::answering::status_of;
 use super::digests::StateDigest;
 use super::failure::{Cause, Panic};
 use super::frozen::{self, Frozen, Head, Sections};
 use super::numbering::Numbering;
+use super::reply_writer::status_of;
 use super::unacknowledged::{Outgoing, Unacknowledged};
 use super::{ApplierCounters, Committed, Part};
 use crate::Format;

@@ -51,7 +51,7 @@ const PERIOD: Duration = Duration::from_millis(4);
 
 /// Each new message adds this multiple of its size to the client's retransmission budget. At a loss
 /// rate of 30 %, a message of 1 MiB needs six retransmissions.
-const REPEATS: usize = 8;
+const RETRANSMISSIONS: usize = 8;
 
 /// Bytes added to a client's retransmission budget each second, so that all messages eventually
 /// arrive at any loss rate.
@@ -72,12 +72,12 @@ struct Budget {
 
 impl Budget {
     /// Refills the byte budget for retransmissions to a client, in proportion to the new messages
-    /// and the elapsed time. The budget is capped at [`REPEATS`] times the `bytes` of the
+    /// and the elapsed time. The budget is capped at [`RETRANSMISSIONS`] times the `bytes` of the
     /// unacknowledged messages, whose numbers are in `kept`.
     fn grow(&mut self, now: Instant, (kept, bytes): &(Range<u64>, usize), cost_of: impl Fn(u64) -> usize) {
         let new: usize = (self.next.max(kept.start)..kept.end).map(cost_of).sum();
-        let added = (REPEATS * new) as f64 + now.since(self.at).as_secs_f64() * BYTES_PER_SECOND;
-        *self = Self { bytes: (self.bytes + added).min((REPEATS * bytes) as f64), next: kept.end, at: now };
+        let added = (RETRANSMISSIONS * new) as f64 + now.since(self.at).as_secs_f64() * BYTES_PER_SECOND;
+        *self = Self { bytes: (self.bytes + added).min((RETRANSMISSIONS * bytes) as f64), next: kept.end, at: now };
     }
 
     /// Deducts `cost` bytes and returns `true` if the budget is positive. Otherwise returns
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn false_sacks_cause_a_bounded_number_of_retransmissions() {
         let (count, cost, mut retransmitter) = (4000, 128, Retransmitter::new(Instant::ZERO));
-        let (mut label, mut repeated) = (0, Vec::new());
+        let (mut label, mut retransmitted) = (0, Vec::new());
         for millis in 0..500 {
             let start = 1 + u64::from(millis % 2) * count / 2;
             let gap = start..start + count / 2;
@@ -363,11 +363,11 @@ mod tests {
                 label = next;
                 sent = if let Round::Messages(numbers) = round { numbers.len() } else { 0 };
             }
-            repeated.push(sent);
+            retransmitted.push(sent);
         }
-        assert_eq!(repeated.iter().max(), Some(&ROUND_MAX));
-        assert!(repeated.iter().sum::<usize>() <= REPEATS * count as usize + 501, "{repeated:?}");
-        assert!(repeated[490..].iter().sum::<usize>() > 0, "the repair goes on slowly");
+        assert_eq!(retransmitted.iter().max(), Some(&ROUND_MAX));
+        assert!(retransmitted.iter().sum::<usize>() <= RETRANSMISSIONS * count as usize + 501, "{retransmitted:?}");
+        assert!(retransmitted[490..].iter().sum::<usize>() > 0, "the repair goes on slowly");
     }
 
     #[test]

@@ -446,7 +446,7 @@ mod tests {
     }
 
     /// The numbers that follow a SACK of session 7 with this gap. 0 is a probe.
-    fn repeated(table: &mut Unacknowledged, gap: std::ops::Range<u64>) -> Vec<u64> {
+    fn retransmitted(table: &mut Unacknowledged, gap: std::ops::Range<u64>) -> Vec<u64> {
         let (sack, mut sent) = (Sack { newest: 99, room: 1 << 20, gaps: vec![gap], ..Sack::default() }, Vec::new());
         table.retransmit(at(0), 7, (1, &sack), None, &mut |message| sent.push(message.number));
         sent
@@ -465,7 +465,7 @@ mod tests {
         assert_eq!(probes(&mut table, at(99), false), []);
         table.acknowledge(7, 1);
         table.acknowledge(8, 9);
-        assert_eq!((probes(&mut table, at(99), true), repeated(&mut table, 1..9)), (vec![(7, 2, 2)], vec![2]));
+        assert_eq!((probes(&mut table, at(99), true), retransmitted(&mut table, 1..9)), (vec![(7, 2, 2)], vec![2]));
         table.acknowledge(7, 2);
         assert!(!table.is_awaiting() && probes(&mut table, at(9999), true).is_empty());
         assert_eq!(table.fill(), (0, 0));
@@ -483,7 +483,10 @@ mod tests {
             assert_eq!(table.first_copy(7).is_some(), number <= INBOX_BYTES as u64 >> 20, "message {number}");
         }
         assert_eq!((table.fill().1, table.push(7, 6, bytes("b"))), (MESSAGE_BYTES_MAX, 1));
-        assert_eq!((repeated(&mut table, 1..2), probes(&mut table, at(0), true)), (vec![0], vec![(7, count + 1, 2)]));
+        assert_eq!(
+            (retransmitted(&mut table, 1..2), probes(&mut table, at(0), true)),
+            (vec![0], vec![(7, count + 1, 2)])
+        );
         // Another client's message drops all of them.
         assert_eq!(table.push(8, 7, Some(vec![0; MESSAGE_BYTES_MAX - MESSAGE_COST].into())), count);
         assert!(table.first_copy(8).is_some(), "one message always has room");
@@ -517,7 +520,7 @@ mod tests {
         let mut restored = Unacknowledged::parse(&mut from).unwrap();
         assert_eq!((restored.hash(), restored.fill(), from), (table.hash(), table.fill(), &[][..]));
         assert_eq!(probes(&mut restored, at(0), true), probes(&mut table, at(0), true));
-        assert_eq!(repeated(&mut restored, 1..9), [2, 3]);
+        assert_eq!(retransmitted(&mut restored, 1..9), [2, 3]);
         for len in 0..snapshot.len() {
             assert!(Unacknowledged::parse(&mut &snapshot[..len]).is_err(), "{len} bytes");
         }

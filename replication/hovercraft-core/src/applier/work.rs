@@ -183,7 +183,7 @@ pub enum Work {
     /// the whole log follows.
     Reset,
     /// Answer a retransmission of an executed write from its session's cache.
-    Answer {
+    RetransmitReply {
         /// Head of the retransmitted request.
         request: RequestHead,
     },
@@ -215,7 +215,7 @@ pub enum Work {
     Epoch(u64),
     /// Send the reply for the entry with this index to this address, because a NAT has changed the
     /// client address that the entry contains (protocol.md §7.16).
-    AnswerAt(LogIndex, Address),
+    ReplyAt(LogIndex, Address),
     /// From now on, report finished requests to the gateways and routers at these addresses, in
     /// FEEDBACK packets.
     Forwarders(Vec<Address>),
@@ -264,7 +264,11 @@ impl Work {
     pub const fn is_optional(&self) -> bool {
         matches!(
             self,
-            Self::Answer { .. } | Self::Pull { .. } | Self::Query { .. } | Self::Probe { .. } | Self::Retransmit { .. }
+            Self::RetransmitReply { .. }
+                | Self::Pull { .. }
+                | Self::Query { .. }
+                | Self::Probe { .. }
+                | Self::Retransmit { .. }
         )
     }
 

@@ -243,7 +243,7 @@ impl Reads {
 
     /// As the leader: takes the read index replies for the Append with the last entry of the log.
     /// No later Append carries them, not even a retransmission.
-    pub(super) fn take_answers(&mut self) -> Vec<ReadIndex> {
+    pub(super) fn take_replies(&mut self) -> Vec<ReadIndex> {
         std::mem::take(&mut self.answers)
     }
 
@@ -457,7 +457,7 @@ mod tests {
         reads.handle_question(NodeId(2), 1, 9);
         reads.handle_question(NodeId(2), 2, 1);
         reads.assign_read_indexes(parts.replica.raft());
-        assert_eq!(reads.take_answers(), [ReadIndex { node: NodeId(2), process: 2, number: 1 }]);
+        assert_eq!(reads.take_replies(), [ReadIndex { node: NodeId(2), process: 2, number: 1 }]);
     }
 
     #[test]
@@ -495,8 +495,8 @@ mod tests {
             [ReadIndexNeed::Ready, ReadIndexNeed::Wait]
         );
         reads.assign_read_indexes(parts.replica.raft());
-        assert_eq!(reads.take_answers(), [ReadIndex { node: NodeId(2), process: 5, number: 1 }]);
-        assert_eq!(reads.take_answers(), [], "a retransmitted Append answers no question");
+        assert_eq!(reads.take_replies(), [ReadIndex { node: NodeId(2), process: 5, number: 1 }]);
+        assert_eq!(reads.take_replies(), [], "a retransmitted Append answers no question");
     }
 
     #[test]

@@ -63,7 +63,7 @@ use pace::Pace;
 const TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after which the operator repeats a command whose effect is not visible yet. It is longer
 /// than an election.
-const REPEAT_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Time for which the other nodes may still answer when a majority has agreed on the members.
 const GRACE: Duration = Duration::from_millis(20);
 /// Time for which the leader must keep refusing a command before the refusal is final, if its
@@ -601,7 +601,7 @@ impl<T: Transport> Operator<T> {
                     return Ok(report);
                 }
                 let now = self.now();
-                let is_due = accepted.is_none_or(|(at, term)| term != report.term || now.since(at) >= REPEAT_AFTER);
+                let is_due = accepted.is_none_or(|(at, term)| term != report.term || now.since(at) >= RETRY_AFTER);
                 if is_due
                     && let Some(Accepted { epoch, .. }) = self.attempt(command, &report, &mut attempts, end).await?
                 {

@@ -77,7 +77,7 @@ impl Compatibility {
             return (Self::default(), None);
         }
         let Some(client_hello) = ClientHello::parse(client_hello) else {
-            return (Self { verdict: Verdict::Foreign, fingerprint: 0 }, Some("its introduction is malformed".into()));
+            return (Self { verdict: Verdict::Foreign, fingerprint: 0 }, Some("its ClientHello is malformed".into()));
         };
         let fingerprint = if client_hello.is_typed() { client_hello.fingerprint() } else { 0 };
         let (verdict, difference) = match client_hello.fit(in_force) {

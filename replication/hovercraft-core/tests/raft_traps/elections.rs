@@ -45,13 +45,13 @@ fn a_follower_with_a_leader_ignores_vote_requests() {
         suspicious.step(request.clone()).unwrap();
         assert!(!emitted(&mut suspicious)[0].reject);
 
-        let mut patient = follower_in(2, 1);
-        patient.raft.set_randomized_election_timeout(2 * patient.raft.election_timeout() - 1);
-        for _ in 0..patient.raft.election_timeout() {
-            patient.tick();
+        let mut long_timeout = follower_in(2, 1);
+        long_timeout.raft.set_randomized_election_timeout(2 * long_timeout.raft.election_timeout() - 1);
+        for _ in 0..long_timeout.raft.election_timeout() {
+            long_timeout.tick();
         }
-        patient.step(request.clone()).unwrap();
-        assert!(!emitted(&mut patient)[0].reject);
+        long_timeout.step(request.clone()).unwrap();
+        assert!(!emitted(&mut long_timeout)[0].reject);
 
         let mut forced = follower_in(2, 1);
         let mut transfer = request.clone();

@@ -67,8 +67,8 @@ fn no_write_is_acknowledged_without_a_majority() {
         config.fan_out = FanOut::Unicast;
         config.client.operation_timeout_ms = 300;
     });
-    let mut patient = Client::<Bytes>::connect(&ClientOptions { give_up: GUARD, ..cluster.options() }).unwrap();
-    assert_eq!(number(patient.write(b"add a 1")), 1);
+    let mut long_timeout = Client::<Bytes>::connect(&ClientOptions { give_up: GUARD, ..cluster.options() }).unwrap();
+    assert_eq!(number(long_timeout.write(b"add a 1")), 1);
     cluster.stop(0);
     cluster.stop(1);
     let mut client = cluster.client();

@@ -124,8 +124,8 @@ fn a_dropped_call_that_the_window_has_held_back_is_not_executed() {
 fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() {
     let (cluster, gate) = gated();
     runtime().block_on(async {
-        let patient = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
-        assert_eq!(number(patient.read(b"get a").await), 0);
+        let long_timeout = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        assert_eq!(number(long_timeout.read(b"get a").await), 0);
         let options = ClientOptions { outstanding_max: 1, give_up: Duration::from_secs(2), ..cluster.options() };
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
         while !client.renew().await {}
@@ -138,7 +138,7 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
             matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent)),
             "{outcome:?}"
         );
-        assert_eq!(number(patient.read(b"get a").await), 0);
+        assert_eq!(number(long_timeout.read(b"get a").await), 0);
     });
 }
 

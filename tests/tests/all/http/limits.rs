@@ -45,7 +45,7 @@ fn calls_are_answered_when_everything_else_is_full() {
 fn calls_that_the_window_holds_back_get_503_and_are_not_executed() {
     const CALLS: usize = 200;
     let up = Up::start(&["--app", "counter", "--nodes", "1"]);
-    let server = Server::impatient(&up, "counter");
+    let server = Server::with_short_timeout(&up, "counter");
     until("the server has a session", || server.call(&json!("Get")).0 == 200);
     signal(up.pid(1), libc::SIGSTOP);
     let request = "POST /call HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 9\r\n\r\n{\"Add\":1}";

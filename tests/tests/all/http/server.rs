@@ -27,7 +27,7 @@ impl Server {
     }
 
     /// Starts a server that gives a call up after 3 s.
-    pub(super) fn impatient(up: &Up, app: &str) -> Self {
+    pub(super) fn with_short_timeout(up: &Up, app: &str) -> Self {
         Self::spawn(up, app, 4096, &["--timeout", "3"])
     }
 

@@ -173,7 +173,7 @@ impl PacketProtector {
         match purpose {
             Purpose::Members => self.messages.as_mut(),
             Purpose::Aggregation => self.aggregation.as_mut(),
-            Purpose::Answer | Purpose::Refusal | Purpose::Roles => self.requests.as_mut(),
+            Purpose::Reply | Purpose::Refusal | Purpose::Roles => self.requests.as_mut(),
             Purpose::Announcement => self.announcements.as_mut(),
             Purpose::Request | Purpose::Feedback => None,
         }
@@ -264,7 +264,7 @@ impl PacketProtector {
     pub fn seal(&mut self, batch: Batch, socket: usize, to: Address, packet: &Bytes, shared: bool) -> Option<Bytes> {
         let is = |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
         let sealed = match find_key(packet) {
-            Some((at, KEY_LEN)) => self.seal_answer(batch, to, packet, at),
+            Some((at, KEY_LEN)) => self.seal_reply(batch, to, packet, at),
             // A gateway forwards what others have sealed.
             Some(_) => return Some(packet.clone()),
             None if is(MessageType::RaftMessage) => self.seal_message(batch, socket, to, packet, shared),
@@ -297,7 +297,7 @@ impl PacketProtector {
 
     /// Encrypts and authenticates a packet for a client. The header extension at the offset
     /// `key_at` in `packet` has the number of the client key to use.
-    fn seal_answer(&mut self, batch: Batch, to: Address, packet: &[u8], key_at: usize) -> Option<Bytes> {
+    fn seal_reply(&mut self, batch: Batch, to: Address, packet: &[u8], key_at: usize) -> Option<Bytes> {
         let number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
         let token = self.issuer.as_mut().map_or(0, |issuer| issuer.issue(batch.now, number, to));
         self.clients.as_mut()?.seal(batch, number, packet, Options { token, ..Options::default() })
@@ -383,7 +383,7 @@ impl PacketProtector {
         self.challenges.follow_clock(now);
         self.windows.forget(now);
         let is_at_proved_address = self.is_at_proved_address(arrival, sealed) || mutated!(AddressUnproved);
-        let may_answer = is_at_proved_address || has_short_answer(sealed, packet);
+        let may_answer = is_at_proved_address || has_short_reply(sealed, packet);
         let range = self.authenticate(arrival, sealed, may_answer, packet)?;
         let body = &packet[sealed.header_len..range.end];
         if seal.has(CHALLENGE | PROOF) {
@@ -398,7 +398,7 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
         }
         // The reply may be a recorded one, so only a challenge replaces a token.
-        if name.purpose == Purpose::Answer && *self.token(socket, from) == 0 {
+        if name.purpose == Purpose::Reply && *self.token(socket, from) == 0 {
             *self.token(socket, from) = seal.token();
         }
         self.counters.packets_opened += 1;
@@ -423,7 +423,7 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_other_receiver);
         }
         // The owner of a shared secret could derive a key that names a client.
-        let is_personal = matches!(name.purpose, Purpose::Request | Purpose::Answer | Purpose::Refusal);
+        let is_personal = matches!(name.purpose, Purpose::Request | Purpose::Reply | Purpose::Refusal);
         if is_personal != name.client.is_some() || !seal.has(CHALLENGE | PROOF) && !name.purpose.covers(*kind) {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
         }
@@ -547,7 +547,7 @@ impl PacketProtector {
 /// Whether the packet is from a client without an address token, and asks for a session or asks one
 /// node for the members. The reply is not much longer than such a request, so it may go to an
 /// unvalidated address.
-fn has_short_answer(sealed: &Sealed, packet: &[u8]) -> bool {
+fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
     let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else { return false };
     let is_short = match header.extensions.session {
         _ if header.extensions.admin => sealed.header_len == HEADER_LEN_MAX && sealed.seal.receiver() != 0,
@@ -715,7 +715,7 @@ impl PacketProtector {
             // It is late, or a recorded one.
             return None;
         }
-        if matches!(purpose, Purpose::Answer | Purpose::Roles) {
+        if matches!(purpose, Purpose::Reply | Purpose::Roles) {
             *self.token(socket, from) = sealed.seal.token();
         }
         self.unsure_since = Some(arrival.now);

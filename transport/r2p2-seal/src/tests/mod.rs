@@ -63,7 +63,7 @@ fn node(number: u8, thread: u64, started: WallTime) -> PacketProtector {
             .to_vec(),
         accepted: vec![Accepted::Of(Purpose::Members, 1, members()), Accepted::Of(Purpose::Request, 1, clients())],
         messages: Some(members().key(KeyName::shared(Purpose::Members, 1))),
-        clients: Some((Purpose::Answer, vec![(1, clients())])),
+        clients: Some((Purpose::Reply, vec![(1, clients())])),
         addresses: Some(secret("addresses")),
         ..ProtectorConfig::new(seed(thread), started)
     })
@@ -79,7 +79,7 @@ fn client_with(name: KeyName, thread: u64) -> PacketProtector {
     let number = name.client.expect("clients have a number").number;
     let accepted = |purpose| Accepted::Key(Box::new(clients().key(KeyName::to_client(purpose, 1, number))));
     PacketProtector::new(ProtectorConfig {
-        accepted: [Purpose::Answer, Purpose::Refusal].map(accepted).to_vec(),
+        accepted: [Purpose::Reply, Purpose::Refusal].map(accepted).to_vec(),
         requests: Some(clients().key(name)),
         frontend: Some(GATEWAY),
         ..ProtectorConfig::new(seed(thread), START)
@@ -113,7 +113,7 @@ fn request(session: Option<u64>, body: &[u8]) -> Bytes {
 }
 
 fn answer(key: u32, body: &[u8]) -> Bytes {
-    packet(MessageType::Response, Extensions { key: ClientKey::of_answer(key), ..Extensions::default() }, body)
+    packet(MessageType::Response, Extensions { key: ClientKey::of_reply(key), ..Extensions::default() }, body)
 }
 
 fn message(body: &[u8]) -> Bytes {

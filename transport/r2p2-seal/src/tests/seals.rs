@@ -28,7 +28,7 @@ fn a_reply_has_the_length_that_the_core_has_reserved() {
         kind: MessageType::Response,
         policy: Policy::Fixed,
         rid: 1,
-        extensions: Extensions { key: ClientKey::of_answer(1 << 28 | 5), ..Extensions::default() },
+        extensions: Extensions { key: ClientKey::of_reply(1 << 28 | 5), ..Extensions::default() },
     };
     let mut longest = 0;
     write_packets(&head, &[1; 5000], 1472, &mut |packet| {
@@ -226,7 +226,7 @@ fn a_gateway_passes_requests_on_that_it_cannot_read() {
     forged[60] ^= 1;
     assert_eq!(open(&mut gateway, NOW, 0, CLIENT, &forged), None);
     // Its refusals are no replies of nodes.
-    let refused = Extensions { key: ClientKey::of_answer(1 << 28 | 5), ..Default::default() };
+    let refused = Extensions { key: ClientKey::of_reply(1 << 28 | 5), ..Default::default() };
     let refusal = r2p2::wire::write_drop_for(7, &refused);
     let refusal = gateway.seal(at(NOW), 0, CLIENT, &refusal, false).unwrap();
     let with = |key| {
@@ -234,7 +234,7 @@ fn a_gateway_passes_requests_on_that_it_cannot_read() {
         PacketProtector::new(ProtectorConfig { accepted, ..ProtectorConfig::new(seed(4), START) })
     };
     assert!(open(&mut with(key(Purpose::Refusal)), NOW, 0, GATEWAY, &refusal).is_some());
-    assert_eq!(open(&mut with(key(Purpose::Answer)), NOW, 0, GATEWAY, &refusal), None);
+    assert_eq!(open(&mut with(key(Purpose::Reply)), NOW, 0, GATEWAY, &refusal), None);
 }
 
 /// Both copies of the machine have the same salt and the same count.
@@ -251,7 +251,7 @@ fn a_resumed_snapshot_repeats_no_key_stream() {
 
 #[test]
 fn a_client_opens_messages_of_the_service() {
-    let extensions = Extensions { key: ClientKey::of_answer(1 << 28 | 5), ..Extensions::default() };
+    let extensions = Extensions { key: ClientKey::of_reply(1 << 28 | 5), ..Extensions::default() };
     let event = packet(MessageType::Event, extensions, b"changed");
     let sealed = node(1, 1, START).seal(at(NOW), REQUESTS, CLIENT, &event, false).unwrap();
     assert_eq!(open(&mut client(5), NOW, 0, node_address(1, REQUESTS), &sealed), Some(event));

@@ -635,7 +635,7 @@ impl Client {
     /// Returns since when the client has been waiting for any reply, or `None` if it waits for
     /// none. Admin requests do not count.
     pub fn silent_since(&self) -> Option<Instant> {
-        self.awaits_answers().then_some(self.heard)
+        self.awaits_replies().then_some(self.heard)
     }
 
     /// Returns the nodes that get a unicast copy of each request, because they have not answered a
@@ -841,7 +841,7 @@ impl Client {
     /// Creates a request with its retransmission timeout, and returns its id. `ticket` identifies
     /// the first operation that the request will carry.
     fn start(&mut self, now: Instant, ticket: Ticket, role: Role, kind: Kind) -> RequestId {
-        if !self.awaits_answers() {
+        if !self.awaits_replies() {
             self.heard = now;
         }
         let mut wait = (self.rtt.timeout() + self.congestion.spread()).min(self.config.retransmit_max);
@@ -1007,19 +1007,19 @@ impl Client {
             let wait = request.wait();
             self.retransmit(now, id, Part::Whole, wait);
         } else {
-            self.handle_missing_answer(now, id);
+            self.handle_missing_reply(now, id);
         }
     }
 
     /// Handles a request whose reply is overdue. If the congestion windows permit, retransmits the
     /// whole request or its missing packets, or asks the server which packets are missing.
-    fn handle_missing_answer(&mut self, now: Instant, id: RequestId) {
+    fn handle_missing_reply(&mut self, now: Instant, id: RequestId) {
         // One stall of a process times out all requests at once. The copy of the oldest one finds out
         // whether any is lost.
         let is_probed = self.requests.is_probed_by_oldest(id);
         let Some(request) = self.requests.find_mut(id) else { return };
         // As in TCP's RACK, only the reply to a later operation shows a loss. Failure that this
-        // prevents: each operation in a long queue is repeated seven times, and keep-alives expire
+        // prevents: each operation in a long queue is retransmitted seven times, and keep-alives expire
         // behind the copies.
         let is_overtaken = self.newest_answered > Some((request.last_sent(), id));
         let session = self.sessions.extension(request.role(), &self.config);
@@ -1132,7 +1132,7 @@ impl Client {
     }
 
     /// Returns whether any operation or session request is in flight. Admin requests do not count.
-    const fn awaits_answers(&self) -> bool {
+    const fn awaits_replies(&self) -> bool {
         self.requests.in_flight() > 0 || self.sessions.opening().is_some() || self.is_updating()
     }
 
@@ -1145,7 +1145,7 @@ impl Client {
             match Items::of_packet(header, payload).filter(|_| is_of_cluster) {
                 Some(items) => {
                     self.bundles.shared(header.rid);
-                    self.handle_shared_answer((now, arrived), from, extensions, items, payload);
+                    self.handle_shared_reply((now, arrived), from, extensions, items, payload);
                 }
                 None => self.counters.responses_mismatched += 1,
             }
@@ -1155,7 +1155,7 @@ impl Client {
             self.note_answered(id, 1);
             // The packets of a long reply need a timer of their own.
             let id = self.requests.detach(id, at);
-            let began = self.requests.find_mut(id).map_or(arrived, |request| request.note_answer(arrived));
+            let began = self.requests.find_mut(id).map_or(arrived, |request| request.note_reply(arrived));
             let progress = if header.first && header.last {
                 let body = self.reassembler.pass_through(header, payload);
                 body.map(|body| reassembly::Progress::Complete(Message::of(header, body), now))
@@ -1163,7 +1163,7 @@ impl Client {
                 self.reassembler.assemble(now, from, header, payload)
             };
             match progress {
-                Ok(reassembly::Progress::Complete(reply, _)) => self.handle_answer(now, began, from, id, reply),
+                Ok(reassembly::Progress::Complete(reply, _)) => self.handle_reply(now, began, from, id, reply),
                 Ok(reassembly::Progress::Copy) if self.downloads.began(id).is_some() => {}
                 Ok(_) => self.handle_part(now, arrived, from, id, header),
                 Err(reject) => self.counters.rejected.count(&reject),
@@ -1182,7 +1182,7 @@ impl Client {
 
     /// Processes a packet with the replies to several operations of a bundle (a request for several
     /// operations). The packet's congestion and routing signals count only once.
-    fn handle_shared_answer(
+    fn handle_shared_reply(
         &mut self,
         (now, arrived): (Instant, Instant),
         from: Address,
@@ -1256,7 +1256,7 @@ impl Client {
 
     /// Processes a complete reply to the request `id`. `arrived` is the arrival time of the reply's
     /// first packet.
-    fn handle_answer(&mut self, now: Instant, arrived: Instant, from: Address, id: RequestId, answer: Message) {
+    fn handle_reply(&mut self, now: Instant, arrived: Instant, from: Address, id: RequestId, answer: Message) {
         let Extensions { status, entry_index, .. } = answer.extensions;
         if status == Some(ReplyStatus::NotLeader) {
             self.note_epoch(now, from, &answer.extensions);
@@ -1320,7 +1320,7 @@ impl Client {
             let sample =
                 Sample { from, sent: request.left(), arrived, timing, operations, len, was_retransmitted, copies };
             self.congestion.answered(now, request.claim(), sample, &mut self.rng);
-            // Failure that this prevents: the oldest operation is repeated and then answered, and
+            // Failure that this prevents: the oldest operation is retransmitted and then answered, and
             // all that wait behind it look overtaken.
             let copy = if was_retransmitted && is_earlier_copy { sent } else { request.last_sent() };
             self.newest_answered = self.newest_answered.max(Some((copy, id)));

@@ -365,7 +365,7 @@ impl Request {
 
     /// Records that a packet of a reply has `arrived`, and returns the arrival time of the reply's
     /// first packet.
-    pub(super) fn note_answer(&mut self, arrived: Instant) -> Instant {
+    pub(super) fn note_reply(&mut self, arrived: Instant) -> Instant {
         *self.answer_began.get_or_insert(arrived)
     }
 

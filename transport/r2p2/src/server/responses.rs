@@ -181,7 +181,7 @@ mod tests {
     use crate::wire::{ClientKey, Session};
 
     fn named(key: u32, seq: u64, first_unacked: u64) -> Extensions {
-        let (session, key) = (Some(Session { client: 3, seq, first_unacked }), ClientKey::of_answer(key));
+        let (session, key) = (Some(Session { client: 3, seq, first_unacked }), ClientKey::of_reply(key));
         Extensions { session, entry_index: Some(9), key, ..Extensions::default() }
     }
 

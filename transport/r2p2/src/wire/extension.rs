@@ -108,7 +108,7 @@ impl ClientKey {
 
     /// Returns the key extension for a reply to the client with this key `number`. Its rights are
     /// 0, because they mean nothing in a reply. `None` if `number` is 0 (no key).
-    pub const fn of_answer(number: u32) -> Option<Self> {
+    pub const fn of_reply(number: u32) -> Option<Self> {
         if number == 0 { None } else { Some(Self { number, rights: 0 }) }
     }
 
@@ -253,7 +253,7 @@ impl Extensions {
     /// identify that request, so that a replayed packet does not apply to another request with the
     /// same request id (protocol.md §3.5).
     pub fn echo(&self) -> Self {
-        let key = self.key.and_then(|key| ClientKey::of_answer(key.number));
+        let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         // Without a key anyone can write a DROP, so the session would only add bytes.
         let session = self.session.filter(|_| key.is_some());
         Self { session, entry_index: self.entry_index, key, ..Self::default() }

@@ -37,7 +37,7 @@ fn record(rule: Rule) -> Rc<RefCell<Vec<Bytes>>> {
 ///
 /// A seal keeps an attacker from changing a packet. But request ids recur, so a long recording has
 /// a reply with each. This attacker writes the id instead.
-pub(super) fn recorded_answers(site: &mut Site) {
+pub(super) fn recorded_replies(site: &mut Site) {
     let (mut config, expiry) = (site.config(&[1, 3]), site.between(200 * MS..=400 * MS));
     let has_sessions = site.rng().random_bool(0.5);
     (config.client.nonce_seed, config.node.timing.tick) = (Some(site.rng().random()), 2 * TICK);

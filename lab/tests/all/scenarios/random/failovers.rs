@@ -18,7 +18,7 @@ fn is_replaced(world: &World, old: u16) -> bool {
 /// The leader's process ends, and its last heartbeat may arrive after the news of that. No timeout is
 /// part of the failover.
 pub(super) fn leader_exits(site: &mut Site) {
-    let (mut config, hop) = (site.patient_config(&[3, 3, 5]), site.between(MS / 50..=MS));
+    let (mut config, hop) = (site.send_once_config(&[3, 3, 5]), site.between(MS / 50..=MS));
     config.network.latency = Latency::jittered(hop, Duration::ZERO);
     let s = &mut site.start(config);
     let leader = s.first_leader();
@@ -43,7 +43,7 @@ pub(super) fn leader_exits(site: &mut Site) {
 /// 7 ticks. A client whose operations have timed out meanwhile does not pause afterwards.
 pub(super) fn leader_falls_silent(site: &mut Site) {
     let retransmits = site.rng().random_bool(0.6);
-    let config = if retransmits { site.config(&[3, 5]) } else { site.patient_config(&[3, 5]) };
+    let config = if retransmits { site.config(&[3, 5]) } else { site.send_once_config(&[3, 5]) };
     let s = &mut site.start_busy(config);
     let (leader, count) = (s.first_leader(), s.rng().random_range(16..=32));
     s.run_for(2 * MS);
@@ -60,7 +60,7 @@ pub(super) fn leader_falls_silent(site: &mut Site) {
 /// Requests reach only followers, whichever node leads. The first leader hands over, and the next one
 /// waits for 16 windows.
 pub(super) fn deaf_leaders(site: &mut Site) {
-    let (mut config, window) = (site.patient_config(&[3]), site.between(80 * MS..=100 * MS));
+    let (mut config, window) = (site.send_once_config(&[3]), site.between(80 * MS..=100 * MS));
     (config.node.timing.deaf_window, config.node.durable) = (window, false);
     let s = &mut site.start_busy(config);
     let first = s.first_leader();
@@ -79,7 +79,7 @@ pub(super) fn deaf_leaders(site: &mut Site) {
 
 /// The leader's disk alone is slow, or hangs.
 pub(super) fn slow_leader(site: &mut Site) {
-    let (mut config, timeout) = (site.patient_config(&[3]), site.between(400 * MS..=500 * MS));
+    let (mut config, timeout) = (site.send_once_config(&[3]), site.between(400 * MS..=500 * MS));
     (config.node.durable, config.node.timing.stuck_after) = (true, timeout);
     config.node.limits.window_entries_max = site.pick(&[1, 1, 2]);
     let s = &mut site.start(config);

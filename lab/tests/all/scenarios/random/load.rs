@@ -63,7 +63,7 @@ pub(super) fn tolerates(s: &mut Scenario, limit: Duration) {
 }
 
 /// Returns a rule that counts the replies to operations, without those to admin requests.
-pub(super) fn watch_answers(s: &mut Scenario) -> Rule {
+pub(super) fn watch_replies(s: &mut Scenario) -> Rule {
     s.watch("response").which(|flight| {
         let header = Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
         header.is_ok_and(|header| !header.extensions.admin)

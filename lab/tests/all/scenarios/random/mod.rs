@@ -69,7 +69,7 @@ scenarios! {
     messages::long_reply
     sessionless::reused_ids
     sessionless::full_gateway
-    attackers::recorded_answers
+    attackers::recorded_replies
     attackers::captured_aggregator
     time::timer
     bundles::own_fates

@@ -9,7 +9,7 @@ use hovercraft_core::{LogIndex, NodeId};
 use rand::Rng;
 use rand::seq::SliceRandom;
 
-use super::load::{CALLER, LOADER, burst, load, status, watch_answers};
+use super::load::{CALLER, LOADER, burst, load, status, watch_replies};
 use super::service::{Bugs, FRAGILE};
 use super::site::{Site, TICK, open};
 use crate::common::{MS, SECOND};
@@ -74,7 +74,7 @@ fn restart(s: &mut Scenario, bugs: &Bugs, build: Build, accepted: &[LogIndex]) {
 /// Checks that all nodes stop for changed replies, and that no client gets a response until then.
 /// Meanwhile an operator asks for snapshots. Returns the index that each node names.
 fn stop(s: &mut Scenario) -> Vec<LogIndex> {
-    let (end, replies) = (s.now() + 10 * SECOND, watch_answers(s));
+    let (end, replies) = (s.now() + 10 * SECOND, watch_replies(s));
     while !s.running().is_empty() {
         assert!(s.now() < end, "nodes {:?} keep running", s.running());
         s.run_for(100 * MS);
@@ -196,7 +196,7 @@ pub(super) fn diverged_replicas(site: &mut Site) {
     [unanswered, fetches].iter().for_each(|rule| s.stop(rule));
     let mut delays = vec![transfers];
     delays.extend(sound.iter().map(|id| s.lose("snapshot_fetch").to(*id)));
-    let replies = sound.iter().fold(watch_answers(s), |rule, id| rule.not_from(*id));
+    let replies = sound.iter().fold(watch_replies(s), |rule, id| rule.not_from(*id));
     let chunks = s.watch("snapshot_chunk");
     s.run_for(SECOND);
     assert!(replies.hits() == 0, "a diverged replica answers a client");

@@ -9,7 +9,7 @@ use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Route;
 use rand::Rng;
 
-use super::load::{CALLER, LOADER, burst, watch_answers};
+use super::load::{CALLER, LOADER, burst, watch_replies};
 use super::site::{Site, TICK};
 use crate::common::{MS, SECOND};
 use simulator::registers::Request::{Add, Get};
@@ -135,13 +135,13 @@ pub(super) fn slow_reads(site: &mut Site) {
 /// All nodes restart and execute their logs again. They answer none of these requests again. Then
 /// one node heals a damaged snapshot, which no regular one replaces in a quiet cluster.
 pub(super) fn quiet_restart(site: &mut Site) {
-    let mut config = site.patient_config(&[1, 3]);
+    let mut config = site.send_once_config(&[1, 3]);
     (config.node.durable, config.node.timing.scrub_pause) = (true, 50 * TICK);
     let s = &mut site.start_busy(config);
     let (before, down) = (s.client(CALLER).value(Add(1, 0)), s.between(Duration::ZERO..=SECOND));
     s.run_for(TICK);
     println!("all nodes are down for {down:?}");
-    let replies = watch_answers(s);
+    let replies = watch_replies(s);
     s.restart_all(down);
     s.elect();
     s.run_for(2 * TICK);

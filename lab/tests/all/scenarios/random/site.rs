@@ -64,7 +64,7 @@ impl Site {
 
     /// Draws a [configuration](Self::config) whose clients send each request once and at once. So no
     /// retransmission hides a mistake of the nodes.
-    pub(super) fn patient_config(&mut self, sizes: &[u16]) -> WorldConfig {
+    pub(super) fn send_once_config(&mut self, sizes: &[u16]) -> WorldConfig {
         let mut config = self.config(sizes);
         let (client, never) = (&mut config.client, 3_600 * SECOND);
         (client.retransmit_initial, client.retransmit_min, client.retransmit_max) = (never, never, never);
@@ -72,10 +72,10 @@ impl Site {
         config
     }
 
-    /// Draws a [patient](Self::patient_config) cluster with an aggregator. Its nodes read the
+    /// Draws a [configuration](Self::send_once_config) with an aggregator. Its nodes read the
     /// requests of a burst together, because only an Append of several entries uses the aggregator.
     pub(super) fn aggregated_config(&mut self) -> WorldConfig {
-        let mut config = self.patient_config(&[5, 5, 7]);
+        let mut config = self.send_once_config(&[5, 5, 7]);
         (config.node.mode, config.aggregators, config.node.durable) = (Mode::HovercraftPlusPlus, 1, false);
         config.network.latency = Latency::jittered(self.between(MS / 100..=MS / 50), Duration::ZERO);
         (config.network.processing, config.read_at_once) = (US, 64);

@@ -15,12 +15,12 @@ use simulator::Party;
 use simulator::registers::Request::Add;
 
 /// Time within which the leader repeats a message: twice its longest timeout.
-const REPEATED_WITHIN: Duration = Duration::from_millis(100);
+const RETRANSMITTED_WITHIN: Duration = Duration::from_millis(100);
 
 /// The leader or all followers do not run for a while, under load. Each stall of the leader is two
 /// ticks shorter than the limit that its followers have by then.
 pub(super) fn stalls(site: &mut Site) {
-    let config = site.patient_config(&[3, 3, 5]);
+    let config = site.send_once_config(&[3, 3, 5]);
     let s = &mut site.start_busy(config);
     let mut limit = 7 * TICK;
     for _ in 0..3 {
@@ -45,7 +45,7 @@ fn stall(s: &mut Scenario, nodes: &[u16], time: Duration) {
     s.run_for(time.saturating_sub(3 * TICK));
     nodes.iter().for_each(|id| s.resume(*id));
     load(s, BUSY, 3 * TICK);
-    tolerates(s, time + REPEATED_WITHIN);
+    tolerates(s, time + RETRANSMITTED_WITHIN);
     // The next stall begins right behind a packet of the leader.
     load(s, BUSY, BUSY);
 }
@@ -53,7 +53,7 @@ fn stall(s: &mut Scenario, nodes: &[u16], time: Duration) {
 /// The network drops all multicast of the leader, or only its heartbeats. No follower suspects the
 /// leader, and Appends get copies only if their multicast is lost.
 pub(super) fn lost_multicast(site: &mut Site) {
-    let config = site.patient_config(&[3, 3, 5]);
+    let config = site.send_once_config(&[3, 3, 5]);
     let s = &mut site.start_busy(config);
     let (leader, is_total, time) = (s.first_leader(), s.chance(0.5), s.between(30 * TICK..=40 * TICK));
     println!("{} lost for {time:?}", if is_total { "multicast is" } else { "heartbeats are" });
@@ -65,7 +65,7 @@ pub(super) fn lost_multicast(site: &mut Site) {
     }
     load(s, BUSY, time);
     // The copies begin after eight heartbeats at most.
-    tolerates(s, 16 * TICK + REPEATED_WITHIN);
+    tolerates(s, 16 * TICK + RETRANSMITTED_WITHIN);
     burst(s, 1);
     tolerates(s, PROMPT);
     assert!(s.total(|counters| counters.leader_suspected_silent) == 0, "a follower suspects the leader");
@@ -78,7 +78,7 @@ pub(super) fn lost_multicast(site: &mut Site) {
 /// The leader counts packets from the first ForwardIds message of a window on. So the requests are
 /// so far apart that a ForwardIds message names at most three of the 16 that make a verdict.
 pub(super) fn torn_requests(site: &mut Site) {
-    let (mut config, window) = (site.patient_config(&[3]), site.between(280 * MS..=300 * MS));
+    let (mut config, window) = (site.send_once_config(&[3]), site.between(280 * MS..=300 * MS));
     (config.node.timing.deaf_window, config.node.durable) = (window, false);
     let s = &mut site.start(config);
     let (leader, mut body) = (s.first_leader(), Add(1, 1).encode().to_vec());
@@ -97,7 +97,7 @@ pub(super) fn torn_requests(site: &mut Site) {
 /// All services, or all disks in turn, take longer than a leader may hang. No other node would do
 /// better than the leader, which is the last to finish.
 pub(super) fn equally_slow(site: &mut Site) {
-    let (mut config, timeout) = (site.patient_config(&[3]), site.between(150 * MS..=250 * MS));
+    let (mut config, timeout) = (site.send_once_config(&[3]), site.between(150 * MS..=250 * MS));
     let has_slow_disks = site.rng().random_bool(0.5);
     config.node.durable |= has_slow_disks;
     config.node.timing.stuck_after = timeout;
@@ -130,7 +130,7 @@ pub(super) fn lost_aggregator(site: &mut Site) {
         let count = s.rng().random_range(2..=3);
         burst(s, count);
         s.run_for(4 * TICK);
-        tolerates(s, REPEATED_WITHIN);
+        tolerates(s, RETRANSMITTED_WITHIN);
     };
     if s.chance(0.5) {
         println!("the aggregator dies");
@@ -152,7 +152,7 @@ pub(super) fn lost_aggregator(site: &mut Site) {
 
 /// The path to a follower silently drops long datagrams, and the follower needs full Appends.
 pub(super) fn tunnel(site: &mut Site) {
-    let config = site.patient_config(&[3]);
+    let config = site.send_once_config(&[3]);
     let s = &mut site.start_busy(config);
     let (follower, len_max) = (s.pick(&s.followers()), s.rng().random_range(600..1_200));
     println!("the path to n{follower} carries {len_max} B");
@@ -172,7 +172,7 @@ pub(super) fn tunnel(site: &mut Site) {
 
 /// A follower moves far away. Once the leader has measured the path, it repeats no Append.
 pub(super) fn distant_follower(site: &mut Site) {
-    let mut config = site.patient_config(&[3]);
+    let mut config = site.send_once_config(&[3]);
     config.node.timing.tick = 4 * TICK;
     let s = &mut site.start(config);
     let (follower, distance) = (s.pick(&s.followers()), s.between(40 * MS..=80 * MS));
@@ -181,7 +181,7 @@ pub(super) fn distant_follower(site: &mut Site) {
     load(s, 3 * distance, 30 * distance);
     let before = s.total(|counters| counters.appends_retransmitted);
     load(s, 3 * distance, 12 * distance);
-    let repeated = s.total(|counters| counters.appends_retransmitted) - before;
-    assert!(repeated == 0, "the leader repeats {repeated} Appends, although none is lost");
+    let retransmitted = s.total(|counters| counters.appends_retransmitted) - before;
+    assert!(retransmitted == 0, "the leader repeats {retransmitted} Appends, although none is lost");
     tolerates(s, 4 * distance);
 }

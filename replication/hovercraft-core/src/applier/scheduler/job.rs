@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::applier::answering::{self, Answering, Origin, Response};
 use crate::applier::failure::{Cause, Panic};
 use crate::applier::replicated::Replicated;
+use crate::applier::reply_writer::{self, Origin, ReplyWriter, Response};
 use crate::applier::{ApplierCounters, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
@@ -122,7 +122,7 @@ impl Job {
     /// panicked gets no reply. Neither does a read without a log entry that turns out to need one.
     pub(in crate::applier) fn answer(
         &mut self,
-        answering: &mut Answering,
+        reply_writer: &mut ReplyWriter,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
@@ -130,14 +130,14 @@ impl Job {
         if !self.is_write()
             && let Some(message) = self.panic.take()
         {
-            answering::fail_read(index, &message, &mut self.reply, counters);
+            reply_writer::fail_read(index, &message, &mut self.reply, counters);
         }
         if self.task.is_direct && self.reply.needs_entry() {
             return;
         }
-        answering::finish_reply(&mut self.reply, counters);
+        reply_writer::finish_reply(&mut self.reply, counters);
         if let (Some((request, origin)), None) = (&self.task.answer_to, &self.panic) {
-            answering.send_as(*origin, request, &Response::of_reply(index, &self.reply), counters, send);
+            reply_writer.send_as(*origin, request, &Response::of_reply(index, &self.reply), counters, send);
         }
     }
 

@@ -26,8 +26,8 @@ use std::time::Duration;
 use r2p2::wire::{Items, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
-use super::answering::Origin;
 use super::health::Health;
+use super::reply_writer::Origin;
 use super::{ApplierCounters, Committed, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, EntryKind};
@@ -301,7 +301,7 @@ impl Scheduler {
         work: &Work,
         upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> Route {
-        if matches!(work, Work::AnswerAt(..) | Work::Pull { .. }) {
+        if matches!(work, Work::ReplyAt(..) | Work::Pull { .. }) {
             return Route::Now;
         }
         if is_bundle(work) {
@@ -389,7 +389,7 @@ impl Scheduler {
         let committed = match work {
             Work::Apply(committed) => committed,
             Work::Query { .. } => return self.plan_request(lender.service, work),
-            Work::Answer { .. } | Work::Probe { .. } | Work::Retransmit { .. } => return Some(Plan::default()),
+            Work::RetransmitReply { .. } | Work::Probe { .. } | Work::Retransmit { .. } => return Some(Plan::default()),
             _ => return None,
         };
         let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);

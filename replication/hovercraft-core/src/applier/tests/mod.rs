@@ -180,7 +180,7 @@ impl Group {
         let mut packets = Vec::new();
         let mut send = |to, packet: Bytes| packets.push(receive(node, to, &packet));
         let applier = &mut self.nodes[usize::from(node) - 1];
-        let effect = applier.handle(Work::Answer { request: *request }, &mut send).unwrap();
+        let effect = applier.handle(Work::RetransmitReply { request: *request }, &mut send).unwrap();
         (effect, packets)
     }
 

@@ -16,7 +16,7 @@ fn every_node_answers_a_duplicate_with_the_first_reply() {
     // These retransmissions have no log entry.
     for node in [1, 2] {
         let (effect, packets) = group.answer_again(node, &write.0.request);
-        assert_eq!((effect, only(packets).contents()), (Effect::AnsweredAgain, first.contents()));
+        assert_eq!((effect, only(packets).contents()), (Effect::ReplyRetransmitted, first.contents()));
     }
     assert_eq!(group.service(0).text, "xy");
 }
@@ -65,12 +65,12 @@ fn retransmissions_without_a_reply() {
         ("a session to open", Some((0, 7, 0))),
     ] {
         let (entry, _) = group.request(1, key, "append x");
-        assert_eq!(group.answer_again(1, &entry.request), (Effect::NothingToAnswer, vec![]), "{what}");
+        assert_eq!(group.answer_again(1, &entry.request), (Effect::NoCachedReply, vec![]), "{what}");
     }
     assert_eq!(group.nodes[0].snapshot(), before, "a retransmission changes nothing");
     group.execute(1, Some((session, 2, 2)), "read");
     let (entry, _) = group.request(1, Some((session, 1, 1)), "append x");
-    assert_eq!(group.answer_again(1, &entry.request), (Effect::NothingToAnswer, vec![]), "the client has given up");
+    assert_eq!(group.answer_again(1, &entry.request), (Effect::NoCachedReply, vec![]), "the client has given up");
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_write_of_an_expired_session_is_not_executed() {
     assert_eq!(reply.extensions.session, write.0.request.session);
     assert_eq!(group.service(0).text, "x");
     let (effect, packets) = group.answer_again(1, &write.0.request);
-    assert_eq!(effect, Effect::AnsweredAgain);
+    assert_eq!(effect, Effect::ReplyRetransmitted);
     assert_eq!(only(packets).extensions.status, Some(ReplyStatus::Expired));
 }
 

@@ -233,7 +233,7 @@ impl Divergence {
 
     /// Sends this replica's newest state hash to the other `members` again, if the periodic
     /// retransmission is due.
-    pub(super) fn repeat_hash(
+    pub(super) fn retransmit_hash(
         &mut self,
         now: Instant,
         dispatched: LogIndex,
@@ -563,10 +563,10 @@ mod tests {
     #[test]
     fn a_diverged_applier_gets_no_work_until_a_snapshot_replaces_its_state() {
         let (mut parts, mut divergence, _) = judged([(2, None, 0); 2]);
-        parts.out.apply(Work::Answer { request: request(1).0 });
+        parts.out.apply(Work::RetransmitReply { request: request(1).0 });
         assert_eq!((parts.work().len(), divergence.trusted_from()), (0, 6));
         divergence.note_state_replaced(6, &mut parts.out);
-        parts.out.apply(Work::Answer { request: request(1).0 });
+        parts.out.apply(Work::RetransmitReply { request: request(1).0 });
         assert_eq!((parts.work().len(), divergence.diverged_at()), (1, None));
     }
 

@@ -376,7 +376,7 @@ impl Execution {
             if is_mine && !replayed && is_new {
                 self.owed.push_back((index, operations));
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
-                    cx.out.apply(Work::AnswerAt(index, seen));
+                    cx.out.apply(Work::ReplyAt(index, seen));
                 }
                 cx.counters().replies_assigned += u64::from(operations);
             }
@@ -630,9 +630,9 @@ impl Execution {
 
     /// Sends the newest hash of this replica's state to the other `members` again, if that is due.
     /// The node calls this at every tick.
-    pub(super) fn repeat_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
+    pub(super) fn retransmit_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
         if self.is_verified() {
-            self.divergence.repeat_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
+            self.divergence.retransmit_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
         } else {
             self.divergence.stop_without_source(cx.now, members, cx.out);
         }

@@ -158,7 +158,7 @@ mod tests {
         let (mut replay, mut parts) = replay(None);
         for (index, replies) in [(10, 0), (20, 0), (30, 1)] {
             assert_eq!(replay.compare(hash(index, 1), &mut parts.out), Comparison::Equal);
-            parts.out.apply(Work::Answer { request: request(1).0 });
+            parts.out.apply(Work::RetransmitReply { request: request(1).0 });
             assert_eq!(parts.work().len(), replies);
         }
     }

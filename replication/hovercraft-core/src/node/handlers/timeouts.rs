@@ -100,7 +100,7 @@ fn tick(parts: &mut Parts) {
         parts.follower.send_forward_ids(&parts.bodies, context!(parts));
     }
     parts.peers.tick(now, Leader::silence(parts.leader.as_ref(), now), &mut parts.replica, &mut parts.out);
-    parts.execution.repeat_state_hash(parts.peers.members(), context!(parts));
+    parts.execution.retransmit_state_hash(parts.peers.members(), context!(parts));
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
         snapshot_store::repair_state(parts);
     }

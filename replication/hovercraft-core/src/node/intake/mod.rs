@@ -473,7 +473,7 @@ impl Intake {
             }
             (EntryKind::Request, Some(_)) => {
                 cx.counters().requests_answered_from_cache += 1;
-                head.for_each_operation(body.clone(), |request, _| cx.out.apply(Work::Answer { request }));
+                head.for_each_operation(body.clone(), |request, _| cx.out.apply(Work::RetransmitReply { request }));
                 false
             }
             // A sessionless request is answered once, by its replier.
@@ -576,7 +576,7 @@ fn server_config(config: &NodeConfig) -> ServerConfig {
 /// membership.
 fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Context<'_>) {
     let epoch = Some(cx.raft.committed_membership().epoch);
-    let extensions = Extensions { epoch, key: ClientKey::of_answer(head.key), ..extensions };
+    let extensions = Extensions { epoch, key: ClientKey::of_reply(head.key), ..extensions };
     cx.out.respond(head.client, head.rid, extensions, body);
 }
 
@@ -697,7 +697,10 @@ mod tests {
                 body: request(1).1,
             };
             assert_eq!(parts.intake.take(copy, applied, &mut parts.bodies, context!(parts, START)), None);
-            assert_eq!(parts.work().iter().filter(|work| matches!(work, Work::Answer { .. })).count(), replies);
+            assert_eq!(
+                parts.work().iter().filter(|work| matches!(work, Work::RetransmitReply { .. })).count(),
+                replies
+            );
         }
     }
 

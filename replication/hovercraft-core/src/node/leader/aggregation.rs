@@ -266,8 +266,8 @@ impl Aggregation {
     /// acknowledgements. Only the reply to the last Arm of this term counts.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
         let is_asked = matches!(self.state, State::Asked { .. });
-        let is_answer = is_asked && armed.request == self.request;
-        if (term != cx.raft.term() || !is_answer) && !mutated!(AnyArmedAccepted) {
+        let is_reply = is_asked && armed.request == self.request;
+        if (term != cx.raft.term() || !is_reply) && !mutated!(AnyArmedAccepted) {
             cx.counters().aggregator_arms_confirmed_late += 1;
             return;
         }

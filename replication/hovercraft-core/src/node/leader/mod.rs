@@ -379,7 +379,7 @@ impl Leader {
 impl Leader {
     /// Sends the followers and the aggregator everything that is new since the last call.
     pub(super) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &mut Reads, cx: &mut Context<'_>) {
-        let (time, replies) = (self.time(cx.now), reads.take_answers());
+        let (time, replies) = (self.time(cx.now), reads.take_replies());
         let Self { config, orderer, replicator, aggregation, .. } = self;
         orderer.repliers_mut().measure(cx.now, cx.raft.commit(), replicator.in_step());
         let is_awaited = |told, commit| {

@@ -51,7 +51,7 @@ impl AdminRequest {
     /// Writes the reply `body` as packets of at most `packet_max` bytes. It names the `epoch` of the
     /// node's membership.
     pub(crate) fn respond(&self, epoch: u64, body: &[u8], packet_max: usize, send: &mut dyn FnMut(Bytes)) {
-        let key = self.key.and_then(|key| ClientKey::of_answer(key.number));
+        let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         let (epoch, entry_index) = (Some(epoch), self.nonce);
         let extensions = Extensions { admin: true, epoch, key, entry_index, ..Extensions::default() };
         let written = write_response(self.rid, extensions, body, packet_max, &mut |packet| send(packet));

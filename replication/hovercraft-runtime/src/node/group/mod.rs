@@ -140,7 +140,7 @@ impl Group {
         let setup =
             Setup { applier, snapshot_store: snapshot_store.handle(), clock, waker, node: id, on_panic, recorder };
         let execution: Box<dyn Execution> = if has_apply_thread {
-            Box::new(Threaded::spawn(setup, endpoint.take_answers(config)).map_err(StartError::Thread)?)
+            Box::new(Threaded::spawn(setup, endpoint.take_replies(config)).map_err(StartError::Thread)?)
         } else {
             Box::new(Inline::new(setup))
         };

@@ -107,7 +107,7 @@ impl Endpoint {
     }
 
     /// Returns the sender with which the one apply thread answers clients.
-    pub(super) fn take_answers(&mut self, config: &ClusterConfig) -> ReplySender {
+    pub(super) fn take_replies(&mut self, config: &ClusterConfig) -> ReplySender {
         self.sockets.answers(config, &self.entry, self.replies_protector.take())
     }
 }

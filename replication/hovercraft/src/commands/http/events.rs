@@ -11,7 +11,7 @@ use hyper::Response;
 use hyper::body::Frame;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 
-use super::answer::Body;
+use super::call::Body;
 use super::caller::Caller;
 use super::session::{End, Held, Reader};
 use super::state::State;

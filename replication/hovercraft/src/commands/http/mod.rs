@@ -17,8 +17,8 @@
 //! numbers. The server keeps no other state that a caller depends on. A caller may repeat a call at
 //! another process, because the group itself remembers idempotency keys.
 
-mod answer;
 mod backlog;
+mod call;
 mod caller;
 mod command;
 mod components;

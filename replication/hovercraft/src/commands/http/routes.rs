@@ -15,7 +15,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::answer::{Body, Budget, Call, idempotency_key, no_content, response};
+use super::call::{Body, Budget, Call, idempotency_key, no_content, response};
 use super::caller::Caller;
 use super::connections::Connection;
 use super::events::{self, COMMENT, event, query_parameter};
@@ -30,7 +30,7 @@ const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
 /// longest of them.
 const EXPIRY_RANGE: std::ops::RangeInclusive<f64> = 1.0..=120.0;
 
-type Answer = Result<Response<Body>, Problem>;
+type Handled = Result<Response<Body>, Problem>;
 
 /// A connection, and what is known about its other end.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ fn preflight() -> Response<Body> {
 
 /// Authenticates the caller, and answers its request. The server never reads the body of a request
 /// that it has not admitted.
-async fn admit(state: &Arc<State>, peer: &Peer, head: Parts, body: Incoming) -> Answer {
+async fn admit(state: &Arc<State>, peer: &Peer, head: Parts, body: Incoming) -> Handled {
     if peer.is_other_user {
         let detail =
             "this server acts with the key of its user; to serve others too, start it with --tokens or --any-user";
@@ -106,7 +106,7 @@ impl Exchange<'_> {
         Budget::new(self.state, self.caller.key())
     }
 
-    async fn route(&self, body: Bytes) -> Answer {
+    async fn route(&self, body: Bytes) -> Handled {
         let session = |secret| self.state.sessions().find(secret, &self.caller);
         let only = |allowed| Err(Problem::wrong_method(allowed, format!("this path accepts only {allowed}")));
         let path: Vec<&str> = self.head.uri.path().split('/').skip(1).collect();
@@ -141,7 +141,7 @@ impl Exchange<'_> {
         }
     }
 
-    async fn call(&self, text: Bytes, session: Option<Arc<Session>>) -> Answer {
+    async fn call(&self, text: Bytes, session: Option<Arc<Session>>) -> Handled {
         let mut key = idempotency_key(&self.head.headers)?;
         // A reply such as "you hold the lock" is true only in its own session.
         if let Some(key) = key.as_mut().filter(|_| session.is_some()) {
@@ -159,7 +159,7 @@ impl Exchange<'_> {
         Ok(response(StatusCode::OK, call.codec().media_type, reply))
     }
 
-    async fn open_session(&self, expiry: Duration) -> Answer {
+    async fn open_session(&self, expiry: Duration) -> Handled {
         let (room, key) = (self.state.room(), self.caller.key());
         let (slot, _call) = (room.sessions.take(key, 1)?, room.calls.take(key, 1)?);
         let held = Session::open(self.state, &self.caller, (Lifetime::Requests, expiry), Arc::new(slot)).await?;
@@ -167,7 +167,7 @@ impl Exchange<'_> {
         Ok(json_response(StatusCode::CREATED, &json!({ "session": secret, "expiry": expiry.as_secs_f64() })))
     }
 
-    fn read_events(&self, session: &Session) -> Answer {
+    fn read_events(&self, session: &Session) -> Handled {
         let last = self.last_event_id()?.unwrap_or(0);
         let slot = self.state.room().streams.take(self.caller.key(), 1)?;
         let reader = session.read_after(last)?;
@@ -176,7 +176,7 @@ impl Exchange<'_> {
     }
 
     /// Sends a request in a session that ends with this connection, and streams its messages.
-    async fn begin_stream(&self, text: Bytes) -> Answer {
+    async fn begin_stream(&self, text: Bytes) -> Handled {
         let call = Call::parse(self.budget(), text, None)?;
         if call.kind() == Kind::Write && self.head.method == Method::GET {
             return Err(Problem::wrong_method("POST", "this request writes; send it as the body of POST /events"));

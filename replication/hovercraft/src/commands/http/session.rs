@@ -16,8 +16,8 @@ use serde_json::json;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::answer::Call;
 use super::backlog::Backlog;
+use super::call::Call;
 use super::caller::Caller;
 use super::events::event;
 use super::limits::Slot;

@@ -100,7 +100,7 @@ fn a_bundle_needs_room_only_for_its_first_operation_and_its_client_then_pauses()
         let request = world.only_sent();
         world.pass(ms(1));
         world.drop_packet(&request);
-        world.client_has_answer(&request, b"");
+        world.client_has_reply(&request, b"");
         world.run_to(world.client.paused_until().max(world.now) + ms(1));
     }
     world.submit_all(&[Kind::Write; 20]);

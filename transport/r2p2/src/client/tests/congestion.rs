@@ -118,11 +118,11 @@ fn beyond_its_window_a_client_repeats_only_the_oldest_and_overtaken_operations()
     let flight = world.sent();
     world.pass(ms(1));
     world.answer_timed(&flight[3], NODES[0], ms(1), Some(3));
-    let mut repeated = std::collections::BTreeSet::new();
+    let mut retransmitted = std::collections::BTreeSet::new();
     while world.now < Instant::ZERO + ms(100) {
-        repeated.insert(world.next_sent().session().seq);
+        retransmitted.insert(world.next_sent().session().seq);
     }
-    assert_eq!(Vec::from_iter(repeated), [1, 2, 3]);
+    assert_eq!(Vec::from_iter(retransmitted), [1, 2, 3]);
 }
 
 #[test]

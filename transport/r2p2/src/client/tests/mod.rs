@@ -194,7 +194,7 @@ impl World {
         self.receive_message(from, &head, body);
     }
 
-    fn client_has_answer(&mut self, request: &Sent, body: &'static [u8]) {
+    fn client_has_reply(&mut self, request: &Sent, body: &'static [u8]) {
         self.answer(request, NODES[0], body);
         assert_eq!(self.only_done().outcome, Outcome::Ok(Bytes::from_static(body)));
     }

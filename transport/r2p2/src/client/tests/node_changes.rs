@@ -40,7 +40,7 @@ fn a_reply_to_an_earlier_copy_completes_the_operation() {
     let before = world.only_sent();
     set_nodes(&mut world, &NEW);
     world.sent();
-    world.client_has_answer(&before, b"A");
+    world.client_has_reply(&before, b"A");
 }
 
 #[test]

@@ -9,7 +9,7 @@ fn sealed(nonce_seed: u64) -> ClientConfig {
 
 /// The extensions of a request as a server sees them.
 fn opened(request: &Sent) -> Extensions {
-    Extensions { key: ClientKey::of_answer(5), ..request.head.extensions }
+    Extensions { key: ClientKey::of_reply(5), ..request.head.extensions }
 }
 
 /// The first packet of two clients with the same seed. The first client has ended.

@@ -116,7 +116,7 @@ fn an_unused_session_is_replaced_before_the_next_operation() {
     let sent = world.only_sent();
     assert_eq!(sent.session().client, SESSION);
     world.pass(idle / 2);
-    world.client_has_answer(&sent, b"ok");
+    world.client_has_reply(&sent, b"ok");
 
     // The servers last ordered an operation of this session when that one was sent.
     world.pass(idle / 2 + ms(1));

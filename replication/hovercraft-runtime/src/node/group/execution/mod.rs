@@ -280,7 +280,7 @@ mod tests {
         };
         let mut backlog = Backlog::default();
         for _ in 0..=QUEUE_FOR_REPLIES_MAX {
-            backlog.push((Work::Answer { request }, None));
+            backlog.push((Work::RetransmitReply { request }, None));
         }
         assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_REPLIES_MAX, 1));
         let committed = Committed {

@@ -103,7 +103,7 @@ fn answer(map: &mut Arc<BTreeMap<Bytes, Bytes>>, op: &Op, pairs_max: usize) -> R
 }
 
 /// Replaces the reply of one operation with an impossible one.
-fn with_impossible_answer(history: &History<Op, Ret>, seed: u64) -> Option<History<Op, Ret>> {
+fn with_impossible_reply(history: &History<Op, Ret>, seed: u64) -> Option<History<Op, Ret>> {
     let mut operations: Vec<_> = history.operations().cloned().collect();
     let mut order: Vec<_> = (0..operations.len()).collect();
     order.shuffle(&mut SmallRng::seed_from_u64(seed));
@@ -171,7 +171,7 @@ proptest! {
 
     #[test]
     fn an_impossible_reply_fails(workload in workloads(), seed: u64) {
-        if let Some(history) = with_impossible_answer(&workload.run(), seed) {
+        if let Some(history) = with_impossible_reply(&workload.run(), seed) {
             let verdict = check(&history, BUDGET_DEFAULT).verdict;
             prop_assert!(matches!(verdict, Verdict::NotLinearizable(_)), "{}", verdict);
         }
@@ -183,7 +183,7 @@ fn long_histories_are_decided() {
     let workload = Workload { operations: 100_000, clients: 32, keys: 40, unknown: 1, ..Workload::SMALL };
     let history = workload.run();
     passes(&history);
-    fails(&with_impossible_answer(&history, 1).unwrap());
+    fails(&with_impossible_reply(&history, 1).unwrap());
     for seed in 0..3 {
         fails(&with_stale_read(&history, seed));
     }
@@ -195,7 +195,7 @@ fn histories_of_many_clients_on_one_key_are_decided() {
         let workload = Workload { operations: 5_000, clients, keys: 1, unknown, ..Workload::SMALL };
         let history = workload.run();
         passes(&history);
-        fails(&with_impossible_answer(&history, 1).unwrap());
+        fails(&with_impossible_reply(&history, 1).unwrap());
         for seed in 0..3 {
             fails(&with_stale_read(&history, seed));
         }
@@ -207,5 +207,5 @@ fn long_histories_with_scans_are_decided() {
     let workload = Workload { operations: 20_000, clients: 32, keys: 200, unknown: 1, scans: 5, ..Workload::SMALL };
     let history = workload.run();
     passes(&history);
-    fails(&with_impossible_answer(&history, 1).unwrap());
+    fails(&with_impossible_reply(&history, 1).unwrap());
 }

@@ -1,4 +1,4 @@
-//! The packets that one node sends for executed entries: [`Answering`].
+//! The packets that one node sends for executed entries: [`ReplyWriter`].
 
 use r2p2::Address;
 use r2p2::feedback::Outbox;
@@ -22,7 +22,7 @@ const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
 ///
 /// Nothing here is replicated or part of a snapshot: it only decides which packets this node sends.
 #[derive(Debug)]
-pub(super) struct Answering {
+pub(super) struct ReplyWriter {
     packet_max: usize,
     origin: Origin,
     responses: Responder,
@@ -121,7 +121,7 @@ impl<'a> Response<'a> {
     }
 }
 
-impl Answering {
+impl ReplyWriter {
     /// Creates the state for sending replies, with the limits and addresses of `config`.
     ///
     /// # Panics
@@ -272,7 +272,7 @@ impl Answering {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let (session, key) = (request.session, ClientKey::of_answer(request.key));
+        let (session, key) = (request.session, ClientKey::of_reply(request.key));
         let name = Extensions { session, entry_index: Some(index), key, ..Extensions::default() };
         let is_kept = self.responses.alone.pull(&name, pull, &mut |packet| send(request.client, packet));
         *if is_kept { &mut counters.pulls_answered } else { &mut counters.pulls_unanswered } += 1;
@@ -286,7 +286,7 @@ impl Answering {
             entry_index: Some(message.index),
             status: message.body.is_none().then_some(ReplyStatus::ReplyGone),
             cluster: cluster.is_complete().then_some(cluster.0),
-            key: ClientKey::of_answer(key),
+            key: ClientKey::of_reply(key),
             ..Extensions::default()
         };
         let head = MessageHead { kind: MessageType::Event, policy: Policy::Fixed, rid: message.label, extensions };
@@ -361,7 +361,7 @@ fn respond(
             status,
             epoch: Some(epoch),
             cluster: cluster.is_complete().then_some(cluster.0),
-            key: ClientKey::of_answer(request.key),
+            key: ClientKey::of_reply(request.key),
             ..Extensions::default()
         },
     };
@@ -410,23 +410,23 @@ mod tests {
     use super::*;
     use crate::id::NodeId;
 
-    fn answering() -> Answering {
-        Answering::new(&ApplierConfig::new(NodeId(1)))
+    fn reply_writer() -> ReplyWriter {
+        ReplyWriter::new(&ApplierConfig::new(NodeId(1)))
     }
 
     #[test]
     fn answers_follow_new_settings_and_the_latest_epoch() {
-        let mut answering = answering();
+        let mut reply_writer = reply_writer();
         let settings = Settings { cluster: ClusterId::UNKNOWN.drawn(1), reply_max: 3, ..Settings::default() };
-        assert!(answering.check(&settings).is_err());
-        answering.follow(&settings);
-        assert_eq!((answering.check(&settings), answering.new_reply().remaining()), (Ok(()), 3));
-        [5, 4].into_iter().for_each(|epoch| answering.raise_epoch(epoch));
+        assert!(reply_writer.check(&settings).is_err());
+        reply_writer.follow(&settings);
+        assert_eq!((reply_writer.check(&settings), reply_writer.new_reply().remaining()), (Ok(()), 3));
+        [5, 4].into_iter().for_each(|epoch| reply_writer.raise_epoch(epoch));
 
         let request =
             RequestHead { session: Some(Session { client: 1, seq: 1, first_unacked: 1 }), ..RequestHead::NONE };
         let mut named = Vec::new();
-        answering.send_reply(&request, 7, &mut ApplierCounters::default(), &mut |_, packet| {
+        reply_writer.send_reply(&request, 7, &mut ApplierCounters::default(), &mut |_, packet| {
             let extensions = Header::parse(&Packet::new_checked(&packet[..]).unwrap()).unwrap().extensions;
             named.push((extensions.cluster, extensions.epoch, extensions.entry_index));
         });
@@ -435,20 +435,20 @@ mod tests {
 
     #[test]
     fn feedback_goes_to_each_forwarder_once() {
-        let (mut answering, mut receivers) = (answering(), Vec::new());
+        let (mut reply_writer, mut receivers) = (reply_writer(), Vec::new());
         let forwarders = [1, 2].map(|port| Address::new([10, 0, 0, 1], port));
-        answering.set_forwarders(forwarders.to_vec());
-        answering.finished(&RequestHead::NONE);
+        reply_writer.set_forwarders(forwarders.to_vec());
+        reply_writer.finished(&RequestHead::NONE);
         for _ in 0..2 {
-            answering.flush_feedback(&mut |to, _| receivers.push(to));
+            reply_writer.flush_feedback(&mut |to, _| receivers.push(to));
         }
         assert_eq!(receivers, forwarders);
     }
 
     #[test]
     fn a_translated_address_is_for_one_entry() {
-        let (mut answering, address) = (answering(), Address::new([10, 0, 0, 1], 9));
-        answering.translate(4, address);
-        assert_eq!([3, 4, 5].map(|index| answering.translation(index)), [None, Some(address), None]);
+        let (mut reply_writer, address) = (reply_writer(), Address::new([10, 0, 0, 1], 9));
+        reply_writer.translate(4, address);
+        assert_eq!([3, 4, 5].map(|index| reply_writer.translation(index)), [None, Some(address), None]);
     }
 }
