@@ -395,7 +395,7 @@ impl Replica {
     }
 
     /// Makes the next write to the journal begin a new part, kept apart from all earlier writes,
-    /// because the present part is damaged.
+    /// because the present part is damaged or its disk space is needed.
     pub(super) fn start_journal_afresh(&mut self) {
         self.persistence.start_afresh();
     }
