@@ -57,9 +57,9 @@ use crate::requests::repliers::QUEUE_MIN;
 /// gives a new leader time to hear from its followers.
 const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 
-/// Time for which a leader that has lost the service's on-disk tables tries to bring a follower up
-/// to date. After that it may transfer leadership, so that another member can try.
-const LOST_LEADS_FOR: Duration = Duration::from_secs(2);
+/// Time for which a leader whose state has diverged or is lost waits for a follower with a better
+/// state, before it lets another member try.
+const UNSOUND_LEADS_FOR: Duration = Duration::from_secs(2);
 
 /// State of a leader in its term.
 #[derive(Debug)]
@@ -572,12 +572,15 @@ impl Leader {
     ///
     /// A leader that has diverged in its own term hands over at once. A leader that was elected
     /// without a usable state waits until a follower has executed more than it has. Otherwise nodes
-    /// that have all diverged would elect each other in every tick. It also lets another member
-    /// try if a follower needs entries that its journal lacks.
+    /// that have all diverged would elect each other in every tick. It waits at most
+    /// [`UNSOUND_LEADS_FOR`], because the followers may have halted, and only a halted leader lets
+    /// an operator skip their entry. With a lost state it goes on waiting, unless a follower needs
+    /// entries that its journal lacks.
     pub(super) fn abdicate(&self, now: Instant, own: LogIndex, raft: &Consensus) -> Option<MemberId> {
         let (to, applied) = self.replicator.most_applied(now, raft)?;
         let was_sound = raft.log().term_at(own) == Some(raft.term());
-        let is_stuck = || self.replicator.has_follower_out_of_reach() && now >= self.elected + LOST_LEADS_FOR;
+        let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
+        let is_stuck = || has_waited && (own > 0 || self.replicator.has_follower_out_of_reach());
         (!raft.is_transferring() && (was_sound || applied > own || is_stuck())).then_some(to)
     }
 
@@ -605,6 +608,16 @@ mod tests {
         assert_eq!([100, 101].map(|millis| leader.may_propose(at(millis), &parts.replica)), [true, false]);
         parts.acknowledge(at(101), &mut leader, 3);
         assert!(leader.may_propose(at(101), &parts.replica));
+    }
+
+    #[test]
+    fn a_leader_that_was_elected_with_a_diverged_state_hands_over_after_a_pause() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        // No follower has executed more than entry 99, which is not of this term.
+        for (millis, own, successor) in [(1999, 99, None), (2000, 0, None), (2000, 99, Some(member(3)))] {
+            parts.acknowledge(at(millis), &mut leader, 3);
+            assert_eq!(leader.abdicate(at(millis), own, parts.replica.raft()), successor);
+        }
     }
 
     #[test]
