@@ -364,6 +364,9 @@ impl Process {
             _ if self.has_lost_state => {}
             Work::Install(info) => drained.judge(self.install(now, info, snapshot_store, checkers)),
             Work::Reset => drained.judge(self.reset(checkers)),
+            Work::Snapshot(wanted) | Work::Checkpoint(wanted) if self.applier.halted().is_some() => {
+                self.node.handle_snapshot_store(now, SnapshotStoreEvent::Ignored(wanted.index));
+            }
             _ if self.applier.halted().is_some() => self.overtake_panic(work, checkers),
             Work::Snapshot(ref wanted) | Work::Checkpoint(ref wanted) => {
                 if checkers.are_on() {

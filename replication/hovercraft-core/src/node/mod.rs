@@ -540,9 +540,6 @@ impl Node {
             if let Some(leader) = &mut self.parts.leader {
                 leader.set_halted(halt.is_some());
             }
-            if let Some(halt) = halt {
-                self.parts.snapshots.forget_taking(halt.index);
-            }
         }
     }
 

@@ -118,6 +118,10 @@ pub enum SnapshotStoreEvent {
     /// No checkpoint was written. The value is the error, or `None` if a snapshot has replaced the
     /// state meanwhile.
     NotSaved(Option<StorageError>),
+    /// The applier has ignored the request for a snapshot or checkpoint of this index, because the
+    /// service had panicked. The node core cannot infer that from the report of the panic: the
+    /// installation of a snapshot may revive the service before that report is sent.
+    Ignored(LogIndex),
     /// A chunk was read.
     Read {
         /// The node or operator that has asked for this snapshot chunk.

@@ -22,6 +22,7 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
             parts.snapshots.handle_saved(now, info, growth, execution, cx.out)
         }
         SnapshotStoreEvent::NotSaved(error) => parts.snapshots.handle_not_saved(now, error.as_ref(), cx.out),
+        SnapshotStoreEvent::Ignored(index) => parts.snapshots.handle_ignored(index),
         SnapshotStoreEvent::NotTaken(index) => parts.snapshots.handle_not_taken(now, index, cx.out),
         SnapshotStoreEvent::NotWritten(index, reason) => {
             parts.snapshots.handle_not_written(now, index, &reason, cx.out)

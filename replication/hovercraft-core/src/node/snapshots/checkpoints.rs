@@ -169,10 +169,9 @@ impl Checkpoints {
         self.tick(now);
     }
 
-    /// Forgets a pending checkpoint at or after the index `halted`. The applier has halted there,
-    /// and ignores later requests for checkpoints.
-    pub(super) fn forget_from(&mut self, halted: LogIndex) {
-        self.saving.take_if(|info| info.index >= halted);
+    /// Stops waiting for the checkpoint of `index`, whose request a halted applier has ignored.
+    pub(super) fn handle_ignored(&mut self, index: LogIndex) {
+        self.saving.take_if(|info| info.index == index);
     }
 
     pub(super) fn handle_saved(&mut self, now: Instant, info: SnapshotInfo, growth: u64) {

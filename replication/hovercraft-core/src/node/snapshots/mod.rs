@@ -528,12 +528,11 @@ impl Snapshots {
         self.retry_at = self.retry_at.max(Some(now + self.config.limits.snapshots.retry_after));
     }
 
-    /// Stops waiting for a snapshot or checkpoint that includes the entry `halted`, on which the
-    /// service has panicked. The applier ignores the request for it. A snapshot of an earlier index
-    /// was frozen before the panic, and the snapshot store is still writing it.
-    pub(super) fn forget_taking(&mut self, halted: LogIndex) {
-        self.taking.take_if(|(index, _)| *index >= halted && !self.progress.0);
-        self.checkpoints.forget_from(halted);
+    /// Stops waiting for the snapshot or checkpoint of `index`. The applier has ignored the request
+    /// for it, because the service had panicked.
+    pub(super) fn handle_ignored(&mut self, index: LogIndex) {
+        self.taking.take_if(|(taking, _)| *taking == index && !self.progress.0);
+        self.checkpoints.handle_ignored(index);
     }
 }
 
@@ -1019,13 +1018,12 @@ mod tests {
         assert_eq!([9999, 10_000].map(|millis| begins(&mut parts, at(millis))), [false, true]);
     }
 
-    /// Seed 578460175607: each panic began another snapshot while the first was being written.
     #[test]
-    fn a_panic_ends_only_the_snapshot_that_includes_its_entry() {
-        for (halted, begins_again) in [(3, true), (4, false)] {
+    fn another_snapshot_is_begun_only_after_the_applier_has_ignored_the_first() {
+        for (ignored, begins_again) in [(3, true), (2, false)] {
             let mut parts = executed(3);
             assert!(begins(&mut parts, START));
-            parts.snapshots.forget_taking(halted);
+            parts.snapshots.handle_ignored(ignored);
             assert_eq!(begins(&mut parts, START), begins_again);
         }
     }

@@ -188,6 +188,12 @@ impl SnapshotStoreHandle {
         self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
     }
 
+    /// Reports that no snapshot or checkpoint is written for `wanted`, because the service has
+    /// panicked.
+    pub(super) fn ignore(&self, wanted: &SnapshotWanted) {
+        self.report(SnapshotStoreEvent::Ignored(wanted.index));
+    }
+
     /// Returns an error if a read of a table has failed. After such an error, the node must send no
     /// further reply.
     pub(super) fn check_tables(&self) -> Result<(), StorageError> {

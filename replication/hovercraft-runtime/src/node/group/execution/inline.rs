@@ -126,7 +126,9 @@ impl Execution for Inline {
             let mut stage_times = stage_times.filter(|_| applier.halted().is_none());
             end = end_min.max(begun + work.slice());
             match work {
-                Work::Snapshot(_) | Work::Checkpoint(_) if applier.halted().is_some() => {}
+                Work::Snapshot(wanted) | Work::Checkpoint(wanted) if applier.halted().is_some() => {
+                    self.snapshot_store.ignore(&wanted)
+                }
                 Work::Snapshot(wanted) => self.snapshot_store.take(wanted, applier.freeze()),
                 Work::Checkpoint(wanted) => self.snapshot_store.save(wanted, applier.freeze()),
                 Work::Install(info) => {

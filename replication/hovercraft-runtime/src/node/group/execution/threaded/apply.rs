@@ -246,7 +246,9 @@ impl ApplyThread {
         }
         self.is_unflushed = true;
         match work {
-            Work::Snapshot(_) | Work::Checkpoint(_) if self.applier.halted().is_some() => {}
+            Work::Snapshot(wanted) | Work::Checkpoint(wanted) if self.applier.halted().is_some() => {
+                self.snapshot_store.ignore(&wanted)
+            }
             Work::Snapshot(wanted) => self.snapshot_store.take(wanted, self.applier.freeze()),
             Work::Checkpoint(wanted) => self.snapshot_store.save(wanted, self.applier.freeze()),
             Work::Install(info) => {
