@@ -309,7 +309,8 @@ fn members() -> String {
     on_clients(|| run(["cluster", "members", "--config", CONFIG, "--json"])).stdout
 }
 
-/// Waits until every node receives further multicast of clients and of the leader.
+/// Waits until every node receives further multicast of clients, and every follower that of the
+/// leader. A leader that has its machine to itself does not receive its own datagrams.
 fn multicast_arrives() {
     for (id, socket) in (1..=3).flat_map(|id| [(id, "group_requests"), (id, "peer_group")]) {
         let mut first = None;
@@ -317,7 +318,7 @@ fn multicast_arrives() {
             let status = status();
             status["nodes"][usize::from(id) - 1]["reachable"] == true && {
                 let count = counter(&status, id, &format!("socket.received_datagrams.{socket}"));
-                count > *first.get_or_insert(count)
+                count > *first.get_or_insert(count) || socket == "peer_group" && status["leader"] == id
             }
         });
     }

@@ -234,7 +234,7 @@ function fillHelp() {
     [fate('overflowed'), 'overflowed: a socket or a queue was full'],
     [fate('corrupted'), 'corrupted: one bit was flipped on the way'],
     [bar((to) => { to.strokeStyle = look.soft; to.setLineDash([5, 3]); to.lineWidth = 1.5; to.beginPath(); to.moveTo(0, 8); to.lineTo(30, 8); to.stroke(); }), 'copy made by the network'],
-    [filled(outcomeColour('ok')), 'operation, from its invocation to its answer'],
+    [filled(outcomeColour('ok')), 'operation, from its invocation to its reply'],
     [filled(outcomeColour('unknown')), 'operation whose outcome the client does not know'],
     [filled(outcomeColour('other')), 'operation that was refused or failed'],
   ];

@@ -18,7 +18,7 @@ const PAGE: &str = r#"<!doctype html><body><iframe name=frame></iframe>
 <script>
 const events = request => "http://STRICT/events?request=" + encodeURIComponent(request);
 const post = (url, body, more) => fetch(url, { method: "POST", body, ...more });
-const read = answer => reply.then(answer => reply.ok ? reply.text() : reply.status, () => "blocked");
+const read = sent => sent.then(reply => reply.ok ? reply.text() : reply.status, () => "blocked");
 const settled = (target, ...names) => new Promise(done => names.forEach(name => target.addEventListener(name, () => done(name))));
 (async () => {
   const submitted = settled(document.querySelector("iframe"), "load");

@@ -167,12 +167,13 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     source.expect("DEL zeros\nMULTI\nSELECT 3\nSADD set a b c\nSPOP set\nSELECT 0\nEXEC\nWAIT 1 0", "1");
     client.expect("STRLEN wide", "17000001");
     source.expect("DEL wide\nXADD log MAXLEN ~ 1 LIMIT 100 * a b\nXGROUP CREATE log group 0", "OK");
-    source.expect("XREADGROUP GROUP group worker STREAMS log >", "[[log");
     source.expect("CLIENT KILL TYPE replica", "1");
     catch_up(&mut source, &mut client);
 
     // These keys reach the cluster long after their first time of expiry.
     importer.kill();
+    // A time of delivery is copied only if the cluster's clock, which may lag, has passed it.
+    source.expect("XREADGROUP GROUP group worker STREAMS log >", "[[log");
     source.expect("MULTI\nSET kept 1 PX 2\nPERSIST kept\nSET gone 1 PX 500\nEXEC", "[OK 1 OK]");
     let nodes = restart_leader(&mut cluster);
     until("the key has expired", || source.call("EXISTS gone") == "0");
