@@ -58,7 +58,8 @@ impl MemberId {
         NodeId((self.0 >> 32) as u16)
     }
 
-    /// Returns the incarnation.
+    /// Returns the member's incarnation, a number that rises each time the node loses its storage
+    /// and rejoins the group.
     pub const fn incarnation(self) -> Incarnation {
         Incarnation(self.0 as u32)
     }
@@ -75,12 +76,12 @@ impl fmt::Debug for MemberId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct GroupId(pub u32);
 
-/// Identity of a cluster, which is the owner of one log (protocol.md §3.4). Everything that belongs
-/// to the log names it, so that clusters on the same addresses never mix.
+/// Identity of a cluster: one replicated log and its members (protocol.md §3.4). Everything that
+/// belongs to the log carries this id, so that clusters on the same addresses never mix.
 ///
-/// The upper half names the *origin* of the cluster, and the lower half was drawn by the first
-/// leader. A node that was restored from a backup knows its origin before there is a leader. All
-/// nodes that were restored from one backup have the same origin.
+/// The upper 32 bits are the cluster's *origin*, which all nodes restored from the same backup
+/// share. Such a node knows them before there is a leader. The first leader draws the lower 32
+/// bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClusterId(pub u64);
 
@@ -88,14 +89,15 @@ impl ClusterId {
     /// No cluster is known yet.
     pub const UNKNOWN: Self = Self(0);
 
-    /// Returns the incomplete id of a restored node whose cluster has had no leader yet. `origin`
-    /// is the upper half, and identifies the backup.
+    /// Returns the provisional cluster id that a node restored from a backup uses until its cluster
+    /// has a leader. The upper 32 bits are `origin`, which identifies the backup, and the lower 32
+    /// bits are 0.
     pub const fn of_origin(origin: u32) -> Self {
         Self((if origin == 0 { 1 } else { origin } as u64) << 32)
     }
 
-    /// Returns the complete id for a cluster that starts now. It keeps the upper half (the origin)
-    /// of `self`, if that is set, and takes the rest from the random number `random`.
+    /// Returns the id for a cluster that starts now. The upper 32 bits are those of `self`, unless
+    /// they are zero. All other bits come from the random number `random`.
     #[must_use]
     pub const fn drawn(self, random: u64) -> Self {
         let origin = if self.0 >> 32 == 0 { Self::of_origin((random >> 32) as u32) } else { self };
@@ -103,8 +105,8 @@ impl ClusterId {
         Self(origin.0 >> 32 << 32 | if lower == 0 { 1 } else { lower } as u64)
     }
 
-    /// Whether the first leader has chosen the lower half of this id. Only a complete id identifies
-    /// a single cluster.
+    /// Whether the lower 32 bits of this cluster id are set. They are 0 until the cluster's first
+    /// leader chooses them. Only a complete id identifies a single cluster.
     pub const fn is_complete(self) -> bool {
         self.0 as u32 != 0
     }

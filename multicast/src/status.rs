@@ -1,9 +1,9 @@
 //! Status report of a role.
 
-/// Reply to the admin request *status* of a role. The format is protobuf, because reports are
-/// rare, structured, and read by other versions of the program. Fields that a node's report has too
-/// (role, counters, group) have the same tags. So a client can ask an address without knowing what
-/// runs there.
+/// Reply of a gateway, router or aggregator process to the admin request *status*. The format is
+/// protobuf, because reports are rare, structured, and read by other versions of the program. The
+/// fields `role`, `counters` and `group` have the same tags as in a node's report. So a client can
+/// query an address without knowing what kind of process runs there.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RoleStatus {
     /// Name of the role ([`Role::NAME`](super::Role::NAME)).

@@ -32,7 +32,8 @@ pub mod thread;
 use std::io;
 use std::sync::LazyLock;
 
-/// Name of the environment variable that turns all fallbacks on, if its value is `1`.
+/// Name of the environment variable that makes this crate use portable POSIX fallbacks instead of
+/// all Linux features, if its value is `1`.
 pub const FALLBACKS: &str = "HOVERCRAFT_FALLBACKS";
 
 /// Returns whether this process uses the features of Linux. The result never changes.
@@ -51,7 +52,7 @@ pub fn require_linux(subject: &str) -> io::Result<()> {
     if has_linux() { Ok(()) } else { Err(needs_linux(subject)) }
 }
 
-/// Returns the error which says that `subject` does not work in this process.
+/// Returns an `Unsupported` error which says that the feature named `subject` needs Linux.
 pub fn needs_linux(subject: &str) -> io::Error {
     let here = match std::env::consts::OS {
         "linux" => format!("{FALLBACKS}=1 turns its features off"),

@@ -113,8 +113,8 @@ pub fn limit(resource: Resource) -> Option<u64> {
     limits(resource).map(|limits| limits.rlim_cur).filter(|limit| *limit != libc::RLIM_INFINITY).map(u64::from)
 }
 
-/// Raises the limit on open files as far as permitted, and returns it. The usual low limit exists
-/// only for programs that call select(2).
+/// Raises the limit on open files as far as permitted, and returns the resulting limit. The usual
+/// low limit exists only for the sake of programs that call select(2).
 pub fn raise_open_files() -> usize {
     let Some(limits) = limits(Resource::OpenFiles) else { return 1024 };
     let highest = if limits.rlim_max == libc::RLIM_INFINITY { OPEN_FILES_UNLIMITED } else { limits.rlim_max };

@@ -26,7 +26,7 @@ use crate::versions::Candidate;
 /// Draws a random request for the client with the given number.
 pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
 
-/// A command of the program that serves clients on a TCP port.
+/// A subcommand of this program that runs a TCP server through which clients use the service.
 #[derive(Clone, Copy, Debug)]
 pub struct FrontEnd {
     /// Name of the subcommand that starts this front end, a server for clients on a TCP port.
@@ -35,15 +35,16 @@ pub struct FrontEnd {
     pub client: fn(u16) -> String,
 }
 
-/// Creates the load of `demo`. The argument is the number of operations that all clients together
-/// keep in flight.
+/// Function that creates the workload of the `demo` command: the clients' requests, and the check
+/// of the replies. Its argument is the number of operations that all clients together keep in
+/// flight.
 pub type NewCheckedLoad = Box<dyn Fn(usize) -> Box<dyn CheckedLoad> + Send + Sync>;
 
 /// The requests that increment and read one named counter in the service. `bench failover` uses
 /// them to detect writes that were lost or executed twice.
 #[derive(Clone, Debug)]
 pub struct CounterRequests {
-    /// The write that adds one. Its reply is the new value.
+    /// The encoded request that adds one to the counter. Its reply is the counter's new value.
     pub increment: Bytes,
     /// The request that reads the counter's value.
     pub read: Bytes,
@@ -110,27 +111,31 @@ pub struct AnyApp {
     pub name: String,
     /// Description in the help of `--app`.
     pub about: String,
-    /// Arguments of the command that `up` suggests when the cluster is ready.
+    /// Arguments of an example command, which the subcommand `up` suggests to the user once the
+    /// cluster is ready.
     pub suggestion: Option<String>,
     /// Creates the requests that `demo` sends and the check of their replies. `None` if the service
     /// does not support `demo`.
     pub checked: Option<NewCheckedLoad>,
-    /// Returns the requests to the counter with the given name, for `bench failover`.
+    /// Builds the requests that increment and read a named counter in the service. The command
+    /// `bench failover` uses them to detect lost or duplicated writes.
     pub counter: Option<fn(&str) -> CounterRequests>,
     /// Adapts the configuration to the service, in `up` and in every node.
     pub configure: fn(&mut ClusterConfig),
-    /// Checks what the service needs of a machine, for `doctor`.
+    /// Checks whether this machine meets the service's requirements, for the command `doctor`.
     pub examine: fn() -> Vec<Finding>,
-    /// The front end that `up` starts beside the nodes.
+    /// The service's front end, if any: a command of this program that serves clients on a TCP
+    /// port. The `up` command starts it together with the nodes.
     pub front_end: Option<FrontEnd>,
     /// The default conversion of requests and replies to and from text. It depends on the trait
     /// that the service implements.
     codec: Codec,
     /// The [`JsonForm`] of a service that exchanges bytes.
     json: Option<Codec>,
-    /// Draws random requests. `up` suggests one if there is no `suggestion`.
+    /// Generator of random requests to the service. The command `up` shows one such request as an
+    /// example, unless the field `suggestion` provides an example.
     pub requests: Option<Draw>,
-    /// The service in the form that the command `record` executes: without a node and without
+    /// The service's code as the command `record` runs it: directly, without a node and without
     /// external resources.
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
@@ -182,9 +187,10 @@ impl AnyApp {
         }
     }
 
-    /// Sets `draw` as the generator of random requests; `new` creates the initial state of the
-    /// service. Unless the service has a [load of its own](Self::set_checked), `demo` sends these
-    /// requests, and checks the replies against the log of the nodes.
+    /// Sets `draw` as the generator of random requests for the service; `new` creates the service's
+    /// initial state. The `demo` command sends these requests, and checks the replies by replaying
+    /// what the nodes have executed. It does not use them if the service has a [load of its
+    /// own](Self::set_checked).
     pub fn set_requests<K: 'static, S: Runnable<K> + 'static>(
         &mut self,
         new: Arc<dyn Fn() -> S + Send + Sync>,
@@ -266,8 +272,9 @@ impl AnyApp {
         (self.start, self.new_trial) = (start, new_trial);
     }
 
-    /// Returns the first of `apps` with which `node` can start from `state`, and its descriptor. If
-    /// one of them has the name of the stored service, no other is tried.
+    /// Returns the first of `apps` that can load `state`, the stored state of `node`. Also returns
+    /// the description of that app's service: its name, version and type schemas. If an app has the
+    /// same name as the service in `state`, only that app is tried.
     ///
     /// # Errors
     /// No app can load the state. The text gives the reason for the first app that was tried.

@@ -35,8 +35,8 @@ pub fn catalog() -> &'static Catalog {
 }
 
 impl Catalog {
-    /// Returns the service with this name. If there is none, returns the first service of the
-    /// program.
+    /// Returns the service called `name`, or the program's first service if no service has that
+    /// name. Returns `None` only if the program has no services.
     pub fn find_app(&'static self, name: &str) -> Option<&'static AnyApp> {
         self.apps.iter().find(|app| app.name == name).or(self.apps.first())
     }

@@ -79,7 +79,7 @@ impl ClientArgs {
         self.connect_with(|_| {})
     }
 
-    /// Connects to the cluster with changed options.
+    /// Connects to the cluster, after letting `change` modify the client options.
     ///
     /// # Errors
     /// As for [`connect`](Self::connect).
@@ -90,7 +90,8 @@ impl ClientArgs {
         })
     }
 
-    /// Connects as a client of `app`, which a cluster of another service refuses.
+    /// Connects to the cluster as a client of the service `app`. A cluster that runs a different
+    /// service refuses this client.
     pub(crate) fn connect_as(&self, app: &AnyApp) -> Result<Connection, Failure> {
         self.try_connect_with(|options| app.introduce(options))
     }

@@ -56,8 +56,9 @@ fn write(command: &clap::Command, directory: &Path) -> io::Result<()> {
     command.get_subcommands().filter(|sub| !sub.is_hide_set()).try_for_each(|sub| write(sub, directory))
 }
 
-/// Sorts the paragraphs of the section EXTRA into the sections that readers of manual pages know.
-/// The generator puts all text there that follows the options in the help.
+/// Moves the paragraphs of a man page's EXTRA section into conventional sections, such as those for
+/// exit codes and examples. The man page generator fills EXTRA with all help text that follows the
+/// options.
 fn with_usual_sections(page: &str) -> String {
     let Some((before, rest)) = page.split_once(".SH EXTRA\n") else { return page.to_owned() };
     let (extra, after) = rest.split_at(rest.find("\n.SH ").map_or(rest.len(), |at| at + 1));

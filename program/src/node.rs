@@ -50,10 +50,11 @@ pub(crate) struct Args {
     /// `join = true` for the node in the configuration.
     #[arg(long)]
     join: bool,
-    /// Continue although the replay of the log gives other replies than before, as after a
-    /// deliberate fix. INDEX is the entry that the node named when it stopped; a difference at
-    /// other entries still stops it. The node takes a snapshot, so later starts need no option, and
-    /// the previous program no longer restores the previous state.
+    /// Continue although replaying the log gives different replies than before, for example after a
+    /// deliberate bug fix. INDEX is the log entry that the node reported when it stopped; a
+    /// difference at other entries still stops the node. The node takes a snapshot, so later starts
+    /// do not need this option. Going back to the previous program then no longer restores the
+    /// previous state.
     #[arg(long, value_name = "INDEX")]
     accept_changed_replies: Option<u64>,
     /// Remember all writes, for `demo`.

@@ -135,7 +135,7 @@ async fn post(uri: &Uri, body: String) -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// The fields of a span; see [`TRACE_TARGET`].
+/// The fields of one sampled tracing span, as JSON values by name. See [`TRACE_TARGET`].
 #[derive(Default)]
 struct Fields(Map<String, Value>);
 

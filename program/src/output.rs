@@ -237,7 +237,9 @@ fn visible(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
     })
 }
 
-/// Column in which the text of a line begins.
+/// Returns the column to which the continuation lines are indented when `line` is wrapped. That is
+/// where the text after the last gap of several spaces begins, or else where the line's text
+/// begins.
 fn hanging_indent(line: &str) -> usize {
     let (mut indent, mut spaces, mut has_text) = (0, 0, false);
     for (_, column, c) in visible(line) {

@@ -24,7 +24,8 @@ pub struct ClusterFiles {
     /// The directory, locked while the cluster runs. The lock disappears with the process, so no
     /// lock file can be left behind.
     lock: File,
-    /// Whether the directory is removed with the cluster.
+    /// Whether the directory itself is deleted when the local cluster ends, and not only the
+    /// cluster's files in it.
     created: bool,
 }
 

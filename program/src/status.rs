@@ -134,7 +134,9 @@ pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static st
     aggregator.into_iter().chain(gateway).chain(router)
 }
 
-/// Text for the aggregator, gateway or router: its gauges, and its drops or all counters.
+/// Formats the status `reply` of the aggregator, gateway or router called `name`. Shows its gauges,
+/// followed by all counters if `all` is set, and otherwise only the counts of dropped packets and
+/// requests.
 fn describe_role(name: &str, reply: &Result<RoleStatus, String>, all: bool) -> String {
     let status = match reply {
         Ok(status) => status,

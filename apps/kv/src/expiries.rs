@@ -5,20 +5,23 @@ use hovercraft_core::table::ByteTable;
 use hovercraft_core::{Context, Instant};
 use serde::{Deserialize, Serialize};
 
-/// Id of the single expiry timer of a partition. Timers are kept in memory, so there is no timer
-/// per key.
+/// Id of the timer that expires keys. Each partition (shard) of the key-value store has only this
+/// one timer. A timer per key is avoided because timers are kept in memory.
 const TIMER: u64 = 0;
 
-/// The keys whose values expire. A deadline is a log time in nanoseconds, as 8 bytes.
+/// The keys whose values expire, with their deadlines. A deadline is stored as 8 bytes, in
+/// nanoseconds on the clock with which leaders timestamp log entries.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Expiries {
-    /// Maps each expiring key to the log time at which its value expires.
+    /// Maps each expiring key to the time at which its value expires, on the clock that the leader
+    /// writes into log entries.
     deadlines: ByteTable,
     /// The expiring keys in deadline order. Each table key is the deadline followed by the key, and
     /// the value is empty.
     queue: ByteTable,
-    /// Lower bound on all deadlines, at which searches of `queue` start. A search from the
-    /// beginning would have to skip all keys that were deleted since the last checkpoint.
+    /// Lower bound on all expiry deadlines, at which searches of `queue` start. A search from the
+    /// beginning would have to skip all keys that were deleted since the table was last saved to
+    /// disk.
     earliest: u64,
 }
 
@@ -50,7 +53,7 @@ impl Expiries {
         }
     }
 
-    /// Whether the deadline of a key has passed, although its timer has not reached the key yet.
+    /// Whether `key` has expired at `now`, but the expiry timer has not removed it yet.
     #[inline]
     pub(super) fn is_overdue(&self, key: &[u8], now: Instant) -> bool {
         let has_passed = |deadline: Bytes| deadline[..] <= now.as_nanos().to_be_bytes()[..];

@@ -19,7 +19,7 @@ pub struct Json;
 #[derive(Debug)]
 pub struct Text(Bytes);
 
-/// A [`Response`] with its bytes as [`Text`].
+/// The store's [`Response`] in a form for JSON: keys and values are [`Text`] instead of raw bytes.
 #[derive(Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each variant is that of `Response`")]
 pub enum Reply {

@@ -30,9 +30,10 @@ pub type Kv = Parallel<Partition, Bytewise>;
 /// The [quota](Request::Quota) of a new store, in bytes.
 pub const QUOTA_DEFAULT: u64 = 8 << 30;
 
-/// Maximum number of expired values that a partition deletes within one log entry. Checkpoints
-/// happen only between entries, so deleting millions of keys with the same deadline would fill the
-/// memory. Requests treat the remaining expired values as deleted.
+/// Maximum number of expired values that one partition of the store deletes within one log entry.
+/// Changes stay in memory until they are saved to disk, which happens only between entries. So
+/// deleting millions of keys with the same deadline at once would fill the memory. Requests treat
+/// the remaining expired values as deleted.
 const EXPIRED_PER_TIMER_MAX: usize = 256;
 
 /// One partition of the store. A key's hash decides to which partition it belongs. Each partition
@@ -42,8 +43,8 @@ pub struct Partition {
     pairs: ByteTable,
     expiries: Expiries,
     watches: Watches,
-    /// The quota of the whole store in bytes. Each partition enforces an equal share, so that a
-    /// write needs no other partition.
+    /// Size limit of the whole key-value store in bytes. Each partition (shard) enforces an equal
+    /// share of it, so that a write never has to consult another partition.
     quota: u64,
 }
 

@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::codec::{PAGE_MAX, Page, Response};
 
-/// Returns the first page of the pairs in all `ranges` before `end`, of at most `room` bytes.
+/// Merges the sorted key-value pairs of all `ranges`, and returns the first page of those with a
+/// key before `end`. The page has at most `limit` pairs and `room` bytes.
 pub(super) fn scan(
     ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
     end: Option<&Bytes>,

@@ -259,10 +259,11 @@ pub(crate) fn parse<T: FromStr>(text: &[u8]) -> Option<T> {
 pub(crate) const ANYWHERE: isize = 0;
 pub(crate) const BEHIND: isize = -1;
 
-/// Finds a function that the server or a library exports.
+/// Finds the function `name` with `dlsym`. `place` says where to search: `ANYWHERE` in the Redis
+/// server and its libraries, or only in the libraries loaded after this module (`BEHIND`).
 ///
 /// # Safety
-/// `F` is the type of a pointer to that function.
+/// `F` must be the type of a pointer to that function.
 pub(crate) unsafe fn symbol<F>(place: isize, name: &CStr) -> Option<F> {
     unsafe extern "C" {
         fn dlsym(place: Handle, name: *const c_char) -> Handle;

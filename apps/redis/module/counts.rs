@@ -34,9 +34,9 @@ pub(crate) fn note_miss() {
     MISSES.set(MISSES.get() + 1);
 }
 
-/// Runs `call` without counting its keyspace misses. A scan also misses expired keys that only this
-/// replica has not removed yet. The counts of a write are replicated state, so they must not
-/// differ.
+/// Runs `call` without counting its lookups of absent keys in Redis's `keyspace_misses`. A scan
+/// would also count expired keys that only this replica has not removed yet. The counts caused by a
+/// write are replicated state, so they must be equal on all replicas.
 pub(crate) fn without_misses<T>(call: impl FnOnce() -> T) -> T {
     let (before, result) = (MISSES.get(), call());
     MISSES.set(before);

@@ -82,8 +82,8 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
     loaded.inspect_err(|missing| eprintln!("this server does not offer {missing}")).is_err().into()
 }
 
-/// Command filter of the module. Redirects a command to the module if the Redis server must not
-/// execute it unchanged.
+/// Command filter that the Redis server calls before it executes a command. Redirects the command
+/// to this Redis module if the server must not execute it unchanged.
 extern "C" fn on_filter(filter: Filter) {
     let spec = Spec::find(filter.argument(0).unwrap_or_default(), filter.argument(1));
     // The server knows more names than the table: newer commands, and names with a zero byte.
@@ -119,7 +119,8 @@ extern "C" fn on_filter(filter: Filter) {
     });
 }
 
-/// Whether an `XADD` has `IDMP` or `IDMPAUTO` of Redis 8.6 among its options, which end at the id.
+/// Whether the `XADD` command in `filter` has the option `IDMP` or `IDMPAUTO` of Redis 8.6. Only
+/// the arguments before the id of the stream entry count as options.
 fn is_idempotent(filter: Filter) -> bool {
     let mut arguments =
         (2..filter.len() as c_int).filter_map(|at| filter.argument(at)).filter(|it| !matches!(*it, b"~" | b"="));
@@ -179,8 +180,8 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
     Some(Value::Null)
 }
 
-/// Executes a command that the filter has redirected to the module. Returns `None` for a syntax
-/// error.
+/// Executes a Redis command that the module has intercepted instead of letting the server run it
+/// directly. Returns `None` for a syntax error.
 fn redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
     let spec = Spec::find(command.first()?, command.get(1).copied());
     let Some(spec) = spec.filter(|spec| spec.kind != Kind::Container && spec.accepts(command.len())) else {

@@ -124,8 +124,9 @@ fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
 /// the element's bit-reversed hash.
 type Placed = (u64, Vec<Value>);
 
-/// Runs one step of a scan; `head` is the command name and its key, if any. Returns the ordered
-/// elements from position `from` up to some later position, and that later position (0 at the end).
+/// Runs one step of a Redis scan command, and returns the elements in a deterministic order. `head`
+/// is the command name and its key, if any. `from` is the cursor at which the step begins, and
+/// `count` is the `COUNT` hint. Also returns the cursor for the next step, which is 0 at the end.
 fn step(context: Context, head: &[&[u8]], from: u64, count: usize) -> Reply<(Vec<Placed>, u64)> {
     // Without the server's hash function, only all elements together have a known order.
     let (cursor, count) = if HASH.is_some() { (from.reverse_bits(), count.min(1 << 40)) } else { (0, 1 << 40) };

@@ -25,10 +25,12 @@ unsafe extern "C" {
 
 thread_local!(static CHILDREN: RefCell<Vec<c_int>> = const { RefCell::new(Vec::new()) });
 
-/// Ties the Redis server to its node through standard input, which is a socket. The server writes a
-/// byte when it is ready, and exits when it reads a byte. If the node dies, even by `kill -9`, the
-/// server removes its files and exits. Landlock prevents the removal of the empty directory, which
-/// is left to the next node.
+/// Makes the Redis server exit with the node that started it. The two communicate through the
+/// server's standard input, which is a socket.
+///
+/// The server writes a byte when it is ready, and exits when it reads a byte. If the node dies,
+/// even by `kill -9`, the server removes its files and exits. The Landlock sandbox prevents it from
+/// removing the empty directory, so the next node does that.
 pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
     let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or("the directory of a node")?;
     std::thread::spawn(move || {

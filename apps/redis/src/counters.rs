@@ -116,7 +116,8 @@ impl Totals {
         self.leads.push_back((report.server, leads));
     }
 
-    /// Sets all counters to 0. The servers do the same at this log index.
+    /// Sets all counters of the `INFO` command to 0. `index` is the log index at which the Redis
+    /// server of each replica resets its own counters.
     pub(crate) fn reset(&mut self, index: u64) {
         *self = Self { reset_at: index, ..Self::default() };
     }

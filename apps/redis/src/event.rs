@@ -20,8 +20,8 @@ pub(crate) enum Event<'a> {
     /// One or all databases were emptied.
     Flushed,
     Swapped(u8, u8),
-    /// A message, as a RESP array, for the subscribers of `name`. It is empty if it exceeds
-    /// [`PUBLISHED_MAX`].
+    /// A Pub/Sub message was published for the subscribers of `name`. `message` is a RESP array, or
+    /// is empty if it would exceed [`PUBLISHED_MAX`].
     Published {
         topic: u8,
         name: &'a [u8],

@@ -27,7 +27,8 @@ pub use service::Redis;
 /// Default of `limits.log_bytes_max`: four times the longest request.
 const LOG_BYTES_MAX: usize = 64 << 20;
 
-/// Replaces the defaults of a configuration by those of this service.
+/// Adapts `config` to the Redis service: where a setting still has the general default, applies
+/// this service's own default.
 pub fn configure(config: &mut ClusterConfig) {
     let (limits, default) = (&mut config.limits, LimitsSection::default());
     if limits.request_max == default.request_max {

@@ -39,8 +39,8 @@ pub(crate) enum Reach {
     Everywhere(String),
     /// Only clients on the same machine can reach the front end, at this address.
     Loopback(String),
-    /// All clients can reach the front end, at any address of its machine. The front end does not
-    /// know an address that other machines can reach.
+    /// This Redis proxy listens on all addresses of its machine, so every client can reach it.
+    /// However, the proxy does not know which of those addresses other machines can use.
     #[default]
     AnyAddress,
 }

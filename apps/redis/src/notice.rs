@@ -17,21 +17,21 @@ pub(crate) const MAGIC: &[u8] = b"RN";
 pub(crate) const FIRST: u8 = 1;
 pub(crate) const LAST: u8 = 2;
 
-/// A record that the service sends to a front end. If a variant concerns connections, its first
-/// field has their ids.
+/// A record that the replicated service sends to a front end, the process that accepts Redis
+/// clients. If a variant concerns client connections, its first field has their ids.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) enum Notice {
     /// The payload that comes with this notice has the replies to the first `answered` commands of
     /// the Redis connection. Its further commands had no effect, and the front end sends them
     /// again.
     Done { connection: u64, answered: usize },
-    /// The command of this connection is blocked, like `BLPOP`. This notice always travels in the
-    /// ordered stream of messages that the service pushes to the front end, so `Done` cannot
-    /// overtake it.
+    /// The Redis connection with this id waits in a blocking command such as `BLPOP`. The service
+    /// always sends this notice in its ordered message stream to the front end, the proxy that
+    /// holds the connection. So a later `Done` notice cannot overtake it.
     Blocked(u64),
-    /// The reply to the first pending read of the connection with this id is too long for one burst
-    /// of packets. The read must be sent again with a [`Route`](crate::request::Route) that says
-    /// how the long reply travels.
+    /// The service has withheld the reply to this connection's oldest pending read, because it is
+    /// too long for one burst of packets. The read must be sent again with a
+    /// [`Route`](crate::request::Route) that says how to deliver the long reply.
     Long(u64),
     /// The result of `WATCH`: (connection id, log index of the `WATCH`, whether each key exists).
     Watching(u64, u64, Vec<bool>),
@@ -42,11 +42,13 @@ pub(crate) enum Notice {
     /// The subscriber with this connection id has missed a message, because one log entry has
     /// published too many bytes.
     Missed(u64),
-    /// The payload is the digest of a written value. Replicas compare their replies, so a
-    /// difference in this value is detected.
+    /// The payload is a hash of a value that a command has written. It makes the value part of the
+    /// service's reply, so that replicas, which compare their replies, detect if they wrote
+    /// different values.
     Digest,
-    /// Elements have arrived for blocked connections of this front end. The elements stay in their
-    /// keys until the front end sends [`Job::Collect`](crate::request::Job::Collect).
+    /// Elements have arrived for commands such as `BLPOP` that are blocked at this front end (the
+    /// proxy for Redis clients). The elements stay in their Redis keys until the front end sends
+    /// [`Job::Collect`](crate::request::Job::Collect).
     WakeUp,
     /// A newer front end process has claimed this process's address. The blocked commands and
     /// subscriptions of this process have ended.
@@ -61,8 +63,9 @@ pub(crate) enum Notice {
     Counted(u64),
     /// The service's `INFO` counters, in reply to a front end's statistics report.
     Totals(Counts),
-    /// The listings (address and client hosts) of the other front ends, in reply to a front end's
-    /// statistics report. The number is the value of [`Status::listings_changed_at`] at that time.
+    /// The service's reply to a statistics report of a front end (a process that serves Redis
+    /// clients). It lists the address and the client hosts of each other front end. The number is
+    /// the value of [`Status::listings_changed_at`] when the list was made.
     Peers(Vec<Listing>, u64),
 }
 
@@ -70,7 +73,7 @@ pub(crate) enum Notice {
 /// It includes settings such as `maxmemory`.
 #[derive(Serialize, Deserialize, Clone, Copy, Default, Debug)]
 pub(crate) struct Status {
-    /// Log index at which the service had this state.
+    /// Log index at which the Redis service had the state that this `Status` describes.
     pub(crate) index: u64,
     /// The setting `maxmemory` in bytes; 0 for no limit.
     pub(crate) memory_max: u64,

@@ -32,7 +32,8 @@ pub(crate) const OWN: u64 = 0;
 /// Maximum bytes of Redis command output in one reply from the cluster to a front end. Only a read
 /// whose output cannot travel in separate messages may exceed this limit; see [`Route`].
 pub(crate) const BURST_MAX: usize = 512 << 10;
-/// First byte of a request that has a [`Piece`].
+/// First byte of a request that carries a [`Piece`]: one fragment of a long write that is uploaded
+/// in several requests.
 pub(crate) const PIECE: u8 = 2;
 /// Bytes in each piece of a long write. The last piece is shorter.
 pub(crate) const PIECE_LEN: usize = 128 << 10;
@@ -50,7 +51,8 @@ pub(crate) struct Request {
     pub(crate) origin: Option<Origin>,
 }
 
-/// One process of a front end.
+/// Identifies the process that has sent a request: one run of a front end, the proxy to which Redis
+/// clients connect.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Origin {
     /// Hash of the front end's machine and TCP address. Only one process at a time can listen
@@ -104,8 +106,9 @@ pub(crate) enum Route {
     /// The read's long output reaches the front end as messages that the service pushes to it. The
     /// read goes through the log as a write, because only a write can send such messages.
     Messages,
-    /// The read's output is sent in one reply although it exceeds `BURST_MAX`. Sending it as
-    /// separate messages would require a write, in which this user or this command is not allowed.
+    /// The read's output is sent in one reply, although it exceeds `BURST_MAX`. To split the output
+    /// into messages, the read would have to run as a write, which is not allowed for this user or
+    /// command.
     Reply,
 }
 
@@ -128,8 +131,8 @@ pub(crate) enum Job {
     /// commands, such as `BLPOP`. It shows that the front end is alive, and makes the service run
     /// those commands again.
     Collect,
-    /// Adds the front end's statistics to the `INFO` counters, and publishes its listing (address
-    /// and client hosts) to the other front ends.
+    /// Adds the statistics of the sending Redis proxy (front end) to the `INFO` counters. Also
+    /// publishes the proxy's address and its clients' hosts to the other proxies.
     Report(Box<Report>, Box<Listing>),
 }
 
@@ -182,7 +185,8 @@ impl Job {
         matches!(self, Self::Leave | Self::Collect)
     }
 
-    /// Whether a request with this job states its [`Origin`].
+    /// Whether a request with this job must include its [`Origin`], which identifies the sending
+    /// front end (a process that serves Redis clients).
     pub(crate) fn needs_origin(&self) -> bool {
         matches!(self, Self::Report(..)) || matches!(self.commands(), [only] if comes_alone(only))
     }
@@ -235,7 +239,9 @@ impl Job {
 }
 
 impl Request {
-    /// Decodes and checks a request, which any client of the cluster may have written.
+    /// Decodes and validates a request, which is untrusted because any client of the cluster may
+    /// have written it. Returns `None` if it is invalid. Unless `is_operator` is set, its debugging
+    /// commands are refused.
     pub(crate) fn parse(bytes: &Bytes, is_operator: bool) -> Option<Self> {
         let rest = &mut &bytes[..];
         let (is_write, count) = take::<(bool, usize)>(rest).filter(|(_, count)| *count <= PARTS_MAX)?;

@@ -15,8 +15,8 @@ pub(crate) const TOO_MANY_DRAWS: &str = "value is out of range: the reply would 
 pub(crate) enum Kind {
     /// A read whose reply is the same on all replicas.
     Read,
-    /// A read whose reply depends on hash table order or on random numbers. Inside a write, the
-    /// module replaces it with a deterministic version.
+    /// A read whose reply depends on hash table order or on random numbers. If it runs as part of a
+    /// write, this crate's Redis module replaces it with a deterministic version.
     Unordered,
     /// A read that describes one Redis server process rather than the replicated data. It cannot be
     /// a part of a write request.
@@ -31,7 +31,7 @@ pub(crate) enum Kind {
     Subscription,
     /// A change of a replicated setting of the server.
     Setting,
-    /// A command that the front end executes.
+    /// A command that is executed by the front end (the proxy to which Redis clients connect).
     Connection,
     /// A command that only has subcommands.
     Container,

@@ -37,7 +37,8 @@ pub struct Database {
 /// One transaction: statements that are separated by `;`, and the values of `?1`, `?2` and so on.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Runs on one node, and cannot change the database.
+    /// A read-only transaction: its SQL statements, and the values of their parameters. It runs on
+    /// one node only.
     Read(String, Vec<Value>),
     /// Runs on all nodes. If a statement fails, none has an effect.
     Write(String, Vec<Value>),
@@ -162,7 +163,8 @@ fn transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     Ok(result)
 }
 
-/// Refuses statements that end the transaction, use other files, change settings or show memory.
+/// SQLite's authorizer callback. It refuses statements that end the transaction, use other files,
+/// change settings or expose SQLite's internal memory.
 fn authorize(context: AuthContext<'_>) -> Authorization {
     const REPORTS: [&str; 6] =
         ["table_info", "index_list", "index_info", "foreign_key_list", "integrity_check", "compile_options"];

@@ -47,14 +47,15 @@ struct System {
 
 thread_local!(static SYSTEM: RefCell<Option<System>> = const { RefCell::new(None) });
 
-/// Calls `work`, whose connection sees a database of `length` bytes, and the time and seed of the
-/// `context`. Returns its result and its changes to the database.
+/// Calls `work` while SQLite sees a database of `length` bytes, whose pages `stored` supplies.
+/// SQLite gets its time and random seed from `context`. Returns the result of `work` and the
+/// changes to the database.
 ///
-/// This VFS becomes the default one, because only that seeds SQLite's random numbers. So no other
-/// code of the process may use SQLite.
+/// This VFS becomes SQLite's default VFS, because only the default one seeds SQLite's random
+/// numbers. So no other code of the process may use SQLite.
 ///
 /// # Panics
-/// If `stored` has unwound. The unwinding skips the frames of SQLite, and continues from here.
+/// If `stored` has panicked. The unwinding skips the frames of SQLite, and continues from here.
 pub fn run<T>(stored: Stored<'_>, length: u64, context: &QueryContext, work: impl FnOnce() -> T) -> (T, File) {
     // SQLite has one random number generator per process, and tests run several nodes in a process.
     static TURN: Mutex<()> = Mutex::new(());

@@ -67,7 +67,8 @@ fn dependency(checkout: Option<&Path>) -> Result<String, Failure> {
     Ok(format!("{{ path = \"{}\" }}", found.replace('\\', "\\\\").replace('"', "\\\"")))
 }
 
-/// Replaces the name of the project, and the dependency on HovercRaft.
+/// Returns the template `text` with its placeholders filled in: `name` for the project's name, and
+/// `dependency` for the Cargo dependency on HovercRaft.
 fn fill(text: &str, name: &str, dependency: &str) -> String {
     text.replace("book", name).replace("Book", &type_name(name)).replace("{hovercraft}", dependency)
 }

@@ -181,7 +181,8 @@ impl Claim {
         self.next = self.next.min(since + self.lease / RENEW_AFTER);
     }
 
-    /// Gives up a lock whose lease may be over.
+    /// Marks the held lock as lost if, at `now`, this client can no longer be sure that its lease
+    /// is valid.
     fn expire(&mut self, now: Instant) {
         if matches!(self.state, State::Held { until, .. } if now >= until) {
             self.state = State::Lost;

@@ -55,7 +55,8 @@ pub enum Request {
     Claim {
         /// Name of the lock.
         name: String,
-        /// Name of the client in [`Lock::owner`].
+        /// Name of the claiming client. It is shown as [`Lock::owner`] while this claim holds the
+        /// lock.
         owner: String,
         /// Time for which the claim holds the lock without a renewal.
         lease: Duration,
@@ -82,7 +83,8 @@ pub enum Request {
 /// A reply of the service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reply {
-    /// The client holds the lock. The lease began after the client had sent the request.
+    /// The client holds the lock. The lock's lease began after the client had sent its request, so
+    /// the client can safely count the lease from the time of sending.
     Held {
         /// The fencing token.
         token: u64,
@@ -100,8 +102,9 @@ pub enum Reply {
     Locks(Vec<Lock>),
     /// The claim was refused, and nothing has changed.
     Refused(Refusal),
-    /// The client waits as with [`Reply::Waiting`]. But the cluster has just been started empty,
-    /// restored or recovered, and a holder from before may still rely on the lock.
+    /// The client must wait for the lock, as with [`Reply::Waiting`]. The reason is that the
+    /// cluster has just started empty, or was restored or recovered. A client that held the lock
+    /// before that may still rely on it.
     Delayed {
         /// Shortest time until the client gets the lock.
         left: Duration,
@@ -303,7 +306,8 @@ impl Locks {
         self.queues[&self.claims[&token].name].first() == Some(&token)
     }
 
-    /// Whether the claim holds its lock.
+    /// Whether the claim (a client's request for a lock) with this `token` currently holds its
+    /// lock.
     fn holds(&self, token: u64) -> bool {
         self.is_first(token) && !self.delayed.contains(&token)
     }
@@ -342,7 +346,8 @@ impl Locks {
         Reply::Held { token }
     }
 
-    /// Ends a claim. If it held the lock, the next claim gets it.
+    /// Ends the claim (a client's request for a lock) with this `token`. If the claim held the
+    /// lock, the next waiting claim gets the lock.
     fn end(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if !self.claims.contains_key(&token) {
             return;

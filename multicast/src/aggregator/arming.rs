@@ -17,7 +17,8 @@ pub(super) struct Arming {
     pub(super) term: Term,
     pub(super) leader: MemberId,
     pub(super) request: u64,
-    /// Destination of the aggregator's messages.
+    /// Where the aggregator sends messages for the whole group: the group's multicast address, or
+    /// without multicast the address of each member.
     pub(super) to: To,
     /// Members to which Appends are forwarded if there is no multicast.
     pub(super) others: Option<To>,
@@ -119,9 +120,9 @@ impl Arming {
         self.members.iter().any(|member| member.address == address)
     }
 
-    /// Processes an Append from the leader that has set up the aggregator for this term and
-    /// membership. It shows how far the leader's log reaches, and how much the leader has
-    /// persisted.
+    /// Updates the aggregator's record of the leader's last log index and persisted index from the
+    /// header of an Append, and recomputes the commit index. The Append must come from the leader
+    /// that has set up the aggregator for this term and membership.
     pub(super) fn see_append(&mut self, now: Instant, head: &AppendHead, config: &AggregatorConfig) {
         // The leader has all entries that it has persisted. This Append may not contain the last of
         // them.
@@ -180,8 +181,9 @@ impl Arming {
         Ok(())
     }
 
-    /// Returns the AggCommit that is due now, if any, and its receivers. A new commit index goes to
-    /// all members. Other changes go only to the leader.
+    /// Returns the AggCommit that is due now, if any, and its receivers. This message announces the
+    /// commit index and the members' progress. It goes to all members if the commit index has
+    /// risen, and otherwise only to the leader.
     pub(super) fn take_due(&mut self, now: Instant, counters: &mut Counters) -> Option<(To, AggCommit)> {
         let to = if self.risen {
             counters.commits_announced += 1;
@@ -222,8 +224,9 @@ impl Arming {
         }
     }
 
-    /// Checks that no member is ahead of the leader's log, and that the commit index is the highest
-    /// one of the term that a majority of the voters has.
+    /// Checks two invariants. No member has acknowledged or applied an index beyond the end of the
+    /// leader's log. The commit index is the highest index of the leader's term that a majority of
+    /// the voters has acknowledged, or else 0.
     pub(super) fn check(&self) -> Result<(), String> {
         let ahead = self.members.iter().find(|member| member.matched.max(member.applied) > self.last);
         invariant!(ahead.is_none(), "{ahead:?} is beyond the leader's last index {}", self.last);

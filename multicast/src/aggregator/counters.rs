@@ -30,8 +30,8 @@ r2p2::counters! {
     /// Requests to set up the aggregator for a leader (Arm messages) that were refused because the
     /// sender is not a voter in the membership that it states.
     arms_refused_not_voter,
-    /// Arm requests that are late, belong to an earlier term, or come from a second leader of the
-    /// term.
+    /// Requests to set up the aggregator for a leader (Arm messages) that were refused as stale.
+    /// They were late, belonged to an earlier term, or came from a second leader of the same term.
     arms_refused_stale,
     /// Replies dropped because too many were waiting. Leaders retransmit their requests.
     replies_dropped,
@@ -41,8 +41,8 @@ r2p2::counters! {
     appends_forwarded,
     /// Appends not forwarded because too many were waiting.
     appends_dropped_full,
-    /// Appends ignored because they lack an arm id, the id that the aggregator gives a leader which
-    /// sets it up.
+    /// Appends ignored because they lack an arm id. A leader gets this id when it sets up the
+    /// aggregator.
     appends_ignored_not_armed,
     /// Appends ignored because their arm id, which names one setup of the aggregator by a leader,
     /// is not the current one.
@@ -62,7 +62,8 @@ r2p2::counters! {
     /// Acknowledgements ignored because their term is not the one for which the leader has set up
     /// the aggregator.
     acks_ignored_other_term,
-    /// Acknowledgements of members with another membership epoch.
+    /// Acknowledgements ignored because the sender's membership version (epoch) differs from the
+    /// version for which the leader has set up the aggregator.
     acks_ignored_other_epoch,
     /// Acknowledgements from senders that are not members, or from a wrong address.
     acks_ignored_unknown_sender,

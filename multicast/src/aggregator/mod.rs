@@ -76,7 +76,8 @@ pub struct AggregatorConfig {
     pub boot_id: u64,
     /// The groups that this aggregator serves. It ignores all others.
     pub groups: Vec<GroupConfig>,
-    /// Minimum time between messages that announce no new commit index (`d` in protocol.md §8).
+    /// Minimum time between two messages in which the aggregator tells the leader of
+    /// acknowledgements that have not advanced the commit index (`d` in protocol.md §8).
     pub forward_after: Duration,
     /// How long the aggregator keeps a follower's acknowledgement that has arrived before the
     /// leader's Append that it acknowledges.
@@ -99,8 +100,9 @@ pub struct GroupConfig {
 }
 
 impl AggregatorConfig {
-    /// Creates a configuration with the defaults: `forward_after` 100 µs, `early_max` 1 ms and
-    /// `silence` 1 s.
+    /// Creates the configuration of an aggregator that serves `groups`. `boot_id` is a random
+    /// number that the process draws at its start. The other fields get their defaults:
+    /// `forward_after` 100 µs, `early_max` 1 ms and `silence` 1 s.
     pub fn new(boot_id: u64, groups: Vec<GroupConfig>) -> Self {
         Self {
             boot_id,
@@ -161,8 +163,8 @@ impl Aggregator {
         &self.counters
     }
 
-    /// Returns the arm id, which names the current leader's use of the aggregator, for `group`.
-    /// `None` if no leader of the group has armed (activated) it.
+    /// Returns the id under which a leader of `group` has set up this aggregator to merge
+    /// acknowledgements. `None` if no leader has set it up.
     pub fn arm_id(&self, group: GroupId) -> Option<u64> {
         let at = self.place(group)?;
         self.armed[at].as_ref().map(|arming| arming.id)

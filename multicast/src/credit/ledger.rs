@@ -43,7 +43,8 @@ r2p2::counters! {
     /// Credits given out. A credit permits one request to be in flight behind the gateway or
     /// router.
     credits_charged,
-    /// Credits returned because their request was answered.
+    /// Credits (permits for one request in flight each) that became free again because their
+    /// request was answered.
     credits_returned,
     /// Credits (permits for one request in flight each) that were reclaimed at their deadline,
     /// because no answer was reported.

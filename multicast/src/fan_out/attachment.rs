@@ -24,12 +24,15 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// Tracks a socket that was just prepared by [`Group::configure_sender`] with this `ttl`, or
-    /// without a `ttl` by [`Group::join`]. Returns `None` if nothing can change: for unicast, and
-    /// on loopback.
+    /// Starts to track `socket`, to keep it attached to the multicast `group` when network
+    /// interfaces change. For a sending socket, pass the `ttl` that was just given to
+    /// [`Group::configure_sender`]. For a socket that was just prepared by [`Group::join`], pass
+    /// `None`.
+    ///
+    /// Returns `None` for a unicast group and for the loopback interface, which need no tracking.
     ///
     /// # Errors
-    /// If the process has no descriptor left.
+    /// If the process has no file descriptor left.
     pub fn new(group: &Group, socket: &UdpSocket, ttl: Option<u32>) -> io::Result<Option<Self>> {
         match group {
             Group::Multicast { interface, .. } if *interface != crate::fan_out::Interface::Loopback => Ok(Some(Self {

@@ -30,13 +30,14 @@ pub struct GatewayConfig {
     /// Maximum number of admitted operations that the gateway remembers. Beyond it the oldest is
     /// forgotten, and a retransmission of that operation must be admitted again.
     pub remembered_max: usize,
-    /// Number of a node's latest FEEDBACK items (reports of answered requests) among which
-    /// duplicates are detected.
+    /// Size of the window for detecting duplicate FEEDBACK items, as a number of items per node.
+    /// With each item, a node tells the gateway that it has answered a request.
     pub feedback_window: u64,
 }
 
 impl Default for GatewayConfig {
-    /// No nodes; 1024 requests in flight for 1 s each; 262 144 operations remembered for 10 s.
+    /// Returns the defaults, with an empty list of nodes. Up to 1024 requests may be in flight,
+    /// each for at most 1 s. Up to 262 144 admitted operations are remembered, each for 10 s.
     fn default() -> Self {
         Self {
             receivers: [].into(),

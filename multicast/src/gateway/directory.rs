@@ -28,7 +28,8 @@ const SILENCE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Directory {
-    /// Addresses of the configuration, which are never forgotten.
+    /// Addresses of the nodes that the gateway's configuration lists. Unlike addresses learnt
+    /// later, they are never forgotten.
     configured: BTreeSet<Address>,
     /// Addresses of nodes that are not in the configuration, and were learnt from membership
     /// reports. The most recently reported one is last.

@@ -92,10 +92,12 @@ pub struct Gateway {
     config: GatewayConfig,
     directory: Directory,
     credits: Credits<Owned>,
-    /// Number of credits (requests in flight) held under each client key.
+    /// Number of admitted requests in flight, counted separately for each authentication key that
+    /// clients use.
     shares: Shares,
-    /// Start of the current rate-limit window, and two counts for each client key in that window:
-    /// session updates, then SACKs.
+    /// Start of the current rate-limit window, and two message counts in that window for each
+    /// client credential. The first counts session updates such as keep-alives, and the second
+    /// counts selective acknowledgements (SACKs).
     updates: (Instant, [Shares; 2]),
     /// The operations that the gateway has recently admitted, so that it recognises their further
     /// packets and retransmissions.
@@ -108,8 +110,8 @@ pub struct Gateway {
     counters: GatewayCounters,
 }
 
-/// The number of a client's key, and an operation of that client. The key is included because a
-/// client with another key may name the same session.
+/// The id of a client's authentication key, and the id of an operation of that client. The key id
+/// is needed because a client with another key may use the same session id.
 type Owned = (u32, Operation);
 
 /// Identity of a client's operation, the same for all its retransmissions.
@@ -332,7 +334,8 @@ impl Gateway {
         }
     }
 
-    /// Releases the credits of requests that are unanswered at their deadline, and forgets old
+    /// Stops counting requests as in flight if they are still unanswered at their deadline, which
+    /// makes room for new requests. Also removes old entries from the record of admitted
     /// operations.
     fn expire(&mut self, now: Instant) {
         while let Some((_, held)) = self.credits.pop_expired(now) {
@@ -344,8 +347,10 @@ impl Gateway {
         while self.admitted.pop_ended(now).is_some() {}
     }
 
-    /// Counts a session update or a SACK against the rate limit of the client key `key`. Returns
-    /// whether it is within the limit, and so bypasses admission control.
+    /// Applies a rate limit to a session update such as a keep-alive, or to a selective
+    /// acknowledgement if `is_sack` is set. The packet counts against the share of the client
+    /// credential `key`. Returns whether the packet is within the limit, and so bypasses admission
+    /// control.
     fn admit_update(&mut self, now: Instant, key: u32, is_sack: bool) -> bool {
         if now.since(self.updates.0) >= UPDATES_WINDOW {
             self.updates = (now, Default::default());

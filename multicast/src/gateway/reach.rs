@@ -8,11 +8,12 @@
 pub(super) struct Reach {
     /// Number of packets that have arrived by multicast, according to the node's last report.
     received: u64,
-    /// Number of packets that the gateway had sent when `received` last changed. `None` before the
-    /// node's first report.
+    /// Number of packets that the gateway had sent when the node last reported a new count of
+    /// received multicast packets. `None` before the node's first report.
     sent: Option<u64>,
-    /// Whether the gateway had sent further packets by the node's last report. If `received` is
-    /// still unchanged in the next report, multicast does not reach the node.
+    /// Whether the node's last report showed an unchanged `received` count, although the gateway
+    /// had sent more packets. If the next report shows the same count again, the gateway concludes
+    /// that its multicast does not reach the node.
     is_due: bool,
     pub(super) needs_copies: bool,
 }

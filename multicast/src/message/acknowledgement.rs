@@ -4,8 +4,9 @@ use super::{MessageError, Reader, Writer};
 use crate::Format;
 use crate::id::{LogIndex, Term};
 
-/// A follower's reply to an Append or a Heartbeat. If `arm` is not 0, it is a member's
-/// acknowledgement to the aggregator instead of the leader.
+/// A follower's reply to the leader's Append or Heartbeat. If `arm` is not 0, the message goes to
+/// the aggregator instead, a process that merges acknowledgements. The leader acknowledges to the
+/// aggregator too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendAck {
     /// Highest index for which the follower has accepted an Append in this term: verified(term) in
@@ -15,16 +16,18 @@ pub struct AppendAck {
     pub applied: LogIndex,
     /// Highest index known to be committed.
     pub commit: LogIndex,
-    /// The Append's arm id, which names the leader's use of an aggregator, or 0. If it is not 0,
-    /// this message goes to the aggregator, and neither answers a heartbeat nor rejects an Append.
+    /// Id of the leader's current activation of the aggregator, copied from the Append; 0 if no
+    /// aggregator is used. If it is not 0, this acknowledgement goes to the aggregator instead of
+    /// the leader. It then neither answers a heartbeat nor rejects an Append.
     pub arm: u64,
     /// Epoch (version number) of the latest membership in the sender's log, committed or not. The
     /// aggregator counts the acknowledgement only for this membership. 0 in a message to the leader
     /// (`arm` is 0).
     pub epoch: u64,
-    /// Authentication tag that proves to other members that the sender has acknowledged `matched`.
-    /// The aggregator passes it on, but cannot compute it. 0 in a message to the leader (`arm` is
-    /// 0), and in a cluster without keys.
+    /// Authentication tag that proves to other members that the sender has acknowledged the log up
+    /// to `matched`. The aggregator, which merges acknowledgements, passes the tag on but cannot
+    /// forge it. The tag is 0 in a message to the leader (`arm` is 0), and in a cluster without
+    /// authentication.
     pub tag: u64,
     /// The sender's time of day, in nanoseconds since 1970. The lowest bit is set if the sender's
     /// clock has jumped and the sender refuses to follow that jump. 0 in a message to the
@@ -35,13 +38,14 @@ pub struct AppendAck {
     /// The latest version of the data layouts that the sender's program knows. It is valid only if
     /// `fingerprint` is not 0.
     pub format: Format,
-    /// Fingerprint of the name, version and schemas of the sender's service. 0 in a message to the
-    /// aggregator (`arm` is not 0), and while the sender does not agree to a version change.
+    /// Hash of the name, version and type schemas of the sender's service. It is 0 while the sender
+    /// does not agree to a change of the service's version. It is also 0 in a message to the
+    /// aggregator (`arm` is not 0).
     pub fingerprint: u64,
     /// Whether this message answers a Heartbeat. The leader may then retransmit a lost probe.
     pub heartbeat: bool,
-    /// Whether the answered Heartbeat came by unicast, and no multicast Heartbeat has arrived since
-    /// the sender's last reply.
+    /// Whether this message answers a Heartbeat that came by unicast, while the follower has
+    /// received no multicast Heartbeat since its previous reply.
     pub of_copy: bool,
     /// Mean time for which datagrams of clients have lately waited in the sender's socket, in
     /// microseconds. Only the reply to a Heartbeat carries it.
@@ -71,7 +75,7 @@ pub struct Reject {
     /// Index at which the follower's log may match the leader's, as a hint for where to retry after
     /// the rejected Append.
     pub hint: LogIndex,
-    /// The follower's term at `hint`.
+    /// Term of the entry at the index `hint` in the follower's log.
     pub hint_term: Term,
 }
 
@@ -113,7 +117,7 @@ impl AppendAck {
         }
     }
 
-    /// Parses the fields.
+    /// Parses the fields of an `AppendAck` message from `from`.
     ///
     /// # Errors
     /// [`MessageError`] if a field is missing or invalid.

@@ -15,8 +15,8 @@ pub struct Arm {
     /// The leader's number for this request. The reply echoes it, so that the leader does not
     /// mistake a late reply for the current one.
     pub request: u64,
-    /// Epoch of the latest membership in the leader's log. That membership is committed and not
-    /// joint.
+    /// Version number (epoch) of the latest membership in the leader's log. That membership is
+    /// committed, and is not a joint configuration.
     pub epoch: u64,
     /// Index of the first entry of the term. The aggregator never announces a lower index.
     pub first: LogIndex,
@@ -48,11 +48,11 @@ pub struct ArmMember {
 /// acknowledgements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Armed {
-    /// The number that the leader gave its `Arm` request, which sets up the aggregator. This reply
-    /// echoes it, so that the leader can recognize late replies.
+    /// Request number copied from the leader's `Arm` message, which asks the aggregator to collect
+    /// acknowledgements. The leader uses the number to recognize late replies.
     pub request: u64,
-    /// The arm id, which the leader puts into its Appends to use the aggregator. It is never 0, and
-    /// never reused.
+    /// Id of this activation of the aggregator. The leader puts it into an Append to make followers
+    /// acknowledge to the aggregator. It is never 0, and never reused.
     pub arm: u64,
 }
 
@@ -60,8 +60,8 @@ pub struct Armed {
 /// envelope has the term.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AggCommit {
-    /// The arm id, which names the leader's use of the aggregator. All values in this message
-    /// belong to that id.
+    /// The id that the aggregator assigned when the leader set it up. All values in this message
+    /// refer to that setup.
     pub arm: u64,
     /// Epoch (version number) of the cluster membership to which the indexes in this message refer.
     pub epoch: u64,

@@ -5,10 +5,12 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet};
 
 use super::{ENVELOPE_LEN, kind};
 
-/// Returns whether the aggregator must be able to read this outgoing packet of a node.
+/// Returns whether a node's outgoing `packet` must be readable by the aggregator, the process that
+/// merges the followers' acknowledgements.
 ///
-/// Every packet between nodes passes here before it is encrypted. So this function does no full
-/// parse, and looks only at the message kind and the arm id.
+/// This function is called for every packet between nodes before encryption, so it avoids a full
+/// parse. It looks only at the message kind, and at the field that says whether the aggregator is
+/// in use (the arm id).
 pub fn is_for_aggregator(packet: &[u8]) -> bool {
     let Ok(view) = Packet::new_checked(packet) else { return false };
     let body = view.payload();
@@ -22,13 +24,13 @@ pub fn is_for_aggregator(packet: &[u8]) -> bool {
     is_read && view.kind() == MessageType::RaftMessage && view.is_first() && view.is_last()
 }
 
-/// Returns whether a node may accept this packet if it is authenticated with the aggregator's key.
-/// It must be a reply or commit announcement of the aggregator (Armed or AggCommit), or a leader's
-/// Append that the aggregator relays.
+/// Returns whether `packet` is of a kind that the aggregator, which merges the followers'
+/// acknowledgements, may send to a node. These kinds are its setup reply (Armed), its commit
+/// announcement (AggCommit), and a leader's Append that it relays.
 ///
-/// An Append needs the header extension *digest*, a keyed hash that the node checks with a key that
-/// only the nodes have. It must have no other extension. With a session extension, the keyed hash
-/// that identifies a client's request would pass as the Append's digest.
+/// An Append must carry the header extension *digest*, a keyed hash whose key only the nodes have.
+/// It must have no other extension. With a session extension, the keyed hash that identifies a
+/// client's request would pass as the Append's digest.
 pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
     whole_message(packet).is_some_and(|(extensions, body)| match body.get(1) {
         Some(&kind::APPEND) => {

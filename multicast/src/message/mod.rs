@@ -81,7 +81,8 @@ impl Envelope {
         Self { group, from, cluster: ClusterId::UNKNOWN, boot_id, term, stored: 0, process: 0 }
     }
 
-    /// Starts a message of this kind.
+    /// Starts encoding a message of type `kind` with this envelope as its header. Returns a writer
+    /// for the remaining fields.
     pub fn emit(&self, kind: u8) -> Writer {
         let mut to = Writer::behind(0, 128);
         self.write(kind, &mut to);

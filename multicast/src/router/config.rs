@@ -33,9 +33,9 @@ pub struct RouterConfig {
     pub bound: usize,
     /// Addresses that may register as workers. `None` permits all.
     pub permitted: Option<BTreeSet<Address>>,
-    /// Plain R2P2 servers, which cannot register. If there are any, they are the only workers, and
-    /// they are never evicted. They get the clients' packets unchanged, with the client as the
-    /// sender.
+    /// Addresses of plain R2P2 servers, which cannot register with the router. If the list is not
+    /// empty, the router forwards requests only to these servers, and never evicts them. They get
+    /// the clients' packets unchanged, with the client as the sender.
     pub servers: Vec<Address>,
     /// Limit on the number of workers, the servers over which the router distributes requests.
     pub workers_max: usize,
@@ -54,15 +54,16 @@ pub struct RouterConfig {
     pub waiting_bytes_max: usize,
     /// Time after which a waiting request is refused.
     pub waiting_age_max: Duration,
-    /// Number of a worker's latest FEEDBACK items (reports of answered requests) among which
-    /// duplicates are detected.
+    /// Size of the window for detecting duplicate FEEDBACK items, as a number of items per backend
+    /// server. With each item, a server tells the router that it has answered a request.
     pub feedback_window: u64,
 }
 
 impl Default for RouterConfig {
-    /// Returns the defaults: JBSQ(2), up to 64 workers, and eviction after 1 s of silence. Up to 65
-    /// 536 requests may be unanswered, each for 1 s. Up to 16 384 requests of 64 MiB in total may
-    /// wait, each for 100 ms.
+    /// Returns the defaults. The policy is JBSQ(2): join the shortest queue, with at most 2
+    /// requests per server. Up to 64 servers may register, and each is evicted after 1 s of
+    /// silence. Up to 65536 requests may be unanswered, each for 1 s. Up to 16384 requests of 64
+    /// MiB in total may wait, each for 100 ms.
     fn default() -> Self {
         Self {
             choice: Choice::Jbsq,

@@ -56,7 +56,7 @@ r2p2::counters! {
 
     /// Requests forwarded and not yet answered.
     in_flight_requests,
-    /// Requests that wait for a worker.
+    /// Requests that wait in the router's queue for a free backend server.
     waiting_requests,
     /// Number of workers (the servers to which the router distributes requests).
     workers,

@@ -186,8 +186,9 @@ impl Role for Router {
         }
     }
 
-    /// Releases the credits of requests that are unanswered at their deadline, evicts silent
-    /// workers, and refuses requests that have waited too long.
+    /// Stops counting requests as in flight if they are unanswered at their deadline. Also evicts
+    /// workers (servers behind the router) that have gone silent, and refuses requests that have
+    /// waited too long.
     fn handle_timeout(&mut self, now: Instant) {
         while let Some((_, Held { owner, .. })) = self.credits.pop_expired(now) {
             self.workers.relieve(owner);

@@ -8,8 +8,8 @@ use r2p2::wire::{Extensions, Header, Packet};
 
 use crate::credit::{ExpiringMap, RpcId};
 
-/// Requests in order of arrival with the packets received so far. The queue is limited in requests,
-/// bytes and age.
+/// The requests that wait in the router for a free server, oldest first, each with the packets
+/// received so far. Their number, total size and age are limited.
 #[derive(Debug)]
 pub(super) struct Waiting {
     requests: ExpiringMap<RpcId, Request>,

@@ -153,7 +153,8 @@ impl Workers {
         self.choice != Choice::Jbsq || worker.unanswered < self.bound || mutated!(RouterIgnoresBound)
     }
 
-    /// Returns the worker for the next request.
+    /// Chooses the backend server (worker) for the next request by the configured load-balancing
+    /// policy. Returns `None` if no server is available.
     pub(super) fn choose(&mut self) -> Option<(WorkerRef, Address)> {
         let chosen = match self.choice {
             Choice::Random if self.all.is_empty() => None,
@@ -172,9 +173,9 @@ impl Workers {
         free.min_by_key(|(_, worker)| key(worker)).map(|(index, _)| index)
     }
 
-    /// Checks the invariants of the workers, the servers to which the router sends requests. Each
-    /// has a unique address, and its count of unanswered requests equals `credits_of`. None is due
-    /// for eviction before the router's next `timeout`.
+    /// Checks the router's records of its backend servers (workers). No two workers may share an
+    /// address. Each worker's count of unanswered requests must equal what `credits_of` returns for
+    /// it. No worker may have been silent for `silence` before `timeout`, the router's next timer.
     pub(super) fn check(
         &self,
         timeout: Instant,

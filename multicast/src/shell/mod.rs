@@ -186,8 +186,9 @@ impl RunningRole {
         self.relocator.clone()
     }
 
-    /// Returns a function that gives the role new keys for packet protection. The role adopts them
-    /// before it reads the next packets. Senders must then authenticate again, as after a restart.
+    /// Returns a function that gives this running aggregator, gateway or router new encryption
+    /// keys. They take effect before the next packets are read. Senders must then authenticate
+    /// again, as after a restart.
     pub fn rekeyer(&self) -> impl Fn(ProtectorConfig) + Send + use<> {
         let (rekeyer, waker) = (self.rekeyer.clone(), self.stopper.waker.clone());
         move |config| {
@@ -276,7 +277,7 @@ pub enum RoleStartError {
     Thread(#[from] io::Error),
 }
 
-/// Reason why a role stopped without being asked to.
+/// Reason why an aggregator, gateway or router stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
 pub enum RoleError {
     /// The sockets can no longer be used.
@@ -295,7 +296,7 @@ struct Shell<R> {
     clock: Clock,
     datapath: Protected<Box<dyn Datapath>>,
     /// Raw socket for sending packets with a client's address as their source. It receives nothing,
-    /// and has the last socket id.
+    /// and its id is the highest of all sockets.
     raw: Option<SocketId>,
     group: u32,
     process_counters: fn() -> Vec<(String, u64)>,

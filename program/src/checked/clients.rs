@@ -71,7 +71,8 @@ pub struct Progress {
     pub all: u64,
 }
 
-/// The observations of one or more clients.
+/// The results that one or more clients of a test load have recorded, such as their operations with
+/// the replies and the count of each outcome.
 #[derive(Debug, Default)]
 pub struct Record {
     /// The operations with their replies.

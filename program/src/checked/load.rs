@@ -27,7 +27,8 @@ pub trait CheckedLoad: Send + Sync {
     ) -> Judgement;
 }
 
-/// One client of a [`CheckedLoad`].
+/// One client of a [`CheckedLoad`], a test workload whose replies are checked for correctness. It
+/// generates requests and observes their replies.
 pub trait CheckedClient {
     /// Draws the next request.
     fn draw(&mut self) -> (Kind, Bytes);

@@ -31,9 +31,9 @@ pub(super) struct Place {
     version: u32,
     seed: u64,
     client: Option<ClientId>,
-    /// The replicated wall clock during the call, as the fields `zero` and `floor` of
-    /// [`AgreedClock`]. They are the time of day at log time 0, and a lower bound on the time of
-    /// day.
+    /// The replicated wall clock during the recorded call of the service, as the fields `zero` and
+    /// `floor` of [`AgreedClock`]. `zero` is the time of day at which the timestamps in log entries
+    /// would be 0. `floor` is a lower bound on the time of day.
     clock: (UnixTime, UnixTime),
     timeline: Timeline,
 }
@@ -53,12 +53,14 @@ impl Place {
     }
 }
 
-/// A call that changed the state.
+/// Record of a call that changed the service's state, kept so that another copy of the service can
+/// replay it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Executed {
     pub(super) place: Place,
     pub(super) call: Call,
-    /// Number of the operation, if the call is a write.
+    /// If this call executed a client's write: the number with which the client has tagged that
+    /// write.
     pub(super) operation: Option<u64>,
 }
 
@@ -110,7 +112,9 @@ pub(super) fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
     request.freeze()
 }
 
-/// Lets a service write its reply, and adds the context of the call as a [`Place`].
+/// Calls `execute` to produce the service's reply, and writes that reply to `reply`. A successful
+/// reply is prefixed with a [`Place`], which records the log index, time and other context of the
+/// call from `at`.
 fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
     let mut own = Reply::new(reply.remaining().saturating_sub(PLACE_LEN_MAX));
     execute(&mut own);

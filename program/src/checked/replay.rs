@@ -111,8 +111,9 @@ impl Answered {
 }
 
 impl Replay {
-    /// Creates the load. `draw` generates the requests, and `replica` creates a new copy of the
-    /// service for the replay.
+    /// Creates a test load whose replies are checked by replaying the requests on a new copy of the
+    /// service. `draw` generates the requests, `replica` creates that copy, and `show_request`
+    /// formats a request for error messages.
     pub(crate) fn new(
         draw: Draw,
         replica: impl Fn() -> Replica + Send + Sync + 'static,
@@ -152,7 +153,8 @@ impl Replay {
         judgement
     }
 
-    /// The first reply that differs from the reply of a new copy of the service.
+    /// Replays the `executed` calls on a new copy of the service, and compares its replies with
+    /// those that clients got (`answered`). Returns a description of the first difference, if any.
     fn wrong_reply(&self, answered: &mut [Answered], executed: &[Executed]) -> Option<String> {
         answered.sort_unstable_by_key(Answered::position);
         let mut replica = (self.replica)();

@@ -11,7 +11,8 @@ use r2p2_udp::Clock;
 use super::contact::{Contact, Options, parse_node};
 use crate::output::{Failure, tell};
 
-/// Time limit for one reply of one member, so that a dead member does not use up the timeout.
+/// Time limit for each request to a single member, so that a dead member does not use up the
+/// timeout of the whole command.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Choose the node whose state is right, if the replicas differ and cannot decide that.

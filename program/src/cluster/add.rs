@@ -36,8 +36,8 @@ pub(super) struct Args {
     /// Address and port at which it receives messages from other nodes.
     #[arg(long, value_name = "ADDRESS", requires = "requests")]
     peers: Option<String>,
-    /// Address and port at which it receives requests sent to all nodes, if that differs, with
-    /// `fan_out = "unicast"`.
+    /// Address and port at which the new node receives the requests that clients send to all nodes.
+    /// Needed only with `fan_out = "unicast"`, and only if it differs from --requests.
     #[arg(long, value_name = "ADDRESS", requires = "requests")]
     group_requests: Option<String>,
     /// Keep it a learner; do not make it a voter.

@@ -94,7 +94,8 @@ pub(super) fn parse_node(text: &str) -> Result<NodeId, String> {
     number.map(NodeId).ok_or_else(|| format!("expected a node id from 1 to {}, such as 3 or n3", NodeId::MAX))
 }
 
-/// Name of a member: its node id, followed by its incarnation if that is not the first.
+/// Returns a member's display name: its node id, such as `2`. A node that has rejoined with new
+/// storage also shows the number of that storage (its incarnation), as in `2.3`.
 pub(super) fn name(id: MemberId) -> String {
     match id.incarnation() {
         Incarnation(1) => id.node().to_string(),

@@ -36,7 +36,8 @@ pub(super) struct Args {
     /// Directory written by `hovercraft cluster backup`, or one `.snapshot` file in it.
     #[arg(value_name = "BACKUP")]
     backup: PathBuf,
-    /// Take the backup that was written last, also if the directory has several clusters.
+    /// Restore the backup that was written last, even if the directory has backups of several
+    /// clusters.
     #[arg(long)]
     latest: bool,
     /// Service that must be able to load the backup [default: the one that was backed up].

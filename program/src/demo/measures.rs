@@ -26,8 +26,9 @@ pub(crate) struct Measures {
     pub(crate) replies_by_step: Vec<u32>,
 }
 
-/// Measures the operations submitted from `start` to `end`. The leader got the kill signal at
-/// `killed`, and its process was gone at `dead`.
+/// Computes throughput, latency and failover time from the operations in `history` that were
+/// submitted from `start` to `end`. The leader got the kill signal at `killed`, and its process was
+/// gone at `dead`.
 pub(crate) fn measure(
     history: &ClientHistory,
     start: Instant,

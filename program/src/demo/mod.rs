@@ -199,8 +199,9 @@ impl<'a> Run<'a> {
         Self { cluster, events, progress, clients, clock, start, length }
     }
 
-    /// Kills the aggregator and then the leader. When the load is over, measures and checks the
-    /// history.
+    /// Runs the rest of the demo. Under load, it kills the aggregator (the process that merges the
+    /// followers' acknowledgements) and then the leader. When the load has ended, it computes
+    /// throughput and latency, and checks the clients' history of operations.
     fn finish(mut self, args: &Args, load: &dyn CheckedLoad) -> Result<Report, Failure> {
         self.wait_until(self.start + self.length / 5, || false)?;
         self.kill_the_aggregator()?;

@@ -157,7 +157,8 @@ fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
     })
 }
 
-/// Finds an aggregator that runs, but does not answer the leader.
+/// Returns a finding if the aggregator (which merges the followers' acknowledgements) was running
+/// during `interval`, but answered none of the leader's setup requests.
 fn unused_aggregator(interval: &Interval) -> Option<Finding> {
     let runs = interval.roles.iter().any(|(name, reply)| *name == "aggregator" && reply.is_some());
     let [unanswered, confirmed, late] = ["unanswered", "confirmed", "confirmed_late"]

@@ -20,11 +20,13 @@ use crate::replica::{Call, Replica};
 /// later code against. Each part ends with a snapshot.
 const PARTS: usize = 2;
 
-/// Maximum number of log entries in one part of a recorded history.
+/// Maximum number of log entries in one part of the random call history that is recorded to test
+/// later versions of a service. Each part ends with a snapshot.
 const PART_ENTRIES_MAX: usize = 120;
 
-/// Number of log entries after which a part of a recorded history ends as soon as a timer is
-/// pending. Its snapshot then contains a timer.
+/// A recorded test history consists of parts, each of which ends with a snapshot. Once a part has
+/// this many log entries, it ends as soon as the service has a pending timer. The snapshot then
+/// contains a timer.
 const PART_ENTRIES_MIN: usize = 100;
 
 /// Size limit in bytes for the text of the service calls recorded between two snapshots. When it is
@@ -39,10 +41,12 @@ const CLIENTS: usize = 3;
 const WAIT_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 
 /// Generates a random history of calls for the service's current version, and records their
-/// results. Without `requests`, the clients send random values of the request type.
+/// results. `requests` generates the clients' requests. With `None`, they are random values of the
+/// request type.
 ///
 /// # Errors
-/// The service has no descriptor or no requests, panics in a write, or is not deterministic.
+/// If the service's version and types cannot be described, or no request can be generated. Also if
+/// the service panics in a write, or is not deterministic.
 pub(super) fn draw(candidate: &Candidate, name: &str, requests: Option<&Draw>) -> Result<Recording, Failure> {
     let versions = candidate.versions(name).map_err(cannot_record)?;
     let own = versions.own();
@@ -75,8 +79,9 @@ fn cannot_record(why: impl std::fmt::Display) -> Failure {
     Failure::new(format!("cannot record this version: {why}"))
 }
 
-/// Removes the reads to which copies of the service give different replies. Only one node executes
-/// a read, so its reply may depend on the order of a `HashMap`.
+/// Removes from `recording` the reads to which different instances of the service give different
+/// replies. Such reads are legal: only one node executes a read, so the reply may depend on the
+/// iteration order of a `HashMap`.
 fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
     let mut varying = Vec::new();
     for course in [Course::Whole; COPIES].into_iter().chain(Course::all(recording)) {
@@ -111,8 +116,9 @@ struct Log<'a> {
 }
 
 impl Log<'_> {
-    /// Generates and executes a series of random log entries, and then takes a snapshot of the
-    /// service. Returns both as one part of the recorded history.
+    /// Generates random log entries, executes them, and then takes a snapshot of the service.
+    /// Returns the resulting calls of the service and the snapshot, which form one part of a
+    /// recorded test history.
     fn part(&mut self) -> Result<Part, Failure> {
         let (mut steps, mut bytes) = (Vec::new(), 0);
         for entries in 1..=PART_ENTRIES_MAX {
@@ -163,9 +169,9 @@ impl Log<'_> {
         self.replica.effects().timers.iter().next()
     }
 
-    /// Draws the log time of the next entry. Most entries follow within milliseconds, so that they
-    /// execute while timers are pending. Some jump to the next timer, and a few jump by seconds or
-    /// hours.
+    /// Picks a random timestamp for the next log entry. Most entries follow within milliseconds, so
+    /// that they execute while timers are pending. Some jump to the next timer, and a few jump by
+    /// seconds or hours.
     fn next_time(&mut self) -> Instant {
         let timer = self.next_timer().map(|(at, _)| at).filter(|at| *at <= self.now + WAIT_MAX);
         let millis_max = match (self.rng.random_range(0..100), timer) {

@@ -34,7 +34,7 @@ use crate::replica::{Call, Snapshot};
 /// Version of the file format.
 const FORMAT: &str = "1";
 
-/// The time of day at log time 0: 1 January 2026.
+/// The wall-clock time at which the clock of a recording starts: 1 January 2026.
 const FOUNDED: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS);
 
 /// Nanoseconds in a second.
@@ -295,7 +295,7 @@ fn parse_bytes(word: &str) -> Option<Vec<u8>> {
     if word == "-" { Some(Vec::new()) } else { from_hex(word).ok() }
 }
 
-/// Writes a log time in seconds, without rounding.
+/// Formats `at`, the timestamp of a log entry, as seconds without rounding, such as `1.5s`.
 pub(super) fn time(at: Instant) -> String {
     let text = format!("{}.{:09}", at.as_nanos() / NANOS, at.as_nanos() % NANOS);
     format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))

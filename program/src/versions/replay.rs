@@ -17,8 +17,9 @@ const UPGRADE_REMEDY: &str = "Correct the migration, or the defaults of the new 
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) what: String,
-    /// Advice for the author of the service. `None` if the behaviour has changed, so that the
-    /// caller adds its general advice. Empty if `what` already contains the advice.
+    /// Advice for the author of the service on how to fix this difference. `None` for a plain
+    /// change of the service's behaviour, for which the caller prints general advice. Empty if the
+    /// field `what` already contains the advice.
     pub(super) remedy: Option<&'static str>,
 }
 
@@ -81,8 +82,9 @@ impl Course {
     }
 }
 
-/// Checks that a node with the current code can replace a node with the recorded version, and can
-/// then upgrade to the current version. `name` is the current name of the service.
+/// Checks that the current code (`candidate`) can take over from the version of the service that
+/// produced `recording`, and can then upgrade to its own version. `name` is the current name of the
+/// service.
 pub(super) fn replay(candidate: &Candidate, name: &str, recording: &Recording) -> Result<(), Finding> {
     let explained = |what: String| Finding { what, remedy: Some("") };
     let (versions, recorded) = (candidate.versions(name).map_err(explained)?, &recording.descriptor);
@@ -118,8 +120,8 @@ struct Comparison<'a> {
     candidate: &'a Candidate,
     own: &'a Descriptor,
     recording: &'a Recording,
-    /// The current code, run with the recorded version as the active one. The field `new` runs it
-    /// with its own version.
+    /// Runs today's code as in a cluster that still uses the older, recorded version of the
+    /// service. The field `new` runs the same code as in a cluster that uses today's version.
     old: Trial<'a>,
     new: Trial<'a>,
 }
@@ -180,8 +182,9 @@ impl Comparison<'_> {
         Err(format!("At {}:\n  recorded: {recorded}\n  today:    {today}", step.title()))
     }
 
-    /// Describes the first difference between two states of the recorded version. Only today's
-    /// types can show a state, so both are upgraded first.
+    /// Describes the first difference between two states of an earlier service version: the state
+    /// that was `recorded`, and the state that the current code produces `today`. Both are first
+    /// upgraded to the current version, because only the current code's types can display a state.
     fn difference(&self, recorded: &Snapshot, today: &Snapshot) -> Option<String> {
         let value = |snapshot| self.candidate.state_value(&self.upgraded(self.old.restore(snapshot).ok()?).ok()?);
         let difference = value(recorded)?.difference(&value(today)?)?;
@@ -189,7 +192,8 @@ impl Comparison<'_> {
         Some(format!(" at `state{}`:\n  recorded: {recorded}\n  today:    {today}", difference.path))
     }
 
-    /// Changes a replica to today's version, and returns the snapshot that it takes then.
+    /// Upgrades `replica` from the recorded version of the service to the version under test, if
+    /// they differ. Returns a snapshot of the resulting state.
     fn upgraded(&self, mut replica: Replica) -> Result<Snapshot, String> {
         if self.recording.descriptor.version() != self.own.version() {
             catch(|| replica.upgrade(self.own))??;
@@ -217,8 +221,8 @@ impl Comparison<'_> {
     }
 }
 
-/// Formats one result of a call for an error message. Its exact bytes are shown only with
-/// `with_bytes`, or if there is no other text.
+/// Formats one observed result of a service call, such as a reply or a timer, for an error message.
+/// The exact bytes are shown only if `with_bytes` is set, or if the result has no other text.
 fn show(fact: Option<&Fact>, with_bytes: bool) -> String {
     let Some(Fact { exact, text }) = fact else { return "nothing more".to_owned() };
     match exact.split(' ').collect::<Vec<_>>()[..] {

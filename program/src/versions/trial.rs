@@ -75,8 +75,8 @@ impl Candidate {
     }
 }
 
-/// Runs the current code of a service with a given version as the active one. A panic of the
-/// service counts as an ordinary result.
+/// A test run of a service's current code, as it behaves while the cluster runs a given version of
+/// the service. A panic of the service is returned as an ordinary result.
 pub(super) struct Trial<'a> {
     candidate: &'a Candidate,
     in_force: &'a Descriptor,
@@ -147,10 +147,11 @@ impl<'a> Trial<'a> {
         if self.knows_values { text(value) } else { shorten(&to_hex(value)) }
     }
 
-    /// Whether two snapshots have the same state.
+    /// Whether two snapshots contain the same service state.
     ///
-    /// A state may contain a `HashMap`, whose entries are written in any order. So the same bytes
-    /// in another order count as equal, but only if a restore does not keep their order.
+    /// A state may contain a `HashMap`, whose entries are serialized in any order. So snapshots
+    /// with the same bytes in a different order can also count as equal. They do so only if
+    /// restoring and rewriting one of them changes its bytes.
     pub(super) fn is_same_state(&self, one: &Snapshot, other: &Snapshot) -> bool {
         let loses_order = |snapshot: &Snapshot| {
             let copy = || self.restore(snapshot).and_then(|replica| write(&replica));

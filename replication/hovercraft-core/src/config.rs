@@ -23,7 +23,8 @@ use crate::service::Versions;
 /// state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StaleStore {
-    /// The member that remembers later data of this node than the store contains.
+    /// The member that has detected the rollback. It knows that this node once stored newer data
+    /// than its data directory now contains.
     pub by: NodeId,
     /// Number of the last journal batch that the node had stored before it lost data.
     pub stored: u64,
@@ -91,9 +92,11 @@ pub struct NodeConfig {
     pub has_partitions: bool,
     /// Number of requests that the applier can execute in parallel, in addition to its own thread.
     pub workers: usize,
-    /// The settings with which a new cluster begins. Settings in the log take precedence. The
-    /// maximum lengths of requests and replies come from `limits`. The settings include the cluster
-    /// id for a joining node, and must include it for a node in mode `unreplicated`.
+    /// The replicated settings with which a new cluster begins. Settings found in the log override
+    /// them. The maximum lengths of requests and replies are taken from `limits` instead.
+    ///
+    /// For a joining node, these settings include the cluster id. In mode `unreplicated`, they must
+    /// include it too.
     pub settings: Settings,
     /// Whether the node accepts requests that name no cluster. Sessionless clients of other
     /// implementations cannot name one. A cluster that accepts them needs addresses that no other
@@ -123,8 +126,8 @@ pub struct NodeConfig {
     /// Key of the hash that computes request identities. It must be the same on all nodes and
     /// clients of a group.
     pub digest_key: DigestKey,
-    /// Address of the aggregator in mode `hovercraft++`. Without one that mode works like
-    /// `hovercraft`.
+    /// Address of the aggregator, the process that merges the followers' acknowledgements in mode
+    /// `hovercraft++`. With `None`, that mode works like mode `hovercraft`.
     pub aggregator: Option<Address>,
     /// Whether the network has no IP multicast. If the leader uses an aggregator, the aggregator
     /// then copies the leader's Appends to the followers.
@@ -139,8 +142,8 @@ pub struct NodeConfig {
     /// that it names, and reports to the forwarder which requests are answered or refused
     /// (protocol.md §9).
     pub forwarders: Vec<Address>,
-    /// Whether this node registers as a worker with its forwarders, which are then routers.
-    /// Requires [`Mode::Unreplicated`].
+    /// Whether this node registers with the routers (load balancers) in `forwarders`, so that they
+    /// send client requests to it. Requires [`Mode::Unreplicated`].
     pub registers: bool,
     /// Identifies the sequence of numbered reports in which the node tells gateways and routers of
     /// answered requests ([`r2p2::feedback`]). Each process draws a new value, also when it
@@ -164,21 +167,22 @@ pub struct Timing {
     /// Maximum time before an unacknowledged Append is retransmitted, unless two round trips to the
     /// follower take longer.
     pub append_retry_max: Duration,
-    /// The parameter H: time for which a follower holds a request that has no log entry yet. Then
-    /// it reports the request's identity to the leader in a ForwardIds message.
+    /// Time for which a follower waits for the log entry of a client request that it has received
+    /// (the protocol's parameter H). Then the follower reports the request's digest to the leader
+    /// in a ForwardIds message.
     pub forward_ids_after: Duration,
-    /// The parameter D: interval over which the leader counts the requests that it learned of only
-    /// from followers (in ForwardIds messages). A leader that misses the clients' multicast
-    /// transfers leadership.
+    /// Interval over which the leader counts the client requests that it missed, and learned of
+    /// only from followers' ForwardIds messages. If the count shows that the clients' multicast
+    /// does not reach it, the leader transfers leadership. The protocol calls this parameter D.
     pub deaf_window: Duration,
     /// Time after which a leader transfers leadership if it executes none of its committed entries
     /// while another node makes progress. The leader also does so if its disk is late for this
     /// long.
     pub stuck_after: Duration,
-    /// Maximum age of a request that the leader still gives a log entry. It is more than two client
-    /// retransmission timeouts below the age at which nodes drop requests that have no entry.
-    /// Otherwise followers could drop the body while the request is still queued at the leader
-    /// (§7.1).
+    /// Maximum age at which the leader still appends a request to the log. Nodes drop requests
+    /// without a log entry at a higher age, more than two client retransmission timeouts later.
+    /// Without this margin, followers could drop a request's body while the request is still queued
+    /// at the leader (§7.1).
     pub order_age_max: Duration,
     /// Maximum time before a follower reports its applied index, if no acknowledgement that would
     /// carry it is pending.
@@ -194,8 +198,8 @@ pub struct Timing {
     /// Maximum time before a leader retries arming the aggregator (setting it up for the current
     /// term).
     pub arm_retry_max: Duration,
-    /// Minimum pause between two passes in which a durable node checks its disk (§7.5). Within a
-    /// pass it reads 256 KiB in a fiftieth of this time.
+    /// Minimum pause between two passes in which a durable node checks its stored data for damage
+    /// (§7.5). It also sets the speed of a pass: 256 KiB are read per `scrub_pause / 50`.
     pub scrub_pause: Duration,
     /// Maximum time since the last heartbeat that a new leader adds to log time, the clock in log
     /// entries by which sessions expire (§3.3). The limit exists because no client can keep its
@@ -253,8 +257,8 @@ pub struct SnapshotLimits {
     /// Upper bound on the bytes of table changes after which a checkpoint is due. Up to four times
     /// this amount may be in memory.
     pub checkpoint_bytes_max: usize,
-    /// Minimum number of bytes of journal that a node keeps from before its checkpoint: the size of
-    /// one journal segment.
+    /// Minimum number of bytes of on-disk log (journal) that a node keeps, even though its saved
+    /// state already covers these entries. It is the size of one journal segment.
     pub journal_kept_min: usize,
     /// Maximum number of chunks that a node receiving a snapshot has requested and not yet stored.
     /// The transfer's congestion window grows up to this number.
@@ -268,16 +272,17 @@ pub struct SnapshotLimits {
     /// Maximum number of entries that a node without a disk keeps in its log for a node that is
     /// receiving a snapshot.
     pub hold_entries_max: usize,
-    /// Maximum size in bytes of the entries and bodies that a node without a disk keeps for a node
-    /// that is receiving a snapshot.
+    /// Limit in bytes on the log entries and request bodies that a diskless node retains while
+    /// another node receives a snapshot. The receiver needs them to catch up afterwards.
     pub hold_bytes_max: usize,
     /// Time until the next attempt to take a snapshot when there was no room for it.
     pub retry_after: Duration,
 }
 
 impl SnapshotLimits {
-    /// The divisors (for bytes, for entries) that turn the thresholds for a snapshot into the
-    /// thresholds for a checkpoint. The defaults give 16 MiB and 62 500 entries.
+    /// Divisors for the (bytes, entries) thresholds that trigger a snapshot. The quotients trigger
+    /// a checkpoint, an incremental save of the state to disk. With the default thresholds, they
+    /// are 16 MiB and 62 500 entries.
     const CHECKPOINT_RATIOS: (usize, u64) = (32, 128);
 
     /// Returns these limits with `after_bytes` and `after_entries` lowered to the thresholds at
@@ -398,8 +403,9 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Returns these limits, lowered so that a durable node needs at most `memory` bytes (tables.md, "Memory").
-    /// A queue that must hold the longest request keeps room for two.
+    /// Returns these limits, lowered so that a durable node needs at most `memory` bytes
+    /// (tables.md, "Memory"). No queue that holds requests is shrunk below the size of two requests
+    /// of maximum length.
     #[must_use]
     pub fn within_memory(mut self, memory: usize) -> Self {
         let least = 2 * (self.request_max + (64 << 10));

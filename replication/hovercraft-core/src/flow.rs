@@ -100,7 +100,8 @@ impl Flow {
         self.window.admits(now, self.in_flight, len);
     }
 
-    /// Removes a delivered message from the bytes in flight, and adapts the window to `queue`.
+    /// Removes a delivered message of `len` bytes, sent at `sent`, from the bytes in flight. Adapts
+    /// the congestion window to `queue`, the queueing delay that the message has met.
     pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queue: Queueing) {
         queue.adapt(&mut self.window, now, InFlight { sent, cost: len, total: self.in_flight });
         self.forget(len);
@@ -119,20 +120,21 @@ impl Flow {
     }
 }
 
-/// The time to wait for the reply of one node. It follows the measured round trip.
+/// The timeout for replies from one node, which adapts to the measured round-trip time.
 #[derive(Debug)]
 pub(crate) struct RoundTrip {
     estimator: RttEstimator,
-    /// Maximum timeout for a nearby node, that is, one whose round trip is less than half of this
-    /// value.
+    /// Upper limit on the reply timeout for a nearby node. A node counts as nearby if its
+    /// round-trip time is less than half of this limit.
     near_wait_max: Duration,
     /// A time that the round trip probably does not exceed.
     bound: Duration,
 }
 
 impl RoundTrip {
-    /// Creates an estimate whose timeout is `initial` until the first reply, and never less than
-    /// `min`. Timeouts double up to `near_wait_max`, or up to two round trips if that is longer.
+    /// Creates a round-trip estimate. Its retransmission timeout is `initial` until the first
+    /// reply, and never less than `min`. Exponential backoff raises the timeout to at most
+    /// `near_wait_max` or two round trips, whichever is longer.
     pub(crate) fn new(initial: Duration, min: Duration, near_wait_max: Duration) -> Self {
         let estimator = RttEstimator::new(initial, min, WAIT_MAX.max(near_wait_max));
         Self { estimator, near_wait_max, bound: Duration::ZERO }

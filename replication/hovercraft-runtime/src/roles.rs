@@ -49,7 +49,7 @@ pub enum RoleStartError {
     /// The aggregator cannot receive from the nodes' multicast group.
     #[error("`peer_group`: {0}")]
     Join(#[from] hovercraft_multicast::fan_out::JoinError),
-    /// The mode has no aggregator.
+    /// An aggregator was to be started, but the configured replication mode does not use one.
     #[error("mode = \"{mode}\" has no aggregator; set mode = \"hovercraft++\" to use one")]
     NoAggregator {
         /// The configured mode.
@@ -63,7 +63,8 @@ pub enum RoleStartError {
     DifferentAddresses {
         /// Number of the group whose aggregator address differs from that of the first group.
         group: u32,
-        /// The aggregator address that differs from that of the first group.
+        /// Aggregator address configured for `group`. It conflicts with the address configured for
+        /// the first group.
         address: Address,
         /// Aggregator address of the first group.
         first: Address,
@@ -74,8 +75,8 @@ pub enum RoleStartError {
          separate aggregator for each"
     )]
     DifferentKeys {
-        /// Id of the replication group whose encryption key differs from that of the first group
-        /// that shares the aggregator.
+        /// Id of the replication group with the differing encryption key. All groups that share an
+        /// aggregator must have the same key as the first group.
         group: u32,
     },
     /// Two groups have the same number.
@@ -84,7 +85,7 @@ pub enum RoleStartError {
          group its own number"
     )]
     SameGroup {
-        /// The Raft group id that both configurations use, although each needs its own.
+        /// The Raft group id that occurs in two configuration files. Each group needs a unique id.
         group: u32,
     },
     /// The groups use different multicast interfaces or TTLs.
@@ -227,7 +228,8 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         .keep(attached)
 }
 
-/// Reads the key of a role, and warns if there is none.
+/// Loads the authentication keys for a gateway, router or aggregator, and begins to watch their
+/// file. Logs a warning and returns `None` if authentication is turned off.
 fn keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
     let keys = KeyWatch::load(&config.key_source())?;
     if keys.is_none() {
@@ -236,7 +238,8 @@ fn keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
     Ok(keys)
 }
 
-/// Options of a role that receives datagrams of up to `datagram_max` bytes.
+/// Returns the options for a gateway, router or aggregator that receives datagrams of up to
+/// `datagram_max` bytes.
 fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     let socket = SocketOptions { receive_buffer: config.limits.receive_buffer, ..SocketOptions::default() };
     let socket = SocketOptions { datagram_max: socket.datagram_max.max(datagram_max), ..socket };

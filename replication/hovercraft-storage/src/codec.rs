@@ -38,8 +38,8 @@ const FLAG_SUMMARY: u16 = 32;
 /// state hashes, terms, boot ids, peers and log records.
 const HEAD_LEN: usize = 74;
 
-/// The contents of a journal record: a batch, and the data that helps to recover from lost earlier
-/// batches. [`crate::contents`] explains that data.
+/// The contents of a journal record: a batch of changes to persist, and extra data for recovery in
+/// case earlier batches are lost. [`crate::contents`] explains the extra data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Payload<'a> {
     pub(super) before: Position,

@@ -64,8 +64,8 @@ impl StoreConfig {
         derive(self.seed, 0)
     }
 
-    /// Returns the secret from which a new store derives the salts of its segments. The boot id
-    /// comes from the same seed and is public, but does not reveal this secret.
+    /// Returns the secret from which a new store derives the salts of its log segments. The store's
+    /// public random id (boot id) is derived from the same seed, but does not reveal this secret.
     pub(crate) fn secret(&self) -> u64 {
         derive(self.seed, 1)
     }

@@ -10,8 +10,8 @@ use hovercraft_core::storage::{HardState, PeerStorage, Persist, Stored};
 
 use super::codec::{Payload, Position};
 
-/// The state of a store without its log entries, as the batches so far have changed it. See the
-/// [module](self).
+/// Everything that a node's store holds apart from log entries, such as the term and vote. It
+/// reflects all write batches applied so far. See the [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
     stored: Stored,
@@ -23,8 +23,9 @@ impl Contents {
         &self.stored
     }
 
-    /// Returns the index of the last log entry, and the revision: the number of batches that did
-    /// more than append entries of the last term.
+    /// Returns the index of the last log entry, and the store's revision number. The revision
+    /// counts the written batches, except those that only append entries of the same term as the
+    /// last entry.
     pub(super) fn position(&self) -> Position {
         Position { revision: self.revision, last: self.stored.log.last() }
     }
@@ -65,9 +66,9 @@ impl Contents {
         Payload { before: self.position(), batch: Cow::Owned(batch), log: Some(log.clone()) }
     }
 
-    /// Whether `batch` does more than append log entries of the last term, such as changing the
-    /// vote or truncating the log. Such a batch begins a new *revision* of the journal. If it is
-    /// lost, later records do not show what it changed.
+    /// Whether `batch` makes any change other than appending entries of the log's last term, for
+    /// example a new vote or a truncation. Such a batch begins a new *revision* of the journal. If
+    /// the batch is lost, later records do not show what it changed.
     pub(super) fn is_revision(&self, batch: &Persist) -> bool {
         let Stored { hard_state, boot_ids, log, .. } = &self.stored;
         let is_other_log = |term| term != log.last_term() || batch.first != log.last() + 1;

@@ -72,7 +72,8 @@ impl Cursor {
     }
 
     /// Returns the offset at which the next record ends according to its header, which may be
-    /// damaged.
+    /// damaged. Returns the current offset if the header is incomplete or does not contain the
+    /// expected `salt`.
     pub(super) fn record_end(&mut self, salt: u64) -> Result<u64, StorageError> {
         let stated = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
         Ok(self.at() + stated.unwrap_or(0) as u64)

@@ -64,7 +64,7 @@ const OF_VOLUMES: [&str; 8] = [
     "System Volume Information",
 ];
 
-/// Prefix of directories with data that a node no longer uses.
+/// Name prefix of the directories that hold old data which a node no longer uses.
 pub const STALE_STORE: &str = "old-copy-of-incarnation-";
 
 /// Whether a file of this name may exist on an empty volume, so that it does not show that its

@@ -73,7 +73,8 @@ pub trait FileSystem: Debug + Send + Sync {
     /// fails, or if it reports no size.
     fn room(&self, path: &Path) -> Option<Room>;
 
-    /// Makes sure that `path` is a directory that no other user can change. Its parent exists.
+    /// Creates the directory `path` if it is missing, and makes sure that no other user can change
+    /// it. The parent directory must exist.
     fn create_directory(&self, path: &Path) -> Result<(), StorageError>;
 
     /// Makes the created, renamed and removed names in a directory survive a power loss.
@@ -125,8 +126,9 @@ pub trait File: Debug + Send {
     /// enough to fill a memory-mapped `Window` before it expires.
     fn is_window_worthwhile(&mut self, end: u64) -> bool;
 
-    /// Opens a `Window` for writes that do not block. It begins with the page of the offset `end`.
-    /// Any contents from `end` to the end of the window are replaced by zeros.
+    /// Opens a `Window`: a fixed-size region of the file that can be written without blocking. The
+    /// window begins with the page that contains the offset `end`. Any contents from `end` to the
+    /// end of the window are replaced by zeros.
     fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>>;
 }
 

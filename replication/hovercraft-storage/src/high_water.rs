@@ -15,8 +15,9 @@ use super::file_system::{File, PAGE};
 #[derive(Debug)]
 pub(super) struct HighWater {
     salt: u64,
-    /// `at` is the file offset at which the high-water mark is stored. `ahead` is the number of
-    /// bytes by which a raised mark exceeds the end of the records.
+    /// Position in the segment file at which the value of the high-water mark is stored. The next
+    /// field, `ahead`, says how many bytes beyond the end of the records the mark is set whenever
+    /// it is raised.
     at: u64,
     ahead: u64,
     /// The high-water mark that was last written to the file, and the one that was last synced.
@@ -47,8 +48,9 @@ impl HighWater {
         Some(Self { salt, at, ahead, written: 0, safe: 0 })
     }
 
-    /// Makes sure that the synced high-water mark is at least `end`, before records are written up
-    /// to that offset.
+    /// Makes sure that the segment's high-water mark, the offset beyond which no record was ever
+    /// written, is at least `end` and is synced to disk. Call it before writing records up to
+    /// `end`.
     pub(super) fn raise_for(&mut self, file: &dyn File, end: u64) -> io::Result<()> {
         if end.saturating_add(self.ahead / 2) > self.written {
             // Records may overwrite the last value.

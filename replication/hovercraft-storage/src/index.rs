@@ -119,8 +119,8 @@ pub(super) struct IndexWriter {
     /// Index entries for the journal batches that are not persisted yet. If a batch repairs damaged
     /// log entries, the `Option` holds the log index after its last entry.
     pending: Vec<(Point, Option<LogIndex>)>,
-    /// Number of the last journal segment. `pointed` is the offset of the last batch in that
-    /// segment that the sparse index records.
+    /// Number of the journal's last segment file. The next field, `pointed`, is the offset in that
+    /// file of the last batch that has an index entry.
     segment: u64,
     pointed: Option<u64>,
     /// Log index that follows the last entry added so far.

@@ -66,8 +66,11 @@ impl Manifest {
         self.db.get(IDENTITY)?.map(|bytes| identity::parse(&bytes)).transpose()
     }
 
-    /// Writes the whole manifest of a new store, whose journal consists only of the file with the
-    /// number `segment`. From then on, the store counts as existing.
+    /// Writes the whole manifest of a new store. From then on, the store counts as existing.
+    ///
+    /// The write-ahead log consists only of the file with the number `segment`, and the salts of
+    /// its files derive from `secret`. `safe` is the number of the first batch that is not
+    /// persisted yet, and `summary` summarizes the batches before it.
     pub(super) fn initialize(
         &self,
         identity: &Identity,
@@ -86,8 +89,9 @@ impl Manifest {
         Ok(self.get(register.key())?.0)
     }
 
-    /// Reads the journal progress that the manifest has recorded. Returns the number of the first
-    /// batch that was not yet persisted then, and a summary of the state before that batch.
+    /// Reads the manifest's record of how far the journal was persisted. Returns the number of the
+    /// first write batch that was not yet persisted then, and a summary of the store's state before
+    /// that batch.
     pub(super) fn safe(&self) -> Result<(u64, Payload<'static>), StorageError> {
         let (number, summary) = self.get(SAFE)?;
         Ok((number, codec::parse(number, summary)?.0))
@@ -115,9 +119,9 @@ impl Manifest {
         self.make_safe()
     }
 
-    /// Records the journal progress that [`Self::safe`] returns: the first batch that is not
-    /// persisted, and a summary of the state before it. Syncs the manifest if the sync policy
-    /// requires it.
+    /// Stores how far the journal is persisted, for [`Self::safe`] to return. `number` is the first
+    /// write batch that is not persisted, and `summary` describes the state before that batch.
+    /// Syncs the manifest if the sync policy requires it.
     pub(super) fn put_safe(&self, number: u64, summary: &Payload<'_>) -> Result<(), StorageError> {
         self.db.put(&[(SAFE, emit(number, Some(summary)))])?;
         self.make_safe()
@@ -136,7 +140,9 @@ impl Manifest {
 /// (u16) and the stored number (u64).
 const NUMBER_END: usize = 10;
 
-/// Encodes a value of the manifest: version, `number`, `summary` if any, and checksum.
+/// Encodes one value of the store's manifest: the format version, `number`, the optional `summary`,
+/// and a checksum. `number` is the value itself, such as a segment number. A `summary` accompanies
+/// a batch number, and summarises the earlier batches of writes.
 fn emit(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
     let mut to = Vec::new();
     to.put_u16(record::VERSION);

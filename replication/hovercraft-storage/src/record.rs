@@ -44,7 +44,7 @@ const MAGIC: [u8; 8] = *b"hvrcraft";
 
 /// Length of the header of a segment.
 pub(super) const SEGMENT_HEADER_LEN: usize = 64;
-/// Offset of the boot id in the header.
+/// Byte offset of the boot id (the random id of the node's store) in a journal segment's header.
 const BOOT_ID_OFFSET: usize = 28;
 /// Length in bytes of the header of a journal record, which precedes the record's payload.
 pub(super) const RECORD_HEADER_LEN: usize = 32;
@@ -96,7 +96,8 @@ impl SegmentHeader {
         crc32fast::hash(fields) == sum.get_u32() && fields.starts_with(&MAGIC)
     }
 
-    /// Parses the header of segment `number` in the store with this boot id.
+    /// Parses the header of the journal segment `number`. Fails if the header is damaged, has
+    /// another format version or number, or does not carry `boot_id`, the random id of this store.
     pub(super) fn parse(bytes: &[u8], number: u64, boot_id: u64) -> Result<Self, StorageError> {
         let damaged = || StorageError::Damaged(format!("the header of segment {number} does not match its checksum"));
         if !Self::is_intact(bytes) {
@@ -157,15 +158,17 @@ pub(super) struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Returns the length of the record at the start of `bytes` according to its header, if it has
-    /// this salt.
+    /// Returns the length of the record at the start of `bytes`, as its header states it. `None` if
+    /// the header is incomplete or does not begin with `salt`, the number that identifies the
+    /// records of one journal segment.
     pub(super) fn stated_len(bytes: &[u8], salt: u64) -> Option<usize> {
         let mut head = bytes.get(..RECORD_HEADER_LEN)?;
         let (found, _sum, len) = (head.get_u64(), head.get_u32(), head.get_u32());
         RECORD_HEADER_LEN.checked_add(len as usize).filter(|_| found == salt)
     }
 
-    /// Returns the record at the start of `bytes`, if it is valid.
+    /// Parses the journal record at the start of `bytes`. Returns `None` unless it is complete, has
+    /// a correct checksum, and begins with `salt`, the value unique to its segment file.
     pub(super) fn at(bytes: &'a [u8], salt: u64) -> Option<Self> {
         let mut head = bytes.get(..RECORD_HEADER_LEN)?;
         if head.get_u64() != salt {

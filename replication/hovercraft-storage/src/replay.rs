@@ -89,8 +89,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Adopts the summary of the store's contents that is saved in the manifest, unless it covers
-    /// the journal batch `number` or later ones.
+    /// Continues the journal replay from the summary of the store's whole state that is saved in
+    /// the manifest. Does so at most once, and only if the summary covers nothing but journal
+    /// batches before the batch `number`.
     fn apply_registered(&mut self, number: u64) {
         if let Some((at, summary)) = self.registered.take_if(|(at, _)| *at <= number) {
             self.contents.adopt(&summary);

@@ -26,9 +26,10 @@ pub(crate) fn release_spare(files: &Files, path: &Path, segment_bytes: u64) -> R
     if can_spare(files, path, segment_bytes / 2) { Ok(()) } else { remove_file(files, &spare_path(path)) }
 }
 
-/// Frees disk space: removes the spare segment file if space is scarce, and the ballast file if the
-/// disk is full. Only a starting store does this, because a program that is still filling the disk
-/// would take the ballast's space too.
+/// Frees disk space in the store's directory `path`. Removes the spare segment file if space is
+/// scarce. If the disk is full, also removes the ballast, a file that only reserves space for this
+/// case. Only a starting store does this, because a program that is still filling the disk would
+/// take the freed space too.
 pub(crate) fn release(files: &Files, path: &Path, segment_bytes: u64) -> Result<(), StorageError> {
     release_spare(files, path, segment_bytes)?;
     let is_full = files.room(path).is_some_and(|room| room.available < room.floor());
@@ -48,9 +49,10 @@ pub(crate) fn replenish(files: &Files, path: &Path) {
     }
 }
 
-/// Fails with [`StorageError::Full`] if a file in `directory` that has grown to `len` bytes must
-/// leave the rest of the disk to the journal. A short snapshot may use the reserved space
-/// (`Room::floor`), because it lets the journal shrink.
+/// Checks whether a file in `directory`, now `len` bytes long, may keep growing. Fails with
+/// [`StorageError::Full`] if the remaining disk space must be kept for the journal (write-ahead
+/// log). A small snapshot may use the space reserved for the journal (`Room::floor`), because it
+/// allows the journal to be compacted.
 pub(crate) fn check_growth(files: &Files, directory: &Path, len: u64) -> Result<(), StorageError> {
     let left = |room: Room| room.floor() / 2 + if len > room.floor() / 4 { room.floor() } else { 0 };
     let is_full = files.room(directory).is_some_and(|room| room.available < left(room));

@@ -139,8 +139,8 @@ impl Segment {
         self.end
     }
 
-    /// Adds a batch to the buffer. Its record states that all batches before the number `safe` are
-    /// persisted.
+    /// Adds `batch` to the write buffer, as a journal record with the batch number `number`. The
+    /// record also states that all batches with numbers below `safe` are persisted.
     pub(super) fn put(&mut self, number: u64, safe: u64, batch: &Payload<'_>) -> Result<(), StorageError> {
         verify!(safe < number || safe == number && self.is_safe(), "a record calls only safe batches safe");
         self.has_unsafe = true;
@@ -273,8 +273,8 @@ pub(super) fn stride(config: &StoreConfig) -> u64 {
     (config.segment_bytes() / 64).clamp(1, STRIDE_MAX).next_multiple_of(PAGE)
 }
 
-/// Length in bytes of a preallocated segment file. It exceeds the segment size by one stride,
-/// because the last group of batches may overshoot that size.
+/// Length in bytes of a preallocated segment file of the journal. It is the configured segment size
+/// plus the size of the write buffer, because the last write may overshoot the segment size.
 pub(super) fn file_len(config: &StoreConfig) -> u64 {
     config.segment_bytes().saturating_add(stride(config))
 }

@@ -17,8 +17,9 @@ pub const SUFFIX: &str = ".tables";
 /// Name to which a node renames tables that it could not read, or has discarded. They stay until
 /// the node has new tables, or until those need the disk space.
 pub const DAMAGED: &str = "damaged-tables";
-/// Name of the file with the label of the newest checkpoint: the facts that a node needs to vote
-/// even if the tables are lost. A checksum follows the label.
+/// Name of the file that describes the newest checkpoint, which is the state saved in the service's
+/// on-disk tables. The file has the facts that a node needs to vote even if the tables are lost,
+/// followed by a checksum.
 pub const LABEL: &str = "checkpoint-label";
 /// Maximum length in bytes of the label file. It holds the facts about the newest checkpoint that a
 /// node needs to vote even if its tables are lost.

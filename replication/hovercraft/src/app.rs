@@ -152,8 +152,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Sets the requests of the counter that `bench failover` increments. The function `counter`
-    /// gets the name of that counter.
+    /// Tells the command `bench failover` how to increment and read a counter in this service. The
+    /// function `counter` takes a counter's name, and returns the requests for that counter.
     #[must_use]
     #[doc(hidden)]
     pub fn counter(mut self, counter: fn(&str) -> CounterRequests) -> Self {

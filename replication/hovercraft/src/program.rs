@@ -120,8 +120,8 @@ impl Program {
         self
     }
 
-    /// Sets the function that creates the command `bench`. The program `hovercraft` has further
-    /// benchmarks.
+    /// Replaces the function that creates the command `bench`. The `hovercraft` binary uses this to
+    /// offer additional benchmarks.
     #[cfg(feature = "bench")]
     #[doc(hidden)]
     #[must_use]

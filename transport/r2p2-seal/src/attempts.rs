@@ -52,16 +52,17 @@ impl Attempts {
         (hash, &mut self.slots[hash as usize % self.slots.len()])
     }
 
-    /// Returns the cache entry for the decryption key of a sender's packet sequence, identified by
-    /// its `salt`, that this receiver has not accepted yet. The entry may hold the key of another
-    /// salt.
+    /// Returns the cache slot for the decryption key derived from `salt`, the id of a sender's
+    /// packet sequence. The cache serves sequences that this receiver has not accepted yet. The
+    /// slot may currently hold the key of another salt.
     pub(crate) fn key(&mut self, salt: SaltId) -> &mut Option<(SaltId, Traffic)> {
         &mut self.slot(salt).1.key
     }
 
     /// Records the packet number of a received encrypted packet, to limit the work that replays can
-    /// cause. Returns the state kept for its sender. Returns `None` if this packet, or one with a
-    /// much higher number, was recorded before with the same `circumstances`.
+    /// cause. Packets are tracked separately for each sender and each value of `circumstances`,
+    /// which describes how the packet arrived. Returns the sender's tracking state, or `None` if
+    /// this packet or one with a much higher number was already recorded.
     pub(crate) fn note(&mut self, Sealed { seal, len, .. }: &Sealed, circumstances: impl Hash) -> Option<&mut Slot> {
         // Packets to a group arrive on another socket, and may overtake many others.
         let ((stream, slot), number) = (self.slot((seal.salt_id(), seal.receiver(), circumstances)), seal.number());

@@ -40,7 +40,8 @@ impl Secret {
         self.expand(&[&[&b"tag "[..]], parts].concat())
     }
 
-    /// Returns a tagger for data that is too long to be in memory at once.
+    /// Returns an incremental HMAC-SHA256 with a key derived from this secret. It authenticates
+    /// data that is too long to be in memory at once.
     pub fn tagger(&self) -> Tagger {
         let key: [u8; Self::LEN] = self.expand(&[b"tagger"]);
         Tagger(hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &key)))
@@ -163,8 +164,9 @@ impl Purpose {
 /// Length of an encoded [`KeyName`].
 pub(crate) const NAME_LEN: usize = 12;
 
-/// Everything about a key that is not secret. A changed name belongs to another key, so a client
-/// cannot change the rights or the expiry of its key.
+/// The public attributes of a cryptographic key, such as its purpose, rights and expiry. Changing
+/// any attribute gives the name of a different key, so a client cannot change the rights or the
+/// expiry of its own key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyName {
     /// Number and rights of a client's key; `None` for keys of nodes, gateways, routers and
@@ -185,7 +187,8 @@ impl KeyName {
         Self { client: None, purpose, epoch, expiry: 0 }
     }
 
-    /// Name of the key for replies to the client with this number.
+    /// Returns the name of the encryption key for replies to the client `number`. `epoch` is the
+    /// generation of the cluster's secrets from which the key is derived.
     pub const fn to_client(purpose: Purpose, epoch: u8, number: u32) -> Self {
         Self { client: ClientKey::of_reply(number), purpose, epoch, expiry: 0 }
     }
@@ -300,7 +303,8 @@ impl Source {
 
 const GATE_KEY_LEN: usize = 16;
 
-/// Key of a short tag that is cheap to check. It rejects floods, and gives no rights.
+/// Key for a short authentication tag on packets. The tag is cheap to check, so a receiver can
+/// reject floods of forged packets early. A valid tag alone gives the sender no rights.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GateKey(pub(crate) [u8; GATE_KEY_LEN]);
 

@@ -12,7 +12,8 @@ use crate::salt::Salt;
 
 /// Length of the type and length bytes of an extension.
 const PREFIX_LEN: usize = 2;
-/// Type of the extension *forwarded*, which gateways and routers add to sealed packets.
+/// Type code of the header extension *forwarded*. A gateway or router adds it to an encrypted
+/// packet to state the address of the original client.
 const FORWARDED: u8 = 6;
 /// Length in bytes of the header extension *forwarded*, in which a gateway or router states the
 /// address of the original client.
@@ -28,17 +29,19 @@ const RECEIVER: usize = TOKEN + 8;
 const GATE: usize = RECEIVER + 4;
 const _: () = assert!(GATE + 4 == SEALED_KEY_LEN);
 
-/// Flag in a seal: the client has sent the packet to a gateway or router, which may forward it.
+/// Flag in a packet's authentication data: the client has sent the packet to a gateway or router,
+/// which may forward it.
 pub(crate) const FORWARDABLE: u8 = 0x01;
-/// Flag in a seal: the packet is a challenge, with which a receiver asks a sender to prove that it
-/// is active now.
+/// Flag in a packet's authentication data: this packet is a challenge. With it, a receiver asks a
+/// sender to prove that the sender is active now.
 pub(crate) const CHALLENGE: u8 = 0x02;
-/// Flag in a seal: the packet answers a challenge, and has the challenge's value in the token
-/// field.
+/// Flag in a packet's authentication data: the packet answers a receiver's challenge, to prove that
+/// it is not a replay. The token field holds the challenge's value.
 pub(crate) const PROOF: u8 = 0x04;
 
-/// Identifies a salt (a sender's packet sequence) together with the name of its key. The salt alone
-/// is visible on the network, so another client could use it first.
+/// Identifies one sender's sequence of encrypted packets by its salt and the name of its encryption
+/// key. The salt alone would not do: it is visible on the network, so another client could use it
+/// first.
 pub(crate) type SaltId = (u128, u64);
 
 /// The cryptographic header of an encrypted packet, sent as the value of the header extension
@@ -58,15 +61,16 @@ pub(crate) struct Options {
     /// Hash of the only destination address that may accept the packet, as computed by
     /// [`receiver`]; 0 if any address may.
     pub(crate) receiver: u32,
-    /// Whether to pad the header to its maximum length. A reply to an unvalidated address may be at
-    /// most three times as long as the packet. With padding, it has room to list the members of a
-    /// group.
+    /// Whether to pad the header to its maximum length. To prevent amplification, a reply to an
+    /// unvalidated address may be at most three times as long as the request. Padding the request
+    /// thus leaves room for a reply that lists the group's members.
     pub(crate) pad: bool,
 }
 
 impl Seal {
-    /// Creates a seal without its gate tag (the short tag that cheaply rejects floods), which is
-    /// added when the packet's length is known.
+    /// Creates the cryptographic header (seal) of a packet. The header's short authentication tag,
+    /// which lets receivers reject floods cheaply, is filled in later, when the packet's length is
+    /// known.
     pub(crate) fn new(name: KeyName, salt: Salt, (number, random): (u32, u64), options: Options) -> Self {
         let mut value = [0; SEALED_KEY_LEN];
         value[..SALT].copy_from_slice(&name.emit());
@@ -113,8 +117,9 @@ impl Seal {
         Nonce::assume_unique_for_key(self.field(NUMBER))
     }
 
-    /// The gate tag, a short tag that cheaply rejects floods, for a packet of `len` bytes. It
-    /// covers the length, so that a replayed seal on a shorter packet gets no challenge.
+    /// Computes the gate tag of a packet of `len` bytes: a short keyed hash with which a receiver
+    /// cheaply rejects floods. The tag covers the length, so an attacker cannot provoke an
+    /// authentication challenge by copying this header onto a shorter packet.
     fn gate_tag(&self, gate: GateKey, len: usize) -> [u8; 4] {
         let mut value = self.0;
         value[GATE..].copy_from_slice(&(len as u32).to_be_bytes());
@@ -123,8 +128,9 @@ impl Seal {
         (gate.tag(&value[SALT - 1..]) as u32).to_be_bytes()
     }
 
-    /// Writes the authenticated data of a packet with this fixed header and these other extensions.
-    /// Every 16 bytes cost time, so it omits what key and nonce cover already.
+    /// Writes a packet's associated data for AEAD into `to`, and returns it. The data comes from
+    /// the `fixed` header, this authentication extension, and the other header `extensions`. Every
+    /// 16 bytes cost time, so fields that the key and the nonce already cover are omitted.
     fn associated<'a>(&self, fixed: &[u8], extensions: &[u8], to: &'a mut [u8; HEADER_LEN_MAX]) -> Aad<&'a [u8]> {
         const START: usize = HEADER_LEN + SEALED_KEY_LEN - TOKEN;
         let end = START + extensions.len();
@@ -136,13 +142,14 @@ impl Seal {
     }
 }
 
-/// Returns the 64-bit hash that represents `address` in a seal.
+/// Returns the 64-bit hash that represents `address` in the cryptographic header of an encrypted
+/// packet.
 pub(crate) fn fingerprint(address: Address) -> u64 {
     GateKey([0; 16]).tag(&address.to_bytes())
 }
 
-/// Returns the 32-bit hash with which a seal names `address` as the only receiver of a packet.
-/// Never 0.
+/// Returns the 32-bit hash of `address` with which an encrypted packet's header names its only
+/// permitted receiver. Never 0.
 pub(crate) fn receiver(address: Address) -> u32 {
     (fingerprint(address) as u32).max(1)
 }
@@ -165,7 +172,9 @@ pub(crate) fn forwarded(header: &[u8]) -> Option<Address> {
     (kind == FORWARDED && usize::from(len) == FORWARDED_LEN - PREFIX_LEN).then(|| Address::from_bytes(client))
 }
 
-/// Finds the extension *key*: its offset and the length of its value.
+/// Finds the header extension of type *key*, which names the key that protects the packet. Returns
+/// the extension's offset in `packet` and the length of its value, or `None` if there is no such
+/// extension.
 pub(crate) fn find_key(packet: &[u8]) -> Option<(usize, usize)> {
     let header = packet.get(..usize::from(*packet.get(1)?))?;
     let mut at = HEADER_LEN;
@@ -183,8 +192,9 @@ pub(crate) fn find_key(packet: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// Replaces the contents of `to` by the sealed form of `packet`. `None` if its header is invalid or
-/// would become too long. For `pad`, see [`Options::pad`].
+/// Encrypts and authenticates `packet`, and replaces the contents of `to` with the result. Returns
+/// `None` if the packet's header is invalid or would become too long. For `pad`, see
+/// [`Options::pad`].
 pub(crate) fn seal(
     packet: &[u8],
     mut seal: Seal,
@@ -218,7 +228,7 @@ pub(crate) fn seal(
     Some(())
 }
 
-/// A sealed packet that was not opened yet.
+/// An encrypted packet that has not been authenticated and decrypted yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sealed {
     pub(crate) seal: Seal,
@@ -232,10 +242,12 @@ pub(crate) struct Sealed {
     pub(crate) header_len: usize,
 }
 
-/// The header is not that of an R2P2 packet, or its seal is incomplete.
+/// Error for a packet whose header is not a valid R2P2 header, or whose cryptographic fields are
+/// incomplete.
 pub(crate) struct Malformed;
 
-/// Reads the seal of a packet. Returns `None` if the packet has none.
+/// Parses the cryptographic header (seal) of an encrypted packet. Returns `None` if the packet has
+/// no such header.
 #[inline]
 pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
     let [r2p2::wire::MAGIC, header_len, kind, ..] = *packet else { return Err(Malformed) };
@@ -263,8 +275,9 @@ impl Sealed {
         self.seal.gate_tag(gate, self.len) == self.seal.field(GATE)
     }
 
-    /// Checks and decrypts the packet in place. Returns the range that has the packet without its
-    /// seal; the body stays where it was. `None` if the packet is forged.
+    /// Authenticates and decrypts `packet` in place with the key `traffic`. Returns the byte range
+    /// of the resulting plaintext packet, or `None` if authentication fails. The header shrinks and
+    /// moves up to the body, which stays where it was.
     pub(crate) fn open(&self, traffic: &Traffic, packet: &mut [u8]) -> Option<Range<usize>> {
         let key_at = self.header_len - PREFIX_LEN - SEALED_KEY_LEN;
         let (header, rest) = packet.split_at_mut_checked(self.header_len)?;

@@ -90,7 +90,7 @@ impl Sequence {
     }
 }
 
-/// Seals packets under one key.
+/// Encrypts and authenticates (seals) outgoing packets under one key.
 #[derive(Debug)]
 pub(crate) struct Sealer {
     key: Key,
@@ -132,8 +132,8 @@ impl Sealer {
     }
 }
 
-/// Seals packets for many clients, each under that client's key. All clients share one salt and one
-/// sequence of packet numbers.
+/// Encrypts and authenticates packets for many clients, each with that client's key. All clients
+/// share one sequence of packet numbers, and one salt for key derivation.
 #[derive(Debug)]
 pub(crate) struct ClientSealer {
     purpose: Purpose,
@@ -157,8 +157,8 @@ impl ClientSealer {
         Self { purpose, sources, sequence: Sequence::new(random, packets_max), clients: HashMap::with_hasher(hash) }
     }
 
-    /// Seals `packet` for the client whose key has the number `client`. Returns `None` if that key
-    /// belongs to no known secret.
+    /// Encrypts and authenticates `packet` for the client whose key has the number `client`.
+    /// Returns `None` if this process lacks the secret from which that key is derived.
     pub(crate) fn seal(&mut self, batch: Batch, client: u32, packet: &[u8], options: Options) -> Option<Bytes> {
         if self.sequence.renew(batch) || self.clients.len() >= CLIENTS_MAX {
             self.clients.clear();

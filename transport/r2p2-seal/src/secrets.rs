@@ -26,12 +26,13 @@ pub enum Rotation {
     /// The second step of a key rotation: nodes send with the newest secrets, and still accept the
     /// old ones.
     Use,
-    /// Removes the old secrets. Holders of keys derived from them lose their access.
+    /// The last step of a key rotation: removes the old secrets. Keys derived from those secrets no
+    /// longer give access.
     Drop,
 }
 
-/// Predicates that select the messages between nodes in which an aggregator (a process that merges
-/// acknowledgements) takes part. Both functions get an unsealed packet.
+/// Two predicates that recognise the messages between nodes that involve the aggregator, a process
+/// that merges the followers' acknowledgements. Both take an unencrypted packet.
 #[derive(Clone, Copy, Debug)]
 pub struct AggregatedMessages {
     /// Returns whether the aggregator, which merges the followers' acknowledgements, has to read
@@ -60,7 +61,8 @@ impl ClusterSecrets {
         Self { members: vec![(1, draw())], clients: vec![(1, draw())], archive: draw() }
     }
 
-    /// Takes stored secrets. Returns `None` if a list is empty.
+    /// Creates the cluster's secrets from stored values. Returns `None` if `members` or `clients`
+    /// is empty.
     pub fn new(members: Epochs, clients: Epochs, archive: Secret) -> Option<Self> {
         (!members.is_empty() && !clients.is_empty()).then_some(Self { members, clients, archive })
     }
@@ -71,7 +73,8 @@ impl ClusterSecrets {
         &self.members
     }
 
-    /// Returns the secrets for requests and replies.
+    /// Returns the secrets from which the keys for client requests and their replies are derived.
+    /// Each comes with the number of its key rotation.
     pub fn clients(&self) -> &[(u8, Secret)] {
         &self.clients
     }
@@ -148,8 +151,9 @@ impl ClusterSecrets {
         AggregatorKeys { roles: derive(&self.members, ROLES), aggregation: derive(&self.members, AGGREGATION) }
     }
 
-    /// Adds keys to `blank`, the configuration of the packet protector that encrypts and
-    /// authenticates the packets of one node thread. `sockets` are the node's sockets, by index.
+    /// Returns `blank` with the keys that one thread of a node needs to encrypt and authenticate
+    /// its packets. `sockets` are the node's sockets, by index. `messages` selects the messages
+    /// that use the key shared with the aggregator, which merges the followers' acknowledgements.
     pub fn protector(
         &self,
         blank: ProtectorConfig,
@@ -216,8 +220,8 @@ pub struct GatewayKeys {
 }
 
 impl GatewayKeys {
-    /// Returns `blank` with the keys that a gateway or router at `address` needs to authenticate
-    /// and encrypt its packets.
+    /// Adds to the configuration `blank` the keys that a gateway or router at `address` needs to
+    /// authenticate and encrypt its packets, and returns the result.
     pub fn protector(&self, blank: ProtectorConfig, address: Address) -> ProtectorConfig {
         let requests = self.gates.iter().map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
         let mut config = role(blank, &self.roles);
@@ -244,8 +248,10 @@ pub struct AggregatorKeys {
 }
 
 impl AggregatorKeys {
-    /// Returns the configuration with which an aggregator encrypts and authenticates its packets:
-    /// `blank`, completed with these keys. `sockets` are the aggregator's sockets, by index.
+    /// Returns the configuration with which an aggregator, a process that merges Raft
+    /// acknowledgements, encrypts and authenticates its packets. The result is `blank` with these
+    /// keys added. `sockets` gives the purpose of each socket, by index. `messages` says which
+    /// messages between nodes the aggregator has to decrypt.
     pub fn protector(
         &self,
         blank: ProtectorConfig,
@@ -259,8 +265,9 @@ impl AggregatorKeys {
     }
 }
 
-/// Configures the protector of an operator who asks a gateway, router or aggregator for its status.
-/// `roles` is the field `roles` of `GatewayKeys` or `AggregatorKeys`.
+/// Returns the packet encryption settings with which an operator asks a gateway, router or
+/// aggregator for its status. The keys derive from the secrets in `roles`, the field of that name
+/// in `GatewayKeys` or `AggregatorKeys`. All other settings come from `blank`.
 pub fn status_protector(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     ProtectorConfig { accepted: accept(Purpose::Roles, roles), requests: in_use(Purpose::Roles, roles), ..blank }
 }

@@ -14,18 +14,21 @@ use crate::window::Window;
 /// Maximum number of remembered salts (packet sequences) of clients. Each takes about 1.3 KiB. One
 /// client key gets a further salt only while it holds fewer salts than there are free slots.
 pub(crate) const CLIENT_SALTS_MAX: usize = if cfg!(test) { 256 } else { 65_536 };
-/// Maximum number of remembered salts (packet sequences) for each key purpose other than client
-/// requests. Each takes 9 KiB. The limits are separate, so that neither clients nor an aggregator
-/// can keep members out.
+/// Maximum number of anti-replay windows for each class of traffic other than client requests.
+/// There is one window of 9 KiB for each salt, which identifies one sender's sequence of packets.
+/// Each class has its own limit, so that neither clients nor an aggregator can crowd out the
+/// group's members.
 const OTHER_SALTS_MAX: usize = 4096;
-/// Maximum number of remembered salts that were already old when first accepted, and whose sender
-/// need not prove freshness by answering a challenge. A salt identifies one sender's sequence of
-/// packets. Such packets may be replays.
+/// Maximum number of salts that a receiver remembers although their packets may be replays. A salt
+/// is a timestamped value that identifies one sender's sequence of packets. The limit applies to
+/// salts that were already old when first accepted, from senders that need not answer a challenge
+/// to prove freshness.
 const OLD_SALTS_MAX: usize = 64;
 /// Size of the anti-replay window, in packet numbers, for each packet sequence of a client. A
 /// sequence is identified by the salt from which its keys derive.
 const CLIENT_WINDOW: u64 = 4096;
-/// Size of the anti-replay window for each salt of a node, in packet numbers.
+/// Size of the anti-replay window, in packet numbers, for each sequence of packets that a server
+/// node sends.
 ///
 /// It is large because a node's packets arrive on several sockets, and those of one socket may wait
 /// in the receive buffer. A node also numbers its replies to all clients in one sequence.
@@ -43,14 +46,16 @@ pub(crate) struct Known {
     /// Packet number of the sender's response to an anti-replay challenge, or 0 if this packet
     /// sequence was accepted without a challenge.
     pub(crate) proved_at: u32,
-    /// The source address that the sending member states in its packets, once one has really come
-    /// from there. Its multicast packets from any other address are then refused as copies.
+    /// The source address that the sending cluster member declares in its packets. It is set once a
+    /// packet has really arrived from that address. The member's multicast packets from any other
+    /// address are then refused as copies.
     pub(crate) source: Option<Address>,
 }
 
-/// The quota against which a remembered salt (the id of one sender's packet sequence) counts. It
-/// consists of the purpose of the salt's key, and the key's number if it is a client's, else 0.
-/// `None` for old salts that were accepted without an anti-replay challenge.
+/// Identifies the quota against which a remembered salt (the id of one sender's packet sequence)
+/// counts. The first field is the purpose of the sender's encryption key. The second is that key's
+/// number for a client, and 0 for other senders. `None` for old salts that were accepted without an
+/// anti-replay challenge.
 type Owner = Option<(Purpose, u32)>;
 
 /// All salts (packet sequences of senders) that a receiver has accepted, each with its keys and
@@ -62,9 +67,9 @@ pub(crate) struct Windows {
     /// time of its acceptance, and the owner against whose limit on salts it counts.
     by_age: VecDeque<(WallTime, SaltId, Salt, Owner)>,
     counts: HashMap<Owner, usize, RandomState>,
-    /// Packet sequences (salts) that began up to this time may have been accepted and then
-    /// forgotten, perhaps by an earlier process. It never decreases, so setting the clock back
-    /// cannot make a replayed packet look new.
+    /// Cut-off time for replay protection. A sender's packet sequence that began at or before this
+    /// time may have been accepted and then forgotten, perhaps before a restart. The value never
+    /// decreases, so setting the clock back cannot make a replayed packet look new.
     horizon: WallTime,
     /// Last time at which this receiver accepted a node's announcement to gateways and routers
     /// although its timestamp showed a wrong clock. The node had answered a challenge first.
@@ -94,28 +99,29 @@ impl Windows {
         self.known.get_mut(id)
     }
 
-    /// Whether an unknown `salt`, which identifies a sender's packet sequence, is recent and newer
-    /// than all salts that may have been accepted and forgotten. If so, no packet of that sequence
-    /// can be old or have been accepted before.
+    /// Whether an unknown packet sequence can be accepted without a risk of replay. `salt` is the
+    /// id of the sequence, and contains a timestamp. That time must be recent, and later than that
+    /// of any sequence that this receiver may have accepted and since forgotten.
     pub(crate) fn is_fresh(&self, now: WallTime, salt: Salt) -> bool {
         salt.time() > self.horizon && salt.is_young(now)
     }
 
-    /// Whether the timestamp in `salt`, from which a sender derives its keys, is plausible for the
-    /// FEEDBACK of a running node. FEEDBACK packets report finished requests to a gateway or
-    /// router.
+    /// Whether the timestamp in `salt` is plausible for a FEEDBACK packet from a running node. Such
+    /// packets report finished requests to a gateway or router. The salt is the value from which
+    /// the node derives its encryption keys.
     ///
-    /// A node's announcement reveals a wrong clock only when it has an unknown salt. After a jump
-    /// of either clock, a known salt may stay in use for as long as this receiver remembers it. So
-    /// the salt of FEEDBACK may be that old, or that far ahead.
+    /// The timestamp may differ from `now` by as much time as this receiver remembers a salt. The
+    /// reason is that a known salt may stay in use that long after either clock has jumped. A
+    /// node's announcement reveals a wrong clock only if its salt is new to this receiver.
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
         now.abs_diff(salt.time()) <= FORGET_AFTER
             || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
     }
 
-    /// Starts an anti-replay window for the packet's salt (the id of its sender's packet sequence),
-    /// and counts the packet's number as seen. With `all_before`, all lower packet numbers count as
-    /// seen too. Returns `false` if there is no room for another salt.
+    /// Starts an anti-replay window for the packet sequence to which the packet `sealed` belongs,
+    /// and marks that packet's number as seen. With `all_before`, all lower numbers count as seen
+    /// too. `keys` supplies the keys that are stored to verify and decrypt the sequence's packets.
+    /// Returns `false` if there is no room for another window.
     pub(crate) fn insert(
         &mut self,
         now: WallTime,

@@ -9,12 +9,12 @@ use r2p2_seal::{Batch, Outbound, PacketProtector, WallTime};
 use crate::datapath::{Outgoing, ReceiveBatch, SocketId, TransmitBatch};
 use crate::{Queues, random};
 
-/// Encrypts the outgoing datagrams of a datapath, and authenticates and decrypts the incoming ones.
-/// Without a protector, it changes nothing.
+/// Wraps a UDP I/O backend: encrypts its outgoing datagrams, and authenticates and decrypts the
+/// incoming ones. If no encryption is configured, datagrams pass through unchanged.
 ///
-/// [`Queues::receive`] leaves only datagrams of senders with a key, and removes their seals
-/// (authentication data). It also sends the protector's own messages, such as challenges and the
-/// responses to them.
+/// [`Queues::receive`] returns only authenticated datagrams, with their authentication data
+/// removed. It also sends the encryption layer's own messages, such as challenges and the responses
+/// to them.
 #[derive(Debug)]
 pub struct Protected<D> {
     inner: D,
@@ -23,7 +23,8 @@ pub struct Protected<D> {
 }
 
 impl<D> Protected<D> {
-    /// Wraps `inner`.
+    /// Wraps `inner`, so that `protector` encrypts and authenticates its packets. With `None`,
+    /// packets pass through unchanged.
     pub fn new(inner: D, protector: Option<PacketProtector>) -> Self {
         Self { inner, protector: protector.map(Box::new), control: TransmitBatch::new() }
     }

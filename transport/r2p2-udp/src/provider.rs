@@ -26,7 +26,7 @@ pub struct Provider {
 }
 
 impl Provider {
-    /// Name of the [default](Self::default).
+    /// Name that selects the [default](Self::default) datapath (the backend for UDP I/O).
     pub const AUTO: &str = "auto";
     /// Name of the Linux-specific datapath (the backend for UDP I/O).
     pub const LINUX: &str = "linux";

@@ -32,7 +32,8 @@ pub fn digest(key: &DigestKey, session: Option<(u64, u64)>, body: &[u8]) -> Dige
     digest_of(key, session.map_or([0, 0, 0], |(client, seq)| [1, client, seq]), body)
 }
 
-/// Hashes any three words and `body`, as [`digest`] does.
+/// Computes the keyed hash (SipHash-1-3-128) of `words` followed by `body`. It is the hash of
+/// [`digest`], but the caller chooses the three words.
 pub fn digest_of(key: &DigestKey, words: [u64; 3], body: &[u8]) -> Digest {
     let mut hasher = SipHasher13::new_with_key(&key.0);
     for word in words {

@@ -13,7 +13,8 @@ const CHUNK: usize = 64 << 10;
 /// Bytes that forwarding adds to a packet.
 pub const FORWARDED_LEN: usize = Extensions::FORWARDED_LEN;
 
-/// Writer of forwarded requests, and of DROPs to clients.
+/// Builds the packets of a gateway or router: client requests that it forwards to servers, and the
+/// DROP packets with which it refuses requests.
 #[derive(Debug, Default)]
 pub struct Forwarder {
     buffer: BytesMut,

@@ -44,23 +44,24 @@ pub struct TooLong {
 }
 
 impl MessageHead {
-    /// Returns the packets that [`write_packets`] writes for this head.
+    /// Divides a message with this header and `body` into packets of at most `packet_max` bytes, as
+    /// [`write_packets`] does, and returns them.
     ///
     /// # Errors
     ///
-    /// [`TooLong`] if the body does not fit.
+    /// [`TooLong`] if the body is too long for one message.
     pub fn packets(&self, body: &[u8], packet_max: usize) -> Result<Vec<Bytes>, TooLong> {
         let mut packets = Vec::new();
         write_packets(self, body, packet_max, &mut |packet| packets.push(packet))?;
         Ok(packets)
     }
 
-    /// Returns the head with the digest of `body`, if the message has extensions and needs several
-    /// packets of `packet_max` bytes (protocol.md §3.2).
+    /// Returns this message header with a hash of `body` added, if the message needs several
+    /// packets of `packet_max` bytes (protocol.md §3.2). A header without any extensions stays
+    /// unchanged, because a client that has sent no extensions cannot read the hash.
     ///
     /// Two replies to one request may have the same identifying header fields but different bodies.
-    /// The digest keeps a client from mixing their packets. A client that has sent no extensions
-    /// cannot read a digest.
+    /// The hash keeps a client from mixing their packets.
     #[inline]
     #[must_use]
     pub fn with_digest(mut self, body: &[u8], packet_max: usize) -> Self {

@@ -13,14 +13,14 @@ const HELD_PER_FREE: usize = 7;
 /// comparison.
 #[derive(Clone, Debug, Default)]
 pub struct Shares {
-    /// The first client credential (key number) that was seen, and the amount of the resource that
-    /// it holds.
+    /// The id of the first client credential that has used the limited resource, and the amount
+    /// that this credential now holds.
     first: Option<(u32, usize)>,
     /// Amount of the resource held by each client key (credential) other than the one in `first`.
     /// Keys that hold nothing have no entry.
     others: BTreeMap<u32, usize>,
-    /// Total amount of the resource that all client keys except the first one hold: the sum of the
-    /// values in `others`.
+    /// Sum of the values in `others`: the amount of the resource held by all client credentials
+    /// except the credential in `first`.
     of_others: usize,
     is_contended: bool,
 }
@@ -56,7 +56,9 @@ impl Shares {
         }
     }
 
-    /// Returns whether each key holds the sum of its `amounts`, and no other key holds anything.
+    /// Returns whether the recorded usage of the resource matches `amounts`, which are pairs of a
+    /// client credential's id and an amount. Each credential's usage must equal the sum of its
+    /// amounts, and unlisted credentials must use nothing.
     pub fn are(&self, amounts: impl Iterator<Item = (u32, usize)>) -> bool {
         let mut sums = BTreeMap::<u32, usize>::new();
         amounts.for_each(|(key, amount)| *sums.entry(key).or_default() += amount);
@@ -81,11 +83,12 @@ impl Shares {
         self.first.map_or(0, |(_, held)| held) + self.of_others
     }
 
-    /// Returns whether `key` may take `amount` more of a resource whose total capacity is `limit`.
+    /// Returns whether the client credential `key` may take `amount` more of a resource whose total
+    /// capacity is `limit`.
     ///
-    /// Once a second key has asked, each may hold seven times what stays free. So a key with a
-    /// small demand always finds room, and greedy ones end up with equal amounts. This is the
-    /// dynamic threshold of Choudhury and Hahne (1998).
+    /// Once a second credential has asked, each may hold up to seven times the capacity that
+    /// remains free. So a credential with a small demand always finds room, and greedy ones end up
+    /// with equal amounts. This is the dynamic threshold of Choudhury and Hahne (1998).
     #[inline]
     pub fn admits(&mut self, key: u32, amount: usize, limit: usize) -> bool {
         self.is_contended |= self.first.is_some_and(|(first, _)| first != key);

@@ -17,7 +17,8 @@ pub struct Shares {
     pub count: u32,
     /// Percentage of operations that write a new value to a register (a key that is not a counter).
     pub set: u32,
-    /// Compare-and-sets of registers; the expected value is the one that the client saw last.
+    /// Percentage of the operations that compare-and-set a register (a key that is not a counter).
+    /// The expected value is the value that the client saw last.
     pub cas: u32,
     /// Percentage of the operations that delete a register (a key that the workload reads and
     /// overwrites).

@@ -16,11 +16,11 @@ use super::draw::{Seen, Shares};
 use super::judge::{KvHistory, judge};
 use super::wire;
 
-/// Minimum number of registers in use at a time: few, so that clients access the same ones
-/// concurrently.
+/// Minimum number of registers (keys that hold plain values, not counters) that the test load uses
+/// at a time. It is small, so that clients access the same keys concurrently.
 const REGISTERS_MIN: usize = 8;
-/// Average number of operations in flight per register. With many more, the check would have to try
-/// too many orders.
+/// Average number of operations in flight per register (a key that clients read and write). With
+/// many more, the linearizability check would have to try too many orders.
 const IN_FLIGHT_PER_REGISTER: usize = 4;
 /// Number of registers per counter.
 const REGISTERS_PER_COUNTER: usize = 2;

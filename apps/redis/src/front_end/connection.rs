@@ -75,8 +75,8 @@ pub(super) enum Served {
     Yielded,
     /// The output is full. The caller has to serve the connection again after [`STALL_TIMEOUT`].
     Stalled,
-    /// The caller must send the part (a batch of commands) to the cluster. The `usize` is the index
-    /// of the user whose link carries it.
+    /// The caller must send this batch of commands to the cluster. The `usize` is the index of a
+    /// Redis user, and selects that user's session with the cluster.
     Send(usize, Part),
     /// `CLIENT INFO`, `LIST` or `KILL`. The caller has to [`answer`](Connection::answer) it.
     AboutClients(Command),
@@ -115,13 +115,14 @@ enum Phase {
     Blocked,
 }
 
-/// The last progress of a connection whose output is full.
+/// Tracks when a client whose output buffer is full last read any of that output.
 #[derive(Clone, Copy, Debug)]
 struct Stall {
     /// The last value of [`Stream::progress`], a byte counter that shows whether a slow client is
     /// still reading, and the time when that value was first seen.
     sent: (u64, Instant),
-    /// When the stall began, or when the connection last read further input during the stall.
+    /// Time at which the connection's output buffer became full, or at which input was last read
+    /// from the client since then.
     read_at: Instant,
 }
 
@@ -255,7 +256,8 @@ impl Connection {
         self.mode.resp3
     }
 
-    /// Whether the first command waits for the cluster, or for the end of a script.
+    /// Whether this connection's oldest unanswered command is waiting for the cluster, or for the
+    /// end of a script.
     pub(super) fn is_waiting(&self) -> bool {
         self.phase != Phase::Idle
     }
@@ -334,8 +336,9 @@ impl Connection {
         self.stream.flush();
     }
 
-    /// Executes commands until the connection has to wait. To be fair to the other connections, it
-    /// reads its socket only once, into `scratch`, and answers a limited number of commands.
+    /// Executes this connection's commands until it has to wait. To be fair to other connections,
+    /// one call answers a limited number of commands, and reads the socket only once. `scratch` is
+    /// the buffer for that read.
     pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> Served {
         let yield_if = |has_more| if has_more { Served::Yielded } else { Served::Waiting };
         let mut has_read = false;
@@ -828,8 +831,10 @@ impl Connection {
         self.answer(answered, output);
     }
 
-    /// Notes that the nodes have refused the first `count` commands, because the user may only read.
-    /// Returns whether some of them are reads, so that all have to be sent again.
+    /// Handles the cluster's refusal of the first `count` queued commands, which were sent as one
+    /// batch for a read-only user. If the batch mixed reads with writes, this connection sends the
+    /// two kinds in separate batches from now on. Returns whether it has just made that switch, so
+    /// that the commands must be sent again.
     pub(super) fn separate_writes(&mut self, count: usize) -> bool {
         let is_read = |input: &Input| matches!(input, Input::Command(command) if !command.writes());
         let is_mixed = count > 1 && self.queue.iter().take(count).any(is_read);
@@ -852,7 +857,7 @@ impl Connection {
     }
 
     /// Notes that the reply to the first queued read is too long for one burst of packets. The
-    /// service has to send it as messages to the session instead.
+    /// replicated service must instead push that reply to this proxy in separate messages.
     pub(super) fn expect_long_reply(&mut self) {
         self.mode.route = Route::Messages;
     }
@@ -921,8 +926,9 @@ impl Connection {
         )
     }
 
-    /// Panics if the connection waits without a command or a user, or if its batch size, queue
-    /// length or database number is out of range.
+    /// Panics if an invariant of the connection is violated. A connection that waits for a
+    /// command's result must have that command and a logged-in user. The batch size, the length of
+    /// the command queue and the database number must be in range.
     pub(super) fn check(&self) {
         assert!(!self.is_waiting() || (self.user.is_some() && self.first_command().is_some()));
         assert!((1..=WINDOW_MAX).contains(&self.window) && self.queue.len() <= WINDOW_MAX);

@@ -94,10 +94,12 @@ impl Connections {
         self.by_id.values().map(|entry| &entry.connection)
     }
 
-    /// Adds a connection that starts as `user`, and registers its socket with its id as the token.
-    /// If there is a `refusal` or no room, the client gets an error instead.
+    /// Adds a connection for `socket`, and registers the socket in `registry` with the connection's
+    /// id as the token. `user` is the index of the Redis user that is logged in at first, or `None`
+    /// if the client must authenticate.
     ///
-    /// At the connection limit, an unauthenticated connection is closed to make room.
+    /// At the connection limit, an unauthenticated connection is closed to make room. If there is
+    /// still no room, or `refusal` is set, the client gets an error instead.
     pub(super) fn admit(
         &mut self,
         mut socket: TcpStream,
@@ -133,8 +135,10 @@ impl Connections {
         self.update(id, |entry, _| (change(&mut entry.connection), true))
     }
 
-    /// Changes a connection, and enforces the limit on memory. `update` also gets the buffer for
-    /// reads, and returns a result and whether the connection may have work.
+    /// Calls `update` on the connection `id`, and then enforces the memory limit for all
+    /// connections. `update` also gets a scratch buffer for socket reads. It returns this method's
+    /// result, and whether to queue the connection for further processing. Returns `None` if there
+    /// is no such connection.
     fn update<T>(&mut self, id: u64, update: impl FnOnce(&mut Entry, &mut [u8]) -> (T, bool)) -> Option<T> {
         let entry = self.by_id.get_mut(&id)?;
         let (result, has_work) = update(entry, &mut self.scratch);
@@ -187,9 +191,9 @@ impl Connections {
         self.has_unlisted
     }
 
-    /// Returns each connection's client host, and whether it accesses data or listens for Sentinel
-    /// events. This front end publishes those hosts to the other front ends. Clears the flag
-    /// `has_unlisted`.
+    /// Returns, for each connection, the client's host and whether the connection accesses data or
+    /// listens for Sentinel events. This Redis proxy (front end) publishes those hosts to the other
+    /// proxies. Clears the flag `has_unlisted`.
     pub(super) fn take_usage(&mut self) -> impl Iterator<Item = Usage> {
         self.has_unlisted = false;
         self.iter().map(Connection::usage)
@@ -386,8 +390,9 @@ impl Connections {
         Some(write::verbatim(&info::amend(text, probe.totals(), own), asker.is_resp3()))
     }
 
-    /// Panics if a limit is exceeded, the sum of memory is wrong, or the queue misses a connection
-    /// or has one twice.
+    /// Checks the invariants, and panics if one is violated. The number of connections and their
+    /// memory must be within the limits, and `memory` must equal the sum over all connections. The
+    /// `ready` queue must list exactly the connections that wait to be served, each once.
     pub(super) fn check(&self) {
         assert!(self.by_id.len() <= self.count_max && self.memory <= MEMORY_MAX);
         assert_eq!(self.memory, self.by_id.values().map(|entry| entry.memory).sum::<usize>());

@@ -33,8 +33,8 @@ const STEPS_MAX: usize = 8;
 struct Running {
     connection: u64,
     user: usize,
-    /// The pipe from which the export thread's output is read. `None` once the connection needs no
-    /// more bytes.
+    /// The pipe from which a thread's output, an RDB file for a Redis client, is read. `None` once
+    /// the client's connection needs no more bytes.
     pipe: Option<Receiver>,
     thread: JoinHandle<()>,
     /// Temporary directory of the export, removed on drop. The event loop owns it, because the
@@ -67,7 +67,8 @@ impl Exports {
         Ok(())
     }
 
-    /// Passes bytes to the connections that have room, and closes those whose export has ended.
+    /// Forwards the available bytes of each RDB file to the client that downloads it, as far as
+    /// that connection's buffer has room. Closes a connection when its download has ended.
     pub(super) fn pass_on(&mut self, connections: &mut Connections, (registry, token): (&Registry, Token)) {
         for export in &mut self.0 {
             let Some(pipe) = &mut export.pipe else { continue };
@@ -86,8 +87,8 @@ impl Exports {
     }
 }
 
-/// Moves bytes of an export from `pipe` to `connection`. Returns whether more bytes follow. If so,
-/// a poll event of the pipe or the socket signals when to call again.
+/// Moves bytes of an RDB file from `pipe` to a Redis client's `connection`. Returns whether more
+/// bytes follow. If so, a poll event of the pipe or the socket signals when to call again.
 fn pass_on(
     pipe: &mut Receiver,
     connection: &mut Connection,
@@ -110,7 +111,9 @@ fn pass_on(
     registry.reregister(pipe, token, Interest::READABLE).map(|()| true)
 }
 
-/// Writes the reply to `SYNC`: an error, or the length of the file and its bytes.
+/// Exports the cluster's data as an RDB file, and writes the reply to `SYNC` to the pipe `to`. The
+/// reply is the file's length and contents, or an error. `directory` holds the temporary files, and
+/// is removed.
 fn answer(options: &ClientOptions, directory: &Path, mut to: io::PipeWriter) {
     let export = Export::take(options, directory, |_, _| {});
     // The open export needs no name, and a killed front end would leave the file behind.

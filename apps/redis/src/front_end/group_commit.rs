@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use hovercraft::Instant;
 
-/// Time per active connection for which commands may be held back while a request is in flight.
+/// Time for which Redis commands may be held back for batching while a request to the cluster is in
+/// flight. It is multiplied by the number of active connections.
 const INTERVAL_PER_PART: Duration = Duration::from_micros(80);
 /// Upper bound on the time for which commands are held back, however many connections are active.
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
@@ -42,9 +43,9 @@ const ENOUGH_BYTES: usize = 64 << 10;
 /// connections take turns in two groups. It is less than half, so that a group does not wait for
 /// its slowest clients.
 const GROUP_PERCENT: usize = 45;
-/// Number of parts (batches of commands from one connection) per speed measurement. Each
-/// measurement compares the clients' speed with the cluster's, to decide whether connections send
-/// all together or in two alternating groups.
+/// Number of command batches, each from one connection, over which the clients' speed is compared
+/// with the cluster's. The result decides whether the commands of all connections go to the cluster
+/// together, or in two alternating groups.
 const SAMPLE_PARTS: usize = 256;
 
 /// The size of a set of parts (batches of commands from one connection each), counted in parts,
@@ -76,17 +77,19 @@ impl std::ops::SubAssign for Load {
     }
 }
 
-/// A decision to hold the waiting commands back, until `until` at the latest.
+/// A decision to delay sending the clients' waiting commands to the cluster, so that more commands
+/// can share a request. The delay ends at `until` at the latest.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
     pub(super) until: Instant,
-    /// Time for which the front end sleeps without being woken by clients. `None` if it waits for
-    /// the cluster rather than for clients. As with the interrupts of a network card, a wake-up for
-    /// each command would cost more than the command.
+    /// Time for which the event loop sleeps without being woken by clients' commands. `None` if the
+    /// loop waits for the cluster rather than for clients. The pause works like interrupt
+    /// coalescing: a wake-up for each command would cost more than the command.
     pub(super) pause: Option<Duration>,
 }
 
-/// Measurements that decide whether the connections send in one group or in two alternating groups.
+/// Timing measurements that decide how the Redis connections' commands are batched for the cluster:
+/// all connections together, or in two groups that take turns.
 #[derive(Debug, Default)]
 struct Sample {
     parts: usize,

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 use crate::resp::read;
 
-/// `INFO` counters that every Redis server keeps for roughly the same events. The service stores
-/// the CPU times in microseconds.
+/// Names of the `INFO` counters for which the Redis servers of all replicas count roughly the same
+/// events. The service stores the CPU times among them in microseconds.
 const READINGS: [&str; 7] = [
     "expired_keys",
     "lazyfreed_objects",

@@ -149,7 +149,8 @@ impl Link {
         self.client.close(Duration::from_secs(1))
     }
 
-    /// How to reach the cluster with the key of this link's user.
+    /// The options with which a client connects to the cluster, including the cryptographic key of
+    /// the Redis user that this session serves.
     pub(super) fn options(&self) -> &ClientOptions {
         &self.options
     }
@@ -174,8 +175,9 @@ impl Link {
         self.hold.map(|hold| hold.until)
     }
 
-    /// Sleeps for at most `timeout`, if the group commit is waiting for further commands from
-    /// clients. Only a packet from the cluster ends the sleep early. Returns whether it has slept.
+    /// Sleeps for at most `timeout` if Redis commands are being held back, so that more of them
+    /// share one request to the cluster (group commit). Only a packet from the cluster ends the
+    /// sleep early. Returns whether the call has slept.
     pub(super) fn pause(&self, timeout: Duration) -> bool {
         let Some(pause) = self.hold.and_then(|hold| hold.pause) else { return false };
         let limit = libc::timespec { tv_sec: 0, tv_nsec: pause.min(timeout).subsec_nanos() as _ };
@@ -227,20 +229,20 @@ impl Link {
         self.waiting.push_back(part);
     }
 
-    /// Tells the service that a connection has closed, ahead of all waiting commands.
+    /// Queues a report to the replicated service that the Redis connection with this id has closed.
+    /// The report goes ahead of all waiting commands.
     ///
-    /// If `connection` is the placeholder [`COLLECT`], it instead queues a `Job::Collect`. That job
-    /// answers the service's notice that elements are available for this front end's blocked
-    /// clients.
+    /// With the placeholder id [`COLLECT`], it instead queues a `Job::Collect`. That job asks the
+    /// service for the elements that have become available to this process's blocked Redis clients.
     pub(super) fn leave(&mut self, connection: u64) {
         let job = if connection == COLLECT { Job::Collect } else { Job::Leave };
         self.queue(Part { connection, mode: Mode::default(), job, output_len: 0 });
         self.waiting.rotate_right(usize::from(connection != COLLECT));
     }
 
-    /// Whether a request in flight reports a closed connection that the service may still treat as
-    /// blocked. No later request may overtake that report, because it could hand an element to the
-    /// closed connection.
+    /// Whether a request in flight tells the service that a Redis client has disconnected while it
+    /// may be blocked, as in `BLPOP`. No later request may overtake that request. Otherwise the
+    /// service could hand an element to the closed connection.
     fn is_leaving(&self) -> bool {
         self.in_flight.values().flat_map(|sent| &sent.leaves).any(|connection| *connection != COLLECT)
     }
@@ -431,8 +433,9 @@ impl Link {
         self.pieces.take_if(|_| flags & LAST != 0)
     }
 
-    /// Panics if a connection has two batches of commands waiting, or if the group commit has
-    /// miscounted the load.
+    /// Checks invariants, and panics if one is violated. No connection may have more than one batch
+    /// of commands waiting to be sent to the cluster. The totals that group commit keeps for
+    /// waiting and in-flight batches must match the actual batches.
     pub(super) fn check(&self) {
         let mut connections = BTreeSet::new();
         assert!(self.waiting.iter().all(|part| part.job.is_housekeeping() || connections.insert(part.connection)));

@@ -30,7 +30,9 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Listens on `address`, with room for `backlog` connections that are not yet accepted.
+    /// Listens on `address`, with room for `backlog` connections that are not yet accepted. With
+    /// `is_private`, only local clients are served that run as root or as the same user as this
+    /// process.
     pub(super) fn bind(address: SocketAddr, is_private: bool, backlog: usize) -> io::Result<Self> {
         let socket = TcpListener::bind(address).map_err(|error| {
             io::Error::other(format!("cannot listen on {address}: {error}; choose another address"))
@@ -55,8 +57,9 @@ impl Listener {
         self.address
     }
 
-    /// Returns the `Origin` that identifies this process to the service, and a hash of its machine
-    /// and network namespace. Without `/proc`, the hash is unique to this process.
+    /// Returns two identifiers. The `Origin` identifies this process to the replicated service. The
+    /// number is a hash of this machine's current boot and the network namespace; without `/proc`,
+    /// it is unique to this process.
     pub(super) fn origin(&self) -> (Origin, u64) {
         let started = r2p2_udp::wall_time();
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| started.to_string());
@@ -104,8 +107,9 @@ impl Listener {
         accepted.ok()
     }
 
-    /// Returns the error reply for a new connection that must be refused, or `None` to serve it. A
-    /// private front end serves only connections of its own operating-system user on this machine.
+    /// Returns the error reply for a new connection that must be refused, or `None` to serve it. If
+    /// this listener is private, it accepts only connections from this machine and from the
+    /// operating-system user that runs it.
     pub(super) fn refusal(&mut self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
         if !self.is_private || socket.local_addr().is_ok_and(|local| is_own_connection(local, peer)) {
             return None;

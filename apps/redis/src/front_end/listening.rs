@@ -4,7 +4,8 @@
 
 use crate::resp::{Blob, Command, write};
 
-/// Maximum number of channels and patterns of one connection, and their maximum length in bytes.
+/// Maximum number of Redis Sentinel channels and patterns to which one connection may subscribe.
+/// `NAME_LEN_MAX` limits the length of each name, in bytes.
 const NAMES_MAX: usize = 64;
 const NAME_LEN_MAX: usize = 64;
 /// Name prefixes of the channels of Redis Sentinel, without the leading `+` or `-`.
@@ -16,9 +17,9 @@ const EVENTS: [&str; 10] =
 pub(super) struct Listening(Vec<(bool, Blob)>);
 
 impl Listening {
-    /// Whether [`execute`](Self::execute) handles this command as a Sentinel subscription.
-    /// `has_only_sentinel` means that the connection may use only the sentinel, so no name can
-    /// refer to a channel of the cluster.
+    /// Whether `command` subscribes to or unsubscribes from Redis Sentinel events, so that
+    /// [`execute`](Self::execute) handles it. `has_only_sentinel` means that the connection may use
+    /// only Sentinel commands, so all its channel names count as Sentinel channels.
     pub(super) fn takes(&self, command: &Command, has_only_sentinel: bool) -> bool {
         fn without_sign(name: &[u8]) -> Option<&[u8]> {
             ["+", "-", "[-+]", "[+-]"].iter().find_map(|sign| name.strip_prefix(sign.as_bytes()))

@@ -80,11 +80,13 @@ pub struct Options {
     /// How the front end reaches the cluster, and the key with which it authenticates the requests
     /// that it sends on its own behalf.
     pub client: ClientOptions,
-    /// Names for `AUTH`, each with the key file for its requests. Without any, the user `default`
-    /// acts with the front end's own key.
+    /// User names for the Redis command `AUTH`. Each comes with the file of the key that
+    /// authenticates this user's requests to the cluster. If the list is empty, there is only the
+    /// user `default`, whose requests are authenticated with this proxy's own key.
     pub users: Vec<(String, PathBuf)>,
-    /// Names of users, each with a file that has its password. The others have a password that is
-    /// derived from their key, or need none if they have no key.
+    /// Pairs of a user name and the file that contains this user's password. A user who is not
+    /// listed has a password derived from the user's cluster key file, or needs no password without
+    /// such a key.
     pub passwords: Vec<(String, PathBuf)>,
     /// A file with the password for the `SENTINEL` commands. Without one, they need no `AUTH`.
     pub sentinel_password: Option<PathBuf>,
@@ -410,8 +412,9 @@ impl FrontEnd {
         });
     }
 
-    /// Passes a reply to the probe, which polls the state of the service. If the cluster has become
-    /// unreachable, closes all connections, so that their clients look for another front end.
+    /// Handles the `reply` to this front end's periodic poll of the service's state. If the cluster
+    /// has become unreachable, closes the connections of all Redis clients, so that they look for
+    /// another front end.
     fn answer_probe(&mut self, reply: &[u8]) {
         let is_cut_off = self.own_link().is_cut_off();
         if self.probe.answered(reply, is_cut_off, self.now) {
@@ -448,7 +451,8 @@ impl FrontEnd {
         exists
     }
 
-    /// Withdraws the commands of closed connections, and ends their waits and subscriptions.
+    /// Cleans up after closed client connections: drops their commands that were not sent to the
+    /// cluster yet, and cancels their blocked commands and subscriptions.
     fn release_closed(&mut self) {
         while let Some(closed) = self.connections.take_closed() {
             let Some(link) = closed.user() else { continue };

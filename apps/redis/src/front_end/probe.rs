@@ -53,8 +53,9 @@ pub(super) struct Probe {
     /// When this front end last reported its statistics to the service; `None` before the first
     /// report.
     reported: Option<Instant>,
-    /// Clients' `INFO` commands, each with its user index, in three stages: waiting for the next
-    /// round, waiting for the current round, and released.
+    /// The `INFO` commands of Redis clients that wait for a poll of the service's state, each with
+    /// the index of its user. The three lists hold those that wait for the next poll, those that
+    /// wait for the current poll, and those that may now proceed.
     askers: [Vec<(usize, Part)>; 3],
     has_result: bool,
     version: Option<String>,
@@ -75,7 +76,8 @@ impl Probe {
         Self { memory_max, ..Self::default() }
     }
 
-    /// When [`ask`](Self::ask) or [`take_released`](Self::take_released) has something to return.
+    /// Returns the time at which the periodic status poll next has work: a request from
+    /// [`ask`](Self::ask), or delayed `INFO` commands from [`take_released`](Self::take_released).
     pub(super) fn due(&self) -> Instant {
         match self.phase {
             Phase::Reading | Phase::Reporting => Instant::FAR_FUTURE,
@@ -90,14 +92,15 @@ impl Probe {
         self.due = self.due.min(self.ended + INTERVAL_MIN);
     }
 
-    /// Whether the next [`ask`](Self::ask) may send this front end's statistics to the service.
-    /// That report also has its listing, which tells the other front ends how clients reach it.
+    /// Whether the next [`ask`](Self::ask) may report the statistics of this front end (a proxy for
+    /// Redis clients) to the service. The report also tells the other front ends how clients reach
+    /// this proxy.
     pub(super) fn may_report(&self) -> bool {
         matches!(self.phase, Phase::Read(_))
     }
 
-    /// Holds back a client's `INFO` command until the probe has completed a whole round, so that
-    /// the counters are current.
+    /// Holds back a client's `INFO` command until a whole round of status polls to the cluster has
+    /// completed, so that the reply has current counters.
     pub(super) fn hold(&mut self, user: usize, part: Part) {
         self.askers[0].push((user, part));
     }
@@ -138,9 +141,9 @@ impl Probe {
         Some(Part { connection: OWN, mode: Mode::default(), job, output_len: 0 })
     }
 
-    /// Handles the reply to the request from [`ask`](Self::ask), which may be an error.
-    /// `is_cut_off` says that the link reaches no leader or that its key is refused. Returns
-    /// whether the cluster has just become unreachable.
+    /// Handles `reply`, the cluster's answer to the status poll from [`ask`](Self::ask). It may be
+    /// an error. `is_cut_off` says that this proxy reaches no leader, or that the cluster refuses
+    /// its credential. Returns whether the cluster has just become unreachable.
     pub(super) fn answered(&mut self, reply: &[u8], is_cut_off: bool, now: Instant) -> bool {
         let is_reading = matches!(self.phase, Phase::Reading);
         if let Some(version) = read::field(reply, "redis_version").filter(|_| is_reading) {

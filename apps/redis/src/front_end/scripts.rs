@@ -79,8 +79,8 @@ impl Scripts {
         Some((killers, if was_killed { write::OK.into() } else { write::error(NOT_BUSY) }))
     }
 
-    /// Panics if a connection waits for two scripts at once, counting a script that it has sent
-    /// itself.
+    /// Panics if a connection waits for more than one Lua script. A connection waits for a script
+    /// if it has sent that script, or has sent `SCRIPT KILL` for it.
     pub(super) fn check(&self) {
         let mut waiting: BTreeSet<_> = self.by_connection.keys().collect();
         assert!(self.by_connection.values().flat_map(|script| &script.killers).all(|killer| waiting.insert(killer)));

@@ -34,8 +34,9 @@ pub(super) struct Sentinel {
     /// address to which they have connected.
     announced: Option<(String, u16)>,
     peers: Vec<Listing>,
-    /// Log index of the last change to the list of front ends that `peers` reflects. `None` while
-    /// the cluster does not have this front end's current entry in that list, `own`.
+    /// Version of `peers`, the local copy of the cluster's list of front ends (Redis proxy
+    /// processes): the log index of the list's last change. `None` while that list lacks `own`, the
+    /// current entry for this process.
     listed_at: Option<u64>,
 }
 
@@ -60,7 +61,8 @@ pub(super) struct Cluster {
     pub(super) nodes: usize,
 }
 
-/// The ways in which a connection depends on its front end.
+/// How a Redis client's connection uses this proxy process: from which host, whether for data
+/// commands, and whether for Sentinel events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Usage {
     pub(super) host: Host,
@@ -102,9 +104,10 @@ impl Sentinel {
         digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
     }
 
-    /// Rebuilds the listing (address and client hosts) that this front end publishes to the other
-    /// front ends. `reach` says where clients can reach it, and is ignored if an announced address
-    /// is configured.
+    /// Rebuilds the description that this front end (a proxy for Redis clients) publishes to the
+    /// other front ends: its address, and the client hosts of `connections`. `reach` says where
+    /// clients can reach this front end. It is ignored if the configuration names an address to
+    /// announce.
     pub(super) fn refresh(&mut self, reach: Reach, connections: impl Iterator<Item = Usage>) {
         let reach = self.announced.as_ref().map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
         let mut own = Listing { reach, users: BTreeSet::new(), listeners: BTreeSet::new(), ..self.own.clone() };
@@ -121,16 +124,17 @@ impl Sentinel {
         &self.own
     }
 
-    /// Whether the client hosts that this front end publishes to other front ends already include
-    /// the connection's host. Checks `users` if the connection uses the data, and `listeners` if it
-    /// subscribes to changes of the master.
+    /// Whether a connection's `host` is already in the lists of client hosts that this Redis proxy
+    /// shares with the other proxies. With `is_user`, the host must be listed as accessing data.
+    /// With `is_listener`, it must be listed as subscribing to changes of the master.
     pub(super) fn covers(&self, Usage { host, is_user, is_listener }: Usage) -> bool {
         (!is_user || may_contain(&self.own.users, host)) && (!is_listener || may_contain(&self.own.listeners, host))
     }
 
-    /// Whether this front end and the cluster agree on the list of front ends from which Sentinel
-    /// queries are answered. The cluster must have this front end's current entry, and this front
-    /// end the list as of its last change, at log index `changed_at`.
+    /// Whether this front end (proxy process) is in sync with the cluster's list of front ends,
+    /// from which Sentinel queries are answered. The cluster's list must contain this front end's
+    /// current entry. The local copy must include the list's last change, made at log index
+    /// `changed_at`.
     pub(super) fn is_current(&self, changed_at: u64) -> bool {
         self.listed_at == Some(changed_at)
     }
@@ -173,13 +177,16 @@ impl Sentinel {
         changes.gone.iter().filter(has_lost).map(switch).chain(came.map(introduce)).collect()
     }
 
-    /// The address of this front end for a client.
+    /// Returns the host and port that a Redis client is told to use for this proxy. That is the
+    /// configured address to announce, or else the address to which the client has connected.
     fn address(&self, Client { at, .. }: Client) -> Address {
         let (host, port) = self.announced.clone().unwrap_or_else(|| (at.ip().to_canonical().to_string(), at.port()));
         [host, port.to_string()]
     }
 
-    /// The address of another front end for a client, if the client can reach it.
+    /// Returns the address at which `client` can reach `peer`, another process that accepts Redis
+    /// clients. `None` if `peer` listens only on loopback and `client` has not connected over
+    /// loopback.
     fn address_of(&self, peer: &Listing, client: Client) -> Option<Address> {
         let at = client.at.ip().to_canonical();
         let host = match &peer.reach {
@@ -199,8 +206,8 @@ impl Sentinel {
         others.split_off(1)
     }
 
-    /// Returns the address of the front end that the client's host already uses, or else the
-    /// address of this front end.
+    /// Returns the address to name as master to `client`. This is the Redis front end (proxy to the
+    /// cluster) that the client's host already uses, or else this front end.
     fn usual_master(&self, client: Client) -> Address {
         let is_used = |it: &&Listing| it.users.contains(&client.host) && !self.own.users.contains(&client.host);
         let used = self.peers.iter().filter(is_used).find_map(|peer| self.address_of(peer, client));
@@ -260,7 +267,8 @@ impl Sentinel {
         entry(&self.own.master, &self.address(client), flags, &fields, client.resp3)
     }
 
-    /// The reply of a sentinel to `INFO`. `version` is that of the servers.
+    /// Builds the reply to the `INFO` command, as a Redis Sentinel would give it. `version` is the
+    /// Redis version to report. The master is reported as down unless `cluster` is serving.
     pub(super) fn info(&self, command: &Command, version: &str, client: Client, cluster: Cluster) -> Vec<u8> {
         let (address, count) = (self.address(client), self.other_count(client, cluster) + 1);
         let (id, name, [host, port]) = (id(&address), &self.own.master, address);

@@ -70,7 +70,8 @@ impl Stream {
         self.is_readable |= event.is_readable() || self.has_hung_up;
     }
 
-    /// Reads once. Returns false at the end of the input.
+    /// Reads once from the socket into the input buffer, using `scratch` as temporary space.
+    /// Returns false if the connection has ended or failed.
     pub(super) fn fill(&mut self, scratch: &mut [u8]) -> bool {
         if self.has_tls_ended {
             return false;
@@ -128,7 +129,7 @@ impl Stream {
         &self.input
     }
 
-    /// The input, for a parser to take commands from its front.
+    /// The buffer of received bytes. The parser removes commands from the front of this buffer.
     pub(super) fn input_mut(&mut self) -> &mut BytesMut {
         &mut self.input
     }

@@ -17,8 +17,9 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD`. Returns the job for the cluster, or `None`
-    /// if the reply is `OK`. The whole transaction may have `len_max` bytes.
+    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD`. Returns the job to send to the cluster, or
+    /// `None` if the client can be answered with `OK` at once. `len_max` limits the size of the
+    /// whole transaction in bytes.
     pub(super) fn control(&mut self, command: &Command, len_max: usize) -> Result<Option<Job>, String> {
         match (command.name, &self.commands) {
             ("multi", Some(_)) => return Err("ERR MULTI calls can not be nested".into()),

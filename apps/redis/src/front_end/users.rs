@@ -137,7 +137,8 @@ impl Users {
         self.users.iter().map(|user| (user.name.as_str(), user.key_file.as_deref()))
     }
 
-    /// The user of a new connection. `None` if clients need `AUTH`.
+    /// Returns the index of the user as whom a new connection is logged in automatically. `None` if
+    /// clients must first send `AUTH`.
     pub(super) fn initial(&self) -> Option<usize> {
         self.users[0].password.is_none().then_some(0)
     }

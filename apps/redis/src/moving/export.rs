@@ -16,7 +16,8 @@ use hovercraft_runtime::storage::{Safety, files};
 
 use crate::service::skip_to_rdb;
 
-/// Time limit for the whole transfer. The operator notices a silent node within seconds anyway.
+/// Time limit for copying the cluster's data for an export. It can be this long because the admin
+/// client detects an unresponsive node within seconds anyway.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// An RDB file with all databases and functions at one index of the log. It has every write that

@@ -52,7 +52,8 @@ pub enum Progress {
     Following {
         /// Bytes of the source's replication stream that the cluster lacks.
         bytes: u64,
-        /// Time since the importer first saw the source ahead of the cluster's current position.
+        /// Replication lag: the time since the importer first saw that the source Redis had data
+        /// that the cluster still lacks.
         delay: Duration,
     },
     /// The importer has lost the source or the cluster for this reason, and tries again.
@@ -209,7 +210,8 @@ impl Importer {
         Ok(())
     }
 
-    /// Sends the piece of an RDB file of `len` bytes that begins at `sent`, and advances `sent`.
+    /// Uploads `piece`, the part of an RDB file at the offset `sent`, and advances `sent` past it.
+    /// Reports the progress to `observer`, with `len` as the length of the whole file.
     pub(super) fn upload(
         &mut self,
         sent: &mut u64,

@@ -44,7 +44,8 @@ pub(super) struct Connection {
     /// Bytes that were read and not yet taken.
     input: Vec<u8>,
     clock: Clock,
-    /// When the source last sent data, or when no data was last expected from it.
+    /// Start of the current silence of the Redis server that is being imported. It is reset when
+    /// data arrives, and while no data is expected.
     heard_at: Instant,
     /// Addresses of the source's replicas at the last sample.
     replicas: BTreeSet<String>,
@@ -170,7 +171,7 @@ impl Connection {
         self.heard_at = self.clock.now();
     }
 
-    /// Reads once. Returns whether anything has arrived.
+    /// Reads once from the socket into the input buffer. Returns whether any bytes have arrived.
     fn fill(&mut self) -> Result<bool, Error> {
         let before = self.input.len();
         self.input.resize(before + PIECE_LEN, 0);
@@ -202,7 +203,9 @@ impl Connection {
     }
 }
 
-/// The address in a line such as `slave0:ip=10.0.0.6,port=6379,…`. An importer has port 0.
+/// Parses a replica's address from an `INFO` line such as `slave0:ip=10.0.0.6,port=6379,…`. Returns
+/// `None` for other lines, and for port 0, which an import process reports because it is no real
+/// replica.
 fn replica(line: &str) -> Option<String> {
     let (host, rest) = line.strip_prefix("slave")?.split_once(":ip=")?.1.split_once(",port=")?;
     let port = rest.split(',').next()?.parse::<u16>().ok().filter(|port| *port > 0)?;

@@ -12,17 +12,18 @@ use crate::resp::Blob;
 
 /// First byte of a write request that carries one [`Step`] of an import from another Redis server.
 pub(crate) const STEP: u8 = 16;
-/// First byte of a read request that makes one node load the uploaded file as a test. The reply is
-/// the number of keys.
+/// First byte of a read request that makes one node load the uploaded RDB file as a test. The reply
+/// is the number of Redis keys in the file.
 pub(crate) const CHECK: u8 = 17;
 
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) enum Step {
-    /// Starts an import: makes an empty cluster read-only, or takes over from another importer.
-    /// Only an importer with `follows` set, which replicates a running Redis, takes over an
-    /// existing copy.
+    /// Starts importing a Redis data set: makes an empty cluster read-only, or takes over from
+    /// another importer. `follows` says that the importer keeps replicating a running Redis. Only
+    /// such an importer may take over data that was already imported.
     Begin { follows: bool },
-    /// Begins again after a failure, unless the import was taken over or ended meanwhile.
+    /// Restarts an import of Redis data after a failure, unless the import has ended or another
+    /// importer has taken it over.
     Resume,
     /// Appends to the RDB file. The offset 0 begins a new file.
     Upload { offset: u64, bytes: Blob },
@@ -36,7 +37,8 @@ pub(crate) enum Step {
     /// Ends the import, keeps the data copied from the source, and lets clients write. Accepted
     /// with any importer's token.
     Finish,
-    /// Discards all imported data, and lets clients write. Accepted with any importer's token.
+    /// Discards all imported data, and lets clients write. Any importer may send this step, even if
+    /// another importer has begun the import.
     Abort,
 }
 
@@ -47,8 +49,7 @@ pub(crate) struct Position {
     pub(crate) history: String,
     /// Bytes of the replication stream before this position, as in `master_repl_offset`.
     pub(crate) offset: u64,
-    /// A time on the clock of the Redis server being imported, in microseconds since 1970. That
-    /// server executed all commands after this position in its replication stream at that time or
-    /// later.
+    /// Lower bound on the time at which the source, the Redis server being imported, executed any
+    /// command after this stream position. It is in microseconds since 1970, on the source's clock.
     pub(crate) micros: u64,
 }

@@ -11,9 +11,9 @@ use crate::request::Mode;
 use crate::resp::{Command, Parser, read, write};
 use crate::table::Kind;
 
-/// Threshold in bytes for a write whose reply does not fit into the space for its batch's replies.
-/// If the earlier replies of the batch exceed it, the write is retried in a later log entry.
-/// Otherwise it is refused.
+/// Threshold in bytes that decides what happens to a write if its batch has no room left for its
+/// reply. If the batch's earlier replies take more bytes than this, the write is retried in a later
+/// log entry. Otherwise the write is refused.
 const CROWDED: usize = 1 << 20;
 
 /// Length in bytes up to which a reply is always kept, however little room the batch has left.
@@ -56,7 +56,9 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Creates a batch for a time in microseconds since 1970.
+    /// Creates an empty batch of Redis commands. The server executes it with its clock fixed at
+    /// `micros` (microseconds since 1970), and with `seed` for its random numbers. `is_write` says
+    /// whether the batch belongs to a write request.
     pub(crate) fn new(micros: u64, seed: u64, is_write: bool) -> Self {
         let mut bytes = Vec::with_capacity(4096);
         _ = write!(
@@ -79,8 +81,8 @@ impl Batch {
         self.len - 1
     }
 
-    /// Appends a mark (an `ECHO` of a secret) after the commands of a connection, so that their
-    /// replies cannot be mistaken for later replies.
+    /// Appends a delimiter (an `ECHO` of a secret) after the commands of one client connection. It
+    /// keeps their replies from being mistaken for replies to later commands in the batch.
     pub(crate) fn mark(&mut self) {
         self.end_segment(self.len, false);
     }
@@ -121,7 +123,8 @@ impl Batch {
         self.limit_memory(mode.is_out_of_memory);
     }
 
-    /// Adds commands of a client, and returns the positions of their replies.
+    /// Adds one client's commands to the batch, and returns the positions of their replies. They
+    /// run with the connection state in `mode`, such as the selected database and protocol version.
     pub(crate) fn commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
         self.enter(mode);
         // A script also begins its segment, so one that crashes the server takes no other command with it.
@@ -149,8 +152,8 @@ impl Batch {
         at
     }
 
-    /// Appends the commands that end the batch. No command after the last mark (the delimiter of
-    /// replies) contains bytes from a client.
+    /// Appends the control commands that end the batch. They follow the delimiter of the last
+    /// reply, and contain no bytes from a client.
     pub(super) fn finish(mut self) -> Self {
         self.mark();
         self.speak(false);
@@ -159,7 +162,8 @@ impl Batch {
         self
     }
 
-    /// The encoded commands by their positions.
+    /// Splits the batch into its RESP-encoded commands, in order. Leaves out the `OUTER` marker
+    /// commands, which only delimit replies.
     fn split(&self) -> Vec<Bytes> {
         let (mut input, mut parser) = (BytesMut::from(&self.bytes[..]), Parser::default());
         let all = std::iter::from_fn(|| parser.next(&mut input, usize::MAX).ok()?);
@@ -193,9 +197,10 @@ impl Batch {
         true
     }
 
-    /// Removes the first write or transaction whose reply exceeded the space for replies, and all
-    /// commands after it. Returns whether there was such a write. The caller then undoes the batch
-    /// and executes it again; removing the later commands avoids a second undo.
+    /// Removes from this batch the first write or transaction whose reply did not fit into
+    /// `replies`, and all commands after it. Returns whether there was such a write. The caller
+    /// then undoes the batch's effects and executes the shortened batch. Removing the later
+    /// commands avoids a second undo.
     pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;
@@ -247,14 +252,15 @@ pub(crate) struct Replies {
     /// All RESP replies to the batch, followed by one string that encodes the events that the Redis
     /// server has reported, such as a script's write.
     pub(super) bytes: Vec<u8>,
-    /// Start offset in `bytes` of each reply, and finally of the events.
+    /// Start offset in `bytes` of each reply. The last element is the offset of the string that
+    /// encodes the Redis server's events, such as a script's write.
     starts: Vec<usize>,
     /// Positions within the batch of the replies that were dropped because they exceeded the size
     /// limit, in ascending order.
     dropped: Vec<usize>,
     cut: usize,
-    /// Number of bytes that further replies to this batch of Redis commands may still take before
-    /// they exceed the size limit.
+    /// Number of bytes that are left for further replies before this batch of Redis commands
+    /// reaches its limit on reply size.
     room: usize,
 }
 
@@ -304,7 +310,8 @@ impl Replies {
         Ok(())
     }
 
-    /// Whether a write of the batch was undone.
+    /// Whether the batch was cut short: one of its writes was undone, and the remaining commands
+    /// are deferred to a later log entry.
     pub(crate) fn is_cut(&self) -> bool {
         self.cut != usize::MAX
     }

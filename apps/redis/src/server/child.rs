@@ -42,7 +42,8 @@ pub(super) struct Installation {
     /// Parent of the directories for RDB files. The processes that write these files can outlive
     /// their server.
     dumps: PathBuf,
-    /// The module is a file in memory, because the temporary directory may forbid execution.
+    /// The shared library that each Redis server process loads as a module. It is an in-memory
+    /// file, because the temporary directory may forbid execution.
     module: File,
     filter: Vec<u8>,
     seed: u128,
@@ -76,7 +77,8 @@ impl Installation {
         &self.program
     }
 
-    /// The directory for the node's own files. No server can read or write them.
+    /// The directory for files that only the node uses. The Redis server processes that the node
+    /// starts cannot read or write them.
     pub(super) fn directory(&self) -> &Path {
         self.directory.path()
     }
@@ -249,10 +251,12 @@ pub(super) enum Ending {
 }
 
 impl Ending {
-    /// Whether the cause lies in this machine, so that the same command would succeed on another.
+    /// Whether the Redis server has ended because of a problem of this machine, so that the same
+    /// Redis command would succeed on another machine.
     ///
-    /// A command can make a server fault, abort, exit with 1, hang, or drop its connection. It
-    /// cannot make it receive `SIGKILL` or shut down in order, except by exhausting the memory.
+    /// A command can make a server fault, abort, exit with 1, hang, or drop its connection. A
+    /// command cannot make the server receive `SIGKILL` or shut down cleanly, except by exhausting
+    /// the memory.
     pub(super) fn is_local(&self) -> bool {
         const FAULTS: [i32; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGABRT];
         let Self::Ended(status) = self else { return false };

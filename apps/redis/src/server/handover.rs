@@ -4,7 +4,8 @@
 /// Variable with the directory of the node's Redis files.
 pub(crate) const DIRECTORY_VARIABLE: &str = "HOVERCRAFT_REDIS_DIRECTORY";
 
-/// Variable with the descriptor of the Landlock ruleset. It is unset if the kernel has no Landlock.
+/// Environment variable that holds the file descriptor of the Landlock ruleset for the Redis server
+/// process. It is unset if the kernel has no Landlock.
 pub(crate) const RULESET_VARIABLE: &str = "HOVERCRAFT_REDIS_RULESET";
 
 /// File in the server's directory with the seccomp program, as an array of `sock_filter`. It is

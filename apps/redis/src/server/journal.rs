@@ -62,8 +62,8 @@ impl Journal {
         self.buffer.clear();
     }
 
-    /// Ends the current file, and returns the end of the journal as a mark for
-    /// [`forget_until`](Self::forget_until).
+    /// Ends the journal's current file, and returns the position of the journal's end. Passing that
+    /// position to [`forget_until`](Self::forget_until) later discards the writes before it.
     pub(super) fn mark(&mut self) -> usize {
         self.store(&[]);
         self.is_open = false;

@@ -41,13 +41,15 @@ impl Mark {
         Self { command: write::array(&[b"echo", &secret]), reply: Finder::new(&write::bulk(&secret)).into_owned() }
     }
 
-    /// The encoded `ECHO` command whose reply is this mark, a secret that delimits replies.
+    /// The encoded `ECHO` command that makes the Redis server output this mark. A mark is a secret
+    /// string that separates the replies for different client connections.
     pub(super) fn command(&self) -> &[u8] {
         &self.command
     }
 
-    /// Splits encoded commands into pieces that each end with the `ECHO` of this mark. A mark is a
-    /// secret that separates the replies for one connection from those for the next.
+    /// Splits encoded Redis commands into pieces, each ending with the command that `ECHO`es this
+    /// mark. The mark is a secret string whose echo separates one client connection's replies from
+    /// the next connection's.
     pub(super) fn split<'a>(&self, mut commands: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         std::iter::from_fn(move || commands.split_off(..memmem::find(commands, &self.command)? + self.command.len()))
     }
@@ -102,9 +104,10 @@ impl<R: Read> Reader<R> {
         Ok(is_empty)
     }
 
-    /// Appends the Redis server's last reply to one connection's commands to `to`, like
-    /// [`read::reply`]. `has_inner_marks` says that it is the reply to an `EXEC` whose elements are
-    /// separated by `ECHO` delimiters.
+    /// Reads the Redis server's reply to the last of one connection's commands, and appends it to
+    /// `to`. Like [`read::reply`], returns `false` if the reply is longer than `len_max` bytes.
+    /// `has_inner_marks` says that the command is an `EXEC`, and that `ECHO` delimiters separate
+    /// the elements of its reply.
     pub(super) fn read_last(&mut self, to: &mut Vec<u8>, len_max: usize, has_inner_marks: bool) -> io::Result<bool> {
         if !has_inner_marks && !self.fill_buf()?.starts_with(b"-") {
             return read::reply(self, to, len_max);

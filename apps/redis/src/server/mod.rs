@@ -42,8 +42,8 @@ use journal::Journal;
 use process::Process;
 pub use sandbox::sandbox;
 
-/// Bytes of journaled writes after which the next checkpoint is due. If the last checkpoint is
-/// larger, its size is the threshold instead.
+/// Bytes of journaled writes after which the Redis server's data is saved again as a checkpoint. If
+/// the last checkpoint is larger than this, its size is the threshold instead.
 const JOURNAL_LEN: u64 = 64 << 20;
 
 /// Pauses in milliseconds before each restart of the Redis server after a local failure. One more
@@ -56,7 +56,7 @@ enum Failure {
     /// A restarted Redis server could not be brought to the state that it had before this batch of
     /// commands.
     Recovery(io::Error),
-    /// The process has stopped serving during the batch.
+    /// The Redis server process has stopped serving during this batch of commands.
     Batch(Ending),
 }
 
@@ -64,13 +64,15 @@ enum Failure {
 pub(crate) struct Server {
     // Fields are dropped in this order: the process before its directory.
     process: Option<Process>,
-    /// The newest complete checkpoint. `None` stands for an empty server.
+    /// The newest complete dump of the Redis server's data, from which a restarted server process
+    /// begins. With `None`, the process begins empty.
     checkpoint: Option<Checkpoint>,
-    /// The checkpoint that is being written, and the journal position up to which it includes the
-    /// writes.
+    /// The dump of the Redis server's data that is being written. The dump includes all writes up
+    /// to the given position in `journal`.
     next: Option<(Checkpoint, usize)>,
     journal: Journal,
-    /// Bytes of writes since the last attempt at a checkpoint.
+    /// Bytes of write commands since the last attempt to save the Redis server's data to a file (a
+    /// checkpoint).
     written: u64,
     in_flight: VecDeque<Batch>,
     /// Number of batches in `in_flight` that have already been sent to the server process.
@@ -109,14 +111,15 @@ impl Server {
         self.in_flight.push_back(batch.finish());
     }
 
-    /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes. A
-    /// write has no effect if its reply does not fit, or if it crashes the server.
+    /// Returns the Redis server's replies to the oldest batch of commands in flight, as far as they
+    /// fit into `room` bytes. A write has no effect if its reply does not fit, or if it crashes the
+    /// server.
     ///
-    /// If local failures persist, this call stops the node.
+    /// If the server keeps failing for reasons local to this machine, this call stops the node.
     ///
     /// # Errors
-    /// The batch has had no effect: it is a read that has crashed a fresh server process, it hangs,
-    /// or the service's own commands crash the server.
+    /// If the batch hangs, if it is a read that has crashed a fresh server process, or if the
+    /// service's own commands crash the server. The batch has then had no effect.
     pub(crate) fn receive(&mut self, room: usize) -> io::Result<Replies> {
         let replies = loop {
             let replies = self.supervise(room);
@@ -134,8 +137,8 @@ impl Server {
         replies
     }
 
-    /// Receives the Redis server's replies to the oldest batch of commands in flight. Restarts the
-    /// server process as often as necessary.
+    /// Receives the Redis server's replies to the oldest batch of commands in flight, as far as
+    /// they fit into `room` bytes. Restarts the server process as often as necessary.
     fn supervise(&mut self, room: usize) -> io::Result<Replies> {
         let is_write = self.in_flight[0].is_write;
         let (mut count, mut pauses) = (self.in_flight.len(), PAUSES_MS.iter());
@@ -171,7 +174,8 @@ impl Server {
         }
     }
 
-    /// Sends the first `count` batches in flight, and receives the replies to the first.
+    /// Sends the Redis process those of the oldest `count` in-flight command batches that it has
+    /// not been sent yet. Returns the replies to the oldest batch.
     fn exchange(&mut self, count: usize, room: usize) -> Result<Replies, Failure> {
         let sent = std::mem::take(&mut self.sent);
         let mut process = self.process.take().map_or_else(|| self.recover(), Ok).map_err(Failure::Recovery)?;
@@ -192,7 +196,8 @@ impl Server {
         Ok(process)
     }
 
-    /// Begins to write the present data to a file. No batch may be in flight.
+    /// Makes the Redis server start writing its current data to a dump file. The save command is
+    /// appended to the batch `read` and sent with it. No other batch of commands may be in flight.
     pub(crate) fn save(&mut self, mut read: Batch) -> io::Result<Arc<Dump>> {
         let dump = Dump::new(self.installation.new_directory()?);
         let at = read.push(&[b"hc.save", dump.directory().as_os_str().as_encoded_bytes()]);
@@ -205,9 +210,10 @@ impl Server {
         }
     }
 
-    /// Advances the periodic saving of the Redis server to an RDB file, from which it is restored
-    /// after a crash. Trims the journal of writes if a save has completed, and starts the next save
-    /// if it is due. `setup` returns the commands that restore the state that an RDB file lacks.
+    /// Periodically saves the Redis server's data to an RDB file, from which the server is restored
+    /// after a crash. Each call trims the journal of writes if a save has completed, and starts the
+    /// next save if it is due. `setup` returns the commands that restore any state that an RDB file
+    /// does not include.
     pub(crate) fn maintain(&mut self, setup: impl FnOnce() -> Batch) {
         let warn = |error| tracing::warn!(%error, "no checkpoint of the Redis server: its journal keeps growing");
         if let Some((next, contained)) = self.next.take_if(|(next, _)| next.dump.has_ended()) {

@@ -18,8 +18,8 @@ use r2p2_udp::Clock;
 /// Maximum number of bytes that the node logs of each line of the Redis server's output.
 const LINE_LEN_MAX: u64 = 1024;
 
-/// Maximum number of lines in one [`PERIOD`]. It leaves half of the log's queue to the node, and
-/// has room for the report of a crash.
+/// Maximum number of lines of the Redis server's output that the node logs in one [`PERIOD`]. This
+/// is enough for a crash report, and leaves half of the logger's queue for the node's own lines.
 const LINES_MAX: usize = log_output::LINES_MAX / 2;
 const PERIOD: Duration = Duration::from_secs(10);
 

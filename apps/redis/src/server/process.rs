@@ -109,9 +109,9 @@ impl Process {
         Ok(())
     }
 
-    /// Finds the segment (a run of commands up to a delimiting mark) of `batch` that crashes the
-    /// server. Executes one segment at a time, and discards the replies. Returns the segment's
-    /// index and how the server stopped, or `None` if it survives.
+    /// Finds the segment (a run of consecutive commands) of `batch` that crashes the Redis server.
+    /// Executes one segment at a time, and discards the replies. Returns the segment's index and
+    /// how the server stopped, or `None` if the server survives.
     pub(super) fn find_crash(mut self, batch: &Batch) -> Option<(usize, Ending)> {
         OUTER.split(&batch.bytes).enumerate().find_map(|(number, segment)| {
             self.reader.begin_segment();

@@ -108,10 +108,11 @@ fn check_seccomp() -> io::Result<()> {
     }
 }
 
-/// Returns the Landlock ruleset of a server, unless the kernel has no Landlock.
+/// Returns the Landlock rules that confine a Redis server process, unless the kernel has no
+/// Landlock.
 ///
-/// The server may keep regular files and its socket in the `writable` directories, but no links.
-/// It may delete everything below `removable`, which it does when its node is killed.
+/// The server may keep regular files and its socket in the `writable` directories, but no links. It
+/// may delete everything below `removable`, and does so when its node is killed.
 pub(super) fn ruleset(writable: [&Path; 2], removable: &Path) -> io::Result<Option<OwnedFd>> {
     let write = make_bitflags!(AccessFs::{ReadFile | WriteFile | Truncate | MakeReg | MakeSock | ResolveUnix});
     let remove = make_bitflags!(AccessFs::{ReadDir | RemoveFile | RemoveDir});

@@ -24,23 +24,27 @@ struct Session {
     /// Id of the client key with which the session has authenticated; `None` in a cluster without
     /// keys.
     key: Option<u32>,
-    /// The address and client hosts that the front end has published. `Some` only for the session
-    /// that a front end uses for its own requests.
+    /// What the front end (a Redis proxy process) has published to other front ends: its address,
+    /// and the hosts of its Redis clients. `Some` only for the session that the front end uses for
+    /// its own requests.
     listing: Option<Listing>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct FrontEnds {
     by_session: BTreeMap<ClientId, Session>,
-    /// Log index at which the listing (address and client hosts) of any front end last changed.
+    /// Log index at which any front end (a proxy for Redis clients) last changed its advertised
+    /// address or client hosts.
     changed_at: u64,
 }
 
 impl FrontEnds {
-    /// Records which front end process owns the session `client`. Returns the sessions of its
-    /// predecessors: earlier processes at the same address that have announced themselves to other
-    /// front ends under the client key `key`. The sessions that they opened for their users are
-    /// included.
+    /// Records that the session `client` belongs to the Redis front end process `origin`. `key` is
+    /// the number of the credential with which the session has authenticated.
+    ///
+    /// Returns all sessions of the processes that `origin` replaces, including those opened for
+    /// their Redis users. These are earlier processes at the same address that announced themselves
+    /// to other front ends with the same credential.
     pub(super) fn note(&mut self, client: ClientId, origin: Origin, key: Option<u32>) -> Vec<ClientId> {
         if self.by_session.contains_key(&client) {
             return Vec::new();

@@ -40,7 +40,8 @@ impl Lengths {
         command.bytes.len() > self.longest && command.arguments().any(|it| it.len() > self.longest)
     }
 
-    /// Notes the length of an argument or a reply.
+    /// Raises the estimate of the longest value that a Redis command may return, so that it covers
+    /// an argument or a reply of `len` bytes.
     pub(super) fn note(&mut self, len: usize) {
         self.recent = self.recent.max(len.next_power_of_two());
         self.longest = self.longest.max(self.recent);

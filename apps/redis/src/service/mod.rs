@@ -228,7 +228,8 @@ fn read_head(from: &mut dyn Read) -> io::Result<([u8; 8], [u64; 2])> {
     Ok((format, lengths.map(u64::from_be_bytes)))
 }
 
-/// Reads a snapshot of this service up to its RDB file.
+/// Skips the start of a snapshot of this service, so that `from` is positioned at the embedded RDB
+/// file.
 pub(crate) fn skip_to_rdb(from: &mut dyn Read) -> io::Result<()> {
     read_head(from)?.1.into_iter().try_for_each(|len| io::copy(&mut from.take(len), &mut io::sink()).map(drop))
 }

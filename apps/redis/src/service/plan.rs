@@ -53,8 +53,8 @@ impl Plan {
     }
 
     /// Writes the results of as many read commands as fit into `room` bytes to `reply`. If the
-    /// front end has sent a read on its own behalf, the reply also has the service's `status` and
-    /// the number of this `node`.
+    /// front end (the proxy for Redis clients) has sent a read on its own behalf, also writes
+    /// `status` and `node`. These are the status of the service and the number of this node.
     pub(super) fn answer_reads(self, status: Status, node: u64, replies: &Replies, room: usize, reply: &mut Reply) {
         reply.write(MAGIC);
         let mut emit = |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));

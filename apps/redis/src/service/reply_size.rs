@@ -3,9 +3,9 @@
 
 use crate::resp::{Command, read};
 
-/// Returns read commands that predict the reply to a command that removes or replaces data: one
-/// read for each key that the command may use. A reply with a single element needs no prediction,
-/// because an entry always reserves room for one element.
+/// Returns read-only commands whose replies show how long the reply to `command` will be, if
+/// `command` removes or replaces data. There is one read for each key that `command` may use.
+/// Popping a single element needs no such check, because room for one element is always reserved.
 pub(super) fn probes(command: &Command) -> Vec<Command> {
     let number = |at| read::number(command.argument(at)).filter(|number| *number > 0);
     let (keys, count, from_end) = match command.name {

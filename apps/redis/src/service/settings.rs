@@ -17,7 +17,9 @@ const CHANGEABLE: &str = "
     notify-keyspace-events set-max-intset-entries set-max-listpack-entries set-max-listpack-value
     stream-node-max-bytes stream-node-max-entries zset-max-listpack-entries zset-max-listpack-value";
 
-/// Parameters that the front ends enforce, and that no server gets. Their values are numbers.
+/// Redis configuration parameters that the front ends (the proxies to which clients connect)
+/// enforce themselves. They are not passed to the Redis servers on the nodes. Their values are
+/// numbers.
 const LIMITS: [&str; 2] = ["maxmemory", "busy-reply-threshold"];
 
 /// Parameters with fixed values, as (name, value). Setting a parameter to its fixed value is

@@ -40,8 +40,8 @@ pub(super) struct State<S = Scripts, F = FrontEnds> {
     pub(super) wake_ups: WakeUps,
     pub(super) front_ends: F,
     pub(super) totals: Totals,
-    /// Time at which the service first received statistics from any front end, in microseconds
-    /// since 1970.
+    /// Time at which the service first received statistics from any of the processes that accept
+    /// Redis connections, in microseconds since 1970.
     pub(super) began: Option<u64>,
 }
 
@@ -91,8 +91,9 @@ impl State {
         !request.is_write || (!self.settings.notifies_expiry() && is_plain(&request.parts))
     }
 
-    /// Returns the part of this state that front ends need, as of the log index `index`. It has the
-    /// memory and time limits, the number of scripts, and when the list of front ends last changed.
+    /// Returns the status for the front ends, the proxies to which Redis clients connect, and
+    /// labels it with the log index `index`. It contains the memory and time limits, the number of
+    /// scripts, and the time of the last change to the list of front ends.
     pub(super) fn status(&self, index: u64) -> Status {
         let [memory_max, busy_millis] = self.settings.limits();
         let (scripts, listings_changed_at) = (self.scripts.len() as u64, self.front_ends.changed_at());
@@ -124,8 +125,9 @@ impl State {
             || command.arguments().any(|argument| self.waiters.awaits(argument))
     }
 
-    /// Marks the cached scripts that the commands of `parts` use as recently used. The parts belong
-    /// to a write that runs as one batch.
+    /// Marks the cached Lua scripts that the commands in `parts` call as recently used. Each part
+    /// holds commands from one connection, and all parts belong to one write that runs as a single
+    /// batch.
     pub(super) fn note_scripts(&mut self, parts: &[Part]) {
         parts.iter().flat_map(|part| part.job.commands()).for_each(|command| self.scripts.note_use(command));
     }

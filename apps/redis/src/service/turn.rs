@@ -56,9 +56,10 @@ pub(super) struct Turn<'a> {
     batches: u64,
     /// Keys that have changed and on which clients wait in a blocking command such as `BLPOP`.
     ready: VecDeque<Key>,
-    /// Whether the keys in `ready`, on which connections are blocked, are being rechecked although
-    /// they have not changed. That happens when a front end that was notified of new elements has
-    /// answered, timed out or ended its session.
+    /// Whether the Redis keys in `ready`, on which commands such as `BLPOP` are blocked, are being
+    /// rechecked although they have not changed. A recheck follows after a front end (a proxy for
+    /// Redis clients) was notified of new elements. It happens when that front end answers, times
+    /// out or ends its session.
     is_revisiting: bool,
     /// Keys whose time of expiry may have changed.
     expiring: BTreeSet<Key>,
@@ -165,7 +166,8 @@ impl<'a> Turn<'a> {
         replies
     }
 
-    /// Executes the batch that `fill` writes.
+    /// Lets `fill` write Redis commands into a new batch, and executes the batch on the Redis
+    /// server. Returns the result of `fill` and the server's replies.
     fn run<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = self.batch();
         let positions = fill(&mut batch);
@@ -283,7 +285,7 @@ impl<'a> Turn<'a> {
     }
 }
 
-/// Writes that need several round trips to the server.
+/// Execution of writes that need several round trips to the Redis server.
 impl Turn<'_> {
     /// Executes a front end's request that needs several round trips to the Redis server. The
     /// request has parts, each with commands of one connection. Consecutive parts that need only
@@ -316,8 +318,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Whether too little output budget is left to be sure that the next reply fits. The front end
-    /// then sends the remaining commands again.
+    /// Whether this write has produced so much output that the reply to another Redis command may
+    /// not fit. The proxy that has sent the commands then resends those that were not executed.
     fn is_full(&self) -> bool {
         self.room < LEN_MAX + LEN_MAX / 2
     }
@@ -444,8 +446,9 @@ impl Turn<'_> {
         None
     }
 
-    /// Handles the last `SCRIPT FLUSH` among the executed `commands`: runs it again, clears the
-    /// script cache, and reloads the scripts that came after it.
+    /// Updates the replicated script cache if the executed `commands` contain a `SCRIPT FLUSH`.
+    /// Repeats the last such flush on the Redis server, clears the cache, and reloads the scripts
+    /// of the commands after that flush.
     fn track_scripts(&mut self, commands: &[Command]) {
         for (at, command) in commands.iter().enumerate().rev() {
             if command.name == "script|flush" && self.repeat(command) == write::OK {
@@ -498,8 +501,8 @@ impl Turn<'_> {
         self.respond(&Notice::Done { connection, answered: 1 }, write::OK);
     }
 
-    /// Records the front end process that has sent this request, and ends the sessions of earlier
-    /// processes at the same address.
+    /// Records `origin` as the front end (the process that serves Redis clients) that has sent the
+    /// current request. Ends the sessions of earlier front ends at the same address.
     fn introduce(&mut self, origin: Origin) {
         let Some(client) = self.context.client() else { return };
         for earlier in self.state.front_ends.note(client, origin, self.context.client_key()) {
@@ -518,8 +521,9 @@ impl Turn<'_> {
         self.revisit(keys);
     }
 
-    /// Executes a command that subscribes or unsubscribes. The confirmation is sent as a session
-    /// message, so that it keeps its order with the channel's messages.
+    /// Executes a Pub/Sub command that subscribes or unsubscribes the connection `owner`. The
+    /// confirmation is pushed like a published message instead of being returned as a reply, so it
+    /// stays in order with the channel's messages.
     fn subscribe(&mut self, owner: Owner, mode: Mode, command: &Command) {
         let mut batch = self.batch();
         let output = self.state.subscriptions.execute(owner, command, mode.resp3, &mut batch);
@@ -549,13 +553,16 @@ const RESUME: u64 = u64::MAX;
 /// Delay before blocked connections are served again, after one log entry has produced as many
 /// replies for them as it may. It gives front ends time to consume those replies.
 const RESUME_AFTER: Duration = Duration::from_millis(50);
-/// Id of the timer that fires when a front end has not answered a wake-up in time, so that other
-/// blocked connections get the elements.
+/// Id of the timer that fires when a front end (a process that accepts Redis clients) is late in
+/// collecting elements for its blocked commands. Other blocked connections may then take these
+/// elements.
 const OVERDUE: u64 = u64::MAX - 1;
 
-/// Blocking commands. The server runs them in a transaction, where they return null instead of
-/// waiting. When one of their keys changes, the service runs them again. A command that removes an
-/// element runs only in a request of its own front end; see [`wake_ups`](super::wake_ups).
+/// Blocking commands such as `BLPOP`. The Redis server runs them in a transaction, where they
+/// return null instead of waiting. When one of their keys changes, the service runs them again.
+///
+/// A command that removes an element runs only during a request from its client's front end
+/// (proxy), which is then known to be alive. See [`wake_ups`](super::wake_ups).
 impl Turn<'_> {
     /// Executes a blocking command such as `BLPOP`. Returns its reply, or `None` if the command now
     /// blocks.
@@ -637,8 +644,9 @@ impl Turn<'_> {
         }
     }
 
-    /// Notifies a front end that `key` has elements for its blocked connections. Returns whether
-    /// that front end still has priority over connections that blocked later.
+    /// Notifies `front_end`, a process that holds Redis client connections, that `key` has elements
+    /// for its blocked clients. Returns whether these clients still have priority over clients that
+    /// blocked later.
     fn wake_up(&mut self, front_end: ClientId, key: Key) -> bool {
         if self.state.wake_ups.add(front_end, key, self.context.now()) {
             self.post(front_end, &Notice::WakeUp, b"");
@@ -647,9 +655,9 @@ impl Turn<'_> {
         self.state.wake_ups.has_turn(front_end, self.context.now())
     }
 
-    /// Retries the blocking commands, such as `BLPOP`, that wait on `keys`. Called after the front
-    /// end that was notified of new elements in these keys has answered, timed out or ended its
-    /// session.
+    /// Retries the blocking commands, such as `BLPOP`, that wait on `keys`. The service has earlier
+    /// notified a Redis proxy (front end) of new elements in these keys. This is called once that
+    /// proxy has answered, timed out or ended its session.
     fn revisit(&mut self, keys: BTreeSet<Key>) {
         self.ready.extend(keys);
         self.is_revisiting = true;
@@ -871,8 +879,9 @@ impl Turn<'_> {
         result
     }
 
-    /// Updates the time at which the next batches of commands run. If the data is being copied from
-    /// a running Redis, the clock of that copy first advances to the source's time `source_micros`.
+    /// Updates the time that the next Redis commands see. During an import from a running Redis,
+    /// the imported data has its own clock. That clock first advances to `source_micros`, the time
+    /// on the source server.
     fn advance_clock(&mut self, source_micros: u64) {
         self.state.import.advance(source_micros);
         self.state.micros = self.state.import.clock(micros(&self.context));

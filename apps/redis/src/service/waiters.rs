@@ -64,7 +64,8 @@ impl Waiter {
         self.command.arguments().take(self.keys.end).skip(self.keys.start)
     }
 
-    /// The reply to `TYPE` for a key that can serve this command.
+    /// The Redis data type that this blocked command waits for: stream, sorted set or list. It is
+    /// encoded as a reply to the command `TYPE`.
     pub(super) fn wanted_type(&self) -> &'static [u8] {
         match self.command.name.as_bytes() {
             [b'x', ..] => b"+stream\r\n",

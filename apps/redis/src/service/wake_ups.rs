@@ -16,27 +16,31 @@ use serde::{Deserialize, Serialize};
 
 use super::expiries::Key;
 
-/// Time for which the blocked clients of a woken front end keep priority over clients that blocked
-/// later.
+/// Time that a front end (a Redis proxy) has to collect elements for its blocked clients, after the
+/// service has notified it. Until then, clients that blocked later cannot take those elements.
 const TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The front ends that were told of elements for their blocked clients and have not answered yet,
-/// by session. Each value has the log time in nanoseconds until which those clients keep priority
-/// over later ones, and the keys with elements.
+/// The front ends (proxies for Redis clients) that have not yet answered a notice that their
+/// blocked clients can pop elements. The map is indexed by the front end's session.
+///
+/// Each value has a deadline, in nanoseconds of the cluster's replicated clock, and the Redis keys
+/// that have elements. Until the deadline, those clients keep priority over clients that blocked
+/// later.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct WakeUps(BTreeMap<ClientId, (u64, BTreeSet<Key>)>);
 
 impl WakeUps {
-    /// Notes that `key` has elements for a blocked connection of the front end `client`. Returns
-    /// whether the caller must send that front end a wake-up.
+    /// Notes that the Redis key `key` now has elements for which a blocking command, such as
+    /// `BLPOP`, waits. `client` is the front end, the proxy process that holds that command's
+    /// connection. Returns whether the caller must send that process a wake-up message.
     pub(super) fn add(&mut self, client: ClientId, key: Key, now: Instant) -> bool {
         let (_, keys) = self.0.entry(client).or_insert(((now + TIMEOUT).as_nanos(), BTreeSet::new()));
         keys.insert(key) && keys.len() == 1
     }
 
-    /// Whether the front end `client`, which was notified of new elements for its blocked commands
-    /// such as `BLPOP`, still has priority. Until then, connections that blocked later have to
-    /// wait.
+    /// Returns whether the front end (Redis proxy) `client` still has priority to collect new
+    /// elements for its blocked commands, such as `BLPOP`. It gets this priority for a limited time
+    /// when it is notified of the elements. Meanwhile, connections that blocked later have to wait.
     pub(super) fn has_turn(&self, client: ClientId, now: Instant) -> bool {
         self.0.get(&client).is_some_and(|(end, _)| now.as_nanos() < *end)
     }

@@ -314,7 +314,9 @@ impl Holder {
         }
     }
 
-    /// The failure after the command was stopped or killed, because the lease was about to end.
+    /// Returns the error that tells the user that the lock is lost, because its lease was not
+    /// renewed in time. `how` says what happened to the command that ran under the lock: it was
+    /// stopped or killed.
     fn lost(&self, how: &str) -> Failure {
         Failure::new(format!("the lock is lost, and the command was {how}"))
             .means("The cluster did not renew the lease in time. It gives the lock to the next process.")
@@ -383,10 +385,12 @@ impl Holder {
 /// The highest number of a signal on any supported system.
 const SIGNAL_MAX: c_int = 64;
 
-/// Signals that neither end this process nor concern the command.
+/// Signals that are ignored here: they neither end this process nor matter to the child command
+/// that runs under the lock.
 const HARMLESS: [c_int; 4] = [SIGCHLD, libc::SIGCONT, libc::SIGURG, libc::SIGWINCH];
 
-/// Signals whose handler must not return after a real fault.
+/// Signals that report a processor fault, such as an invalid memory access. This process does not
+/// catch them, because a signal handler must not return after a real fault.
 const FAULTS: [c_int; 4] = [libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
 
 /// Ignores the [`FAULTS`] signals, so that `kill` cannot end this process with them. Linux still
@@ -399,7 +403,9 @@ fn ignore_sent_faults() {
     }
 }
 
-/// Starts to receive the signals that concern the command. Each one also ends a wait of the client.
+/// Starts a thread that catches this process's signals while a child command runs under the lock,
+/// and sends them to the returned channel. After each signal, `waker` interrupts the cluster
+/// client's wait.
 fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
     // A stopped command would keep the lock unnoticed, and this process would stop renewing the lease.
     for signal in [SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {

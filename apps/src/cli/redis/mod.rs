@@ -64,8 +64,9 @@ pub(super) struct Args {
     /// repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
     user: Vec<(String, PathBuf)>,
-    /// Give this user the password in the first line of a file, in place of the one that belongs to
-    /// its key. Without --user, `default` acts with the front end's key. Can be repeated.
+    /// Set the password of the Redis user NAME to the first line of FILE. By default, a user's
+    /// password is derived from the key file given with --user. Without --user, the user `default`
+    /// accesses the cluster with this process's own key. Can be repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
     password: Vec<(String, PathBuf)>,
     /// Serve all users and machines without a password [default: only this user and root on this

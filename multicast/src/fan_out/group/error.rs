@@ -71,7 +71,7 @@ pub enum JoinError {
         /// Address of the group or of the member.
         address: Address,
     },
-    /// Binding failed for another reason.
+    /// The socket could not be bound, for a reason that no other variant covers.
     #[error(
         "cannot receive at {address}: {source}; check that this host has the address (`ip addr`), and use a port of \
          at least 1024 unless the program is privileged"

@@ -18,7 +18,8 @@ pub use error::{GroupError, JoinError, SenderError};
 /// Default TTL of datagrams to a group. They do not leave the local network.
 pub const TTL_DEFAULT: u32 = 1;
 
-/// Receivers of a group, and who copies the datagrams for them.
+/// A set of receivers that all get the same datagrams, and the way in which the datagrams are
+/// copied to them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Group {
     /// IP multicast: the network makes the copies.

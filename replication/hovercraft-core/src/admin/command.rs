@@ -127,9 +127,10 @@ pub struct Applicant {
     /// Boot id (random id) of the process that asks to join, or [`UNCLAIMED`] if an operator adds
     /// the node before its start.
     pub boot_id: u64,
-    /// The node's last incarnation (generation of its storage) that the joining process knows; 0 if
-    /// none. The leader removes that incarnation if it is still a member. It removes no later one,
-    /// so a delayed duplicate of the command has no effect.
+    /// The last incarnation number of this node that the joining process knows; 0 if none. A node
+    /// gets the next number when it rejoins after losing its storage. The leader removes the member
+    /// with this number, if there still is one. It never removes a later incarnation, so a delayed
+    /// duplicate of the command has no effect.
     pub after: Incarnation,
     /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
     pub learner: bool,
@@ -139,14 +140,16 @@ pub struct Applicant {
 }
 
 impl Applicant {
-    /// Returns the request of an operator who adds a node before its start.
+    /// Creates the request with which an operator adds `node` to the cluster before that node has
+    /// been started.
     pub fn announced(node: NodeId, addresses: Addresses, learner: bool) -> Self {
         Self { node, addresses, name: None, boot_id: UNCLAIMED, after: Incarnation(0), learner, join: true }
     }
 }
 
-/// Derives the initial id of a new cluster from the boot ids of its first members. The first leader
-/// completes the id later. Two `Init` commands that name the same processes start the same cluster.
+/// Derives the provisional id of a new cluster from `boot_ids`, the random ids that the processes
+/// of its first members have drawn. The first leader adds the rest of the id later. So two `Init`
+/// commands that name the same processes start the same cluster.
 pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
     let words: Vec<u64> = boot_ids.iter().flat_map(|(node, boot_id)| [node.0.into(), *boot_id]).collect();
     ClusterId::of_origin(mix(&words) as u32)

@@ -8,9 +8,9 @@ use prost::Message as _;
 use crate::id::{ClusterId, MemberId, NodeId, Term};
 use crate::membership::{Member, Membership};
 
-/// Maximum length of a members report that includes host names, in bytes. A client gets the report
-/// before it has proved its address. To limit amplification, the names must not make it more than
-/// three times as long as the padded request.
+/// Maximum length in bytes up to which a report of the members includes their host names. The
+/// report may go to an unverified client address. To limit amplification attacks, the names must
+/// not make it more than three times as long as the padded request.
 const WITH_NAMES_MAX: usize = 700;
 
 /// The members of a group, according to the latest committed membership that the answering node
@@ -28,8 +28,8 @@ pub struct MembersReport {
 }
 
 impl MembersReport {
-    /// Encodes the report as protobuf, because programs of other versions read it. A report of more
-    /// than 700 bytes loses its host names.
+    /// Encodes the report as protobuf, because programs of other versions read it. The host names
+    /// are omitted if the encoding would exceed 700 bytes with them.
     pub fn encode(&self) -> Bytes {
         let leader = self.leader.map_or(0, |leader| leader.0.into());
         let mut message =

@@ -24,7 +24,8 @@ pub struct ChunkReport {
     pub chunk: Chunk,
 }
 
-/// First byte of a chunk report. It differs from that of a refusal, which is protobuf.
+/// First byte of a reply that carries a snapshot chunk. It distinguishes such a reply from a
+/// refusal, which is encoded as protobuf.
 const CHUNK_MARK: u8 = 0xff;
 
 impl SnapshotsReport {

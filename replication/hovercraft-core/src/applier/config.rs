@@ -14,8 +14,8 @@ use crate::log::settings::Settings;
 /// others. Without a log (mode `unreplicated`) they always apply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApplierConfig {
-    /// Id of this node. The applier sends replies only for log entries that name this node as their
-    /// replier.
+    /// Id of this node. Each request's log entry names the node that answers the client, and the
+    /// applier replies only for entries with this id.
     pub me: NodeId,
     /// Maximum UDP payload to a client in bytes, including the header.
     pub packet_max: usize,
@@ -33,9 +33,9 @@ pub struct ApplierConfig {
     ///
     /// [`Applier::flush`]: super::Applier::flush
     pub forwarders: Vec<Address>,
-    /// Number that identifies the applier's sequence of feedback to gateways and routers
-    /// ([`r2p2::feedback`]). Each process needs a new one. It must differ from that of the node
-    /// core, which sends from the same address.
+    /// Id of the stream of FEEDBACK packets in which the applier reports answered requests to
+    /// gateways and routers ([`r2p2::feedback`]). Each process needs a new id. The node core sends
+    /// its own stream from the same address, so the two ids must differ.
     pub feedback_epoch: u64,
     /// Initial value of the counter that numbers the rounds in which the leader retransmits the
     /// service's pushed messages to a client (protocol.md §5.10). `None` derives it from the time.

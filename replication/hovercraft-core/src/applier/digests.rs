@@ -20,7 +20,8 @@ const KEPT_MAX: usize = 16;
 pub struct StateDigest {
     /// Index of the last log entry that was applied to the hashed state.
     pub index: LogIndex,
-    /// Version of the service that is in force after the entry; 0 before the first settings.
+    /// Version of the service that the cluster runs after the log entry at `index`; 0 if no entry
+    /// has set a version yet.
     pub version: u32,
     /// Hash of all replies to writes and all messages pushed to clients since the first entry, and
     /// of the sessions, timers and settings. It is equal in all programs that can execute the
@@ -28,20 +29,21 @@ pub struct StateDigest {
     pub replies: u64,
     /// The service's [`state_hash`](crate::StateMachine::state_hash).
     pub state: Option<u64>,
-    /// Whether `state` is the [hash of the tables](crate::table::Summary) of the active service
-    /// version, and not the service's own state hash.
+    /// Whether `state` is the library's [hash of the key-value tables](crate::table::Summary) in
+    /// which the active service version stores its data. If false, the service has computed `state`
+    /// itself.
     pub is_of_tables: bool,
 }
 
 impl StateDigest {
-    /// Returns those of these hashes that replicas running another release of the program can
-    /// compare. `program` is the release that computed them.
+    /// Returns these hashes in a form that replicas running another release can compare with their
+    /// own. `program` is the release that computed them.
     ///
-    /// A program with a later service version may hash an equal state differently. Its new fields
-    /// may also differ between replicas until the cluster activates that version. So its state hash
-    /// is left out, unless it is the hash of the service's key-value tables, which all programs
-    /// compute alike. That exception needs an active version, because before the first one each
-    /// program has its own tables.
+    /// The state hash is left out if `program` has a later service version than the cluster has
+    /// activated. Such a program may hash an equal state differently, and its new fields may differ
+    /// between replicas until activation. A hash of the service's key-value tables is kept anyway,
+    /// because all releases compute it alike. This exception applies only once the cluster has
+    /// activated a version; before that, each release has its own tables.
     pub(crate) fn comparable(self, program: Program) -> StateHash {
         let state = self.state.filter(|_| self.version == program.version || self.is_of_tables && self.version > 0);
         StateHash { index: self.index, replies: self.replies, state, is_of_tables: self.is_of_tables, program }
@@ -51,8 +53,8 @@ impl StateDigest {
 /// Result of comparing the hashes of one replica with those of the others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// A quorum has the same hashes as this replica. The enclosed hash of the service's state is
-    /// `None` if too few members run a program that can compute it.
+    /// A quorum has the same hashes as this replica. The value holds those hashes. Its `state`
+    /// field is `None` if too few members run a program that can hash the service's state.
     Confirmed(StateHash),
     /// A quorum agrees on a hash that differs from this replica's.
     Diverged,
@@ -90,9 +92,10 @@ impl StateDigests {
         self.0.get(&member)?.iter().find(|hash| hash.index == index)
     }
 
-    /// Compares the hashes of replica `me` with those of the other members, at indexes from `from`
-    /// on. Returns the newest index on which a quorum agrees, with the verdict. Without such an
-    /// index, returns the oldest disputed one, if any.
+    /// Compares the state hashes of replica `me` with those of the other members, at log indexes of
+    /// at least `from`. Returns the newest index at which a quorum has equal hashes, and whether
+    /// `me` agrees with that quorum. If there is no such index, returns the oldest index at which
+    /// the hashes conflict, if any.
     pub(crate) fn judge(&self, me: MemberId, from: LogIndex, members: &Membership) -> Option<(LogIndex, Verdict)> {
         let mut dispute = None;
         for own in self.0.get(&me)?.iter().rev().take_while(|own| own.index >= from) {
@@ -114,8 +117,9 @@ impl StateDigests {
         dispute
     }
 
-    /// Compares one of the hashes in `own`, selected by `part`, with those of the voters at the
-    /// same index. Voters that lack that hash abstain.
+    /// Returns whether a quorum agrees with this replica about its state at the log index of `own`.
+    /// `own` holds several hashes, and `part` selects the hash to compare. A voter in `members`
+    /// that has not reported that hash abstains.
     fn vote(&self, own: &StateHash, part: &dyn Fn(&StateHash) -> Option<u64>, members: &Membership) -> Vote {
         let Some(mine) = part(own) else { return Vote::Open };
         let part_of = |member| self.at(member, own.index).and_then(part);
@@ -133,10 +137,12 @@ impl StateDigests {
         }
     }
 
-    /// Returns a member whose state hash at `index` differs from that of `me`, and the program
-    /// version that it runs, if an upgrade can explain the difference. That is so if all members
-    /// with a different hash run another program than `me`. It is also so if a quorum has both a
-    /// different hash and another program.
+    /// Checks whether an upgrade can explain why other members' state hashes at `index` differ from
+    /// the hash of `me`. If so, returns one such member and the program version that it runs.
+    ///
+    /// An upgrade explains the difference if the members with a different hash and a different
+    /// program are a quorum. It also does if no member with a different hash runs the same program
+    /// as `me`.
     pub(crate) fn other_program(
         &self,
         me: MemberId,
@@ -151,7 +157,8 @@ impl StateDigests {
         Some((other, rival(other)?))
     }
 
-    /// Returns the newest index at which both members have a hash, if they differ there.
+    /// Compares the state hashes of two members at the newest log index for which both have a hash.
+    /// Returns that index if the hashes differ.
     pub(crate) fn newest_difference(&self, one: MemberId, two: MemberId) -> Option<LogIndex> {
         let (first, second) =
             self.0.get(&one)?.iter().rev().find_map(|hash| Some((hash, self.at(two, hash.index)?)))?;

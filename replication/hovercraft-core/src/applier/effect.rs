@@ -12,8 +12,8 @@ pub enum Effect {
     TermStart,
     /// An entry that sets the membership. It does not concern the service.
     Membership,
-    /// A log entry has set the settings of the cluster. Also the result of other work that changes
-    /// how later entries are executed or answered, such as an order to skip an entry.
+    /// The cluster's settings were set by a log entry. This variant also reports other work that
+    /// changes how later entries are executed or answered, such as an order to skip an entry.
     Settings,
     /// A tick entry was applied. Such an entry has no request: it keeps sessions alive, records
     /// clients' acknowledgements of the service's messages, or sets the time of day.
@@ -67,8 +67,8 @@ r2p2::counters! {
     reads_assigned_elsewhere,
     /// Requests handed to worker threads.
     requests_on_workers,
-    /// Long reads for which writes had to wait: the service gave no view, or there were too many
-    /// views.
+    /// Long-running reads that made writes wait, because they could not run on their own copy of
+    /// the state. Either the service provided no copy, or too many copies were in use.
     long_reads_without_view,
     /// Times that log entries had to wait, because a long read had held its copy of the state (a
     /// view) for too long.
@@ -78,7 +78,8 @@ r2p2::counters! {
     waits_for_full_window,
     /// Sessions opened.
     sessions_opened,
-    /// Sessions opened by clients of another service, or of a version that does not fit.
+    /// Sessions opened by clients that were built for another service, or for an incompatible
+    /// version of this service.
     sessions_of_other_services,
     /// Sessions ended, for any reason.
     sessions_ended,
@@ -86,16 +87,19 @@ r2p2::counters! {
     timers_fired,
     /// Messages of the service sent to clients for the first time.
     messages_sent,
-    /// Messages sent again or late, because a SACK of their client has named them.
+    /// Messages from the service to a client that were sent again, or sent late, because the
+    /// client's selective acknowledgement (SACK) reported them as missing.
     messages_retransmitted,
     /// Probes sent to clients that have not acknowledged all messages pushed by the service.
     message_probes_sent,
-    /// Unacknowledged messages dropped because all together exceeded 64 MiB. Their clients learn that.
+    /// Messages from the service to clients that were dropped because all unacknowledged messages
+    /// together exceeded 64 MiB. The affected clients are told of the loss.
     messages_dropped,
     /// Messages from the service to clients that were dropped because they were longer than
     /// `reply_max`. Their clients learn that they miss one.
     messages_too_long,
-    /// Messages to clients without a session, which have no effect.
+    /// Messages from the service that were discarded because the client to which they were
+    /// addressed has no session.
     messages_without_session,
     /// Requests refused without execution. The cluster's active service version does not know them,
     /// their client belongs to another service or may only read, or `classify` has panicked on
@@ -105,7 +109,7 @@ r2p2::counters! {
     writes_forbidden,
     /// Entries whose write was already executed.
     duplicate_writes,
-    /// Entries of expired sessions.
+    /// Log entries that were not executed, because their client's session had expired.
     entries_ignored_session_expired,
     /// Log entries that were not executed, because their sequence number was below the range that
     /// their session still accepts.
@@ -115,13 +119,15 @@ r2p2::counters! {
     entries_ignored_above_window,
     /// Entries excluded from execution by the settings of the cluster.
     entries_ignored_excluded,
-    /// Pieces of work ignored since the service has panicked.
+    /// Work items, such as committed entries, that were not executed because the service had
+    /// panicked earlier.
     work_ignored_service_halted,
-    /// Requests answered from the session table instead of being executed. They are
-    /// retransmissions, or reads without a log entry whose session has ended.
+    /// Requests that were answered from the table of client sessions instead of being executed.
+    /// These are retransmitted requests, and reads that bypassed the log after the client's session
+    /// had ended.
     retransmissions_answered,
-    /// Retransmitted requests, and unlogged reads from clients of another service, that this node
-    /// left without a reply.
+    /// Requests that this node left without a reply. They are retransmissions without a cached
+    /// reply, or reads that bypass the log and come from a client of a different service.
     retransmissions_unanswered,
     /// Queries that panicked.
     reads_panicked,

@@ -24,8 +24,8 @@ pub struct ApplyPanic {
     pub body_start: Box<[u8]>,
     /// Message of the panic.
     pub message: Box<str>,
-    /// Whether the service has failed to change its state for a new version. An operator cannot
-    /// skip such an entry.
+    /// Whether the failure happened while the service migrated its state to a new version. An
+    /// operator cannot skip the log entry of such an upgrade.
     pub is_upgrade: bool,
 }
 
@@ -69,9 +69,12 @@ impl Halt {
     /// Returns the parts of the log entry that a replica must skip to get past this panic of the
     /// service (protocol.md §7.9).
     ///
-    /// A service whose state is split into partitions may have answered the entry's operations
-    /// before its timer panicked, so only timers and callbacks are skipped then. In an entry with
-    /// several operations, timers and callbacks run only with the first one.
+    /// Normally that is the operation that panicked. For the entry's first operation it includes
+    /// the timers and callbacks, which run together with that operation.
+    ///
+    /// `has_partitions` says that the service's state is split for parallel execution. If a timer
+    /// of such a service panicked, only timers and callbacks are skipped, because the operations
+    /// may already have been answered.
     pub fn skip(self, has_partitions: bool) -> Skip {
         match self.position {
             0 if self.is_in_timer && has_partitions => Skip::CALLBACKS,

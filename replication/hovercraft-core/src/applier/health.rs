@@ -34,7 +34,8 @@ impl Health {
         self.condition == Condition::Sound
     }
 
-    /// Whether a restore has left the service's state unspecified.
+    /// Whether restoring a snapshot has failed midway, which leaves the service's state
+    /// unspecified.
     pub(super) fn is_broken(&self) -> bool {
         self.condition == Condition::Broken
     }
@@ -76,8 +77,8 @@ impl Health {
         self.skips(index) && self.parts.covers(Skip::operation(position))
     }
 
-    /// Checks that a panic, if there was one, occurred at the entry after `applied`. The error
-    /// names the violated invariant.
+    /// Checks the invariant that a panic of the service, if any, occurred at the log entry directly
+    /// after the last applied index `applied`. The error names the violated invariant.
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
         let is_next = self.halt().is_none_or(|halt| halt.index == applied + 1);
         invariant!(is_next, "a service halts at the entry after the applied one");

@@ -80,15 +80,16 @@ pub type Transmit<'a> = dyn FnMut(Address, Bytes) + 'a;
 /// continue with the entry's next operation. It must not pass work to the applier.
 pub type GoesOn<'a> = dyn FnMut(&mut Applier, &Committed, Effect) -> bool + 'a;
 
-/// A service with its session table, at one index of the log.
+/// Executes committed log entries on a service and its table of client sessions, and answers the
+/// clients.
 ///
 /// It takes the node core's [`Work`] in order. It never waits, reads no clock and opens no socket:
 /// it passes packets to the `send` function of each call.
 ///
-/// A driver without worker threads only calls [`handle`](Self::handle), or [`apply`](Self::apply)
-/// if it wants to pause within bundles. One with workers repeats three things:
+/// A caller without worker threads needs only [`handle`](Self::handle), or [`apply`](Self::apply)
+/// to pause between the operations of one entry. A caller with worker threads repeats three steps:
 ///
-/// - It asks [`route`](Self::route) about its oldest work, and obeys.
+/// - It asks [`route`](Self::route) what to do with its oldest work, and does that.
 /// - If it has no work, or the work must wait, it calls [`step`](Self::step). When that returns
 ///   `None`, only new work or a job can cause progress.
 /// - It passes each job that a worker has run to [`complete`](Self::complete).
@@ -107,9 +108,9 @@ pub struct Applier {
     tables: Destination,
     /// Whether recent reads of the tables had to wait for the disk; see [`ApplyReport::is_cold`].
     is_cold: bool,
-    /// Whether computing the last state hash found a [premature pair](Self::premature_pair). That
-    /// is a key-value pair which the older program of the cluster's current service version could
-    /// not decode. The flag keeps the error from being logged again.
+    /// Whether computing the last state hash found a [table row](Self::premature_pair) that an
+    /// older program could not decode, although the cluster still runs that program's service
+    /// version. The flag keeps the error from being logged again.
     has_premature_pair: bool,
     /// Bytes of changes to the service's tables since this node started; see
     /// [`ApplyReport::table_growth`].
@@ -269,12 +270,14 @@ impl Applier {
         })
     }
 
-    /// Executes the operations of the next entry. In an entry with several operations (a bundle),
-    /// it pauses if `goes_on` returns `false`, or once the service has completed all requests that
-    /// it has [begun](Self::look_ahead) early.
+    /// Executes the operations of the next committed log entry. If the entry has several
+    /// operations, execution pauses between them when `goes_on` returns `false`. It also pauses
+    /// once the service has completed all requests that it had [begun](Self::look_ahead) ahead of
+    /// their turn.
     ///
-    /// Returns whether the entry is complete. Otherwise `committed` is the rest of the bundle,
-    /// which must be the next work. A halted applier ignores the work.
+    /// Returns whether the entry is complete. If not, `committed` now describes the remaining
+    /// operations, which the caller must apply before any other work. If the applier has halted
+    /// after a panic of the service, the entry is ignored.
     ///
     /// # Errors
     /// As for [`handle`](Self::handle).
@@ -305,9 +308,10 @@ impl Applier {
         self.reply_writer.flush_feedback(send);
     }
 
-    /// Lets the service [begin](crate::StateMachine::begin) the requests at the front of
-    /// `upcoming`, unless earlier ones are still in flight. The caller then passes exactly this
-    /// work to [`handle`](Self::handle), in order.
+    /// Lets the service [begin](crate::StateMachine::begin) the first requests in `upcoming` ahead
+    /// of their turn, so that their execution is pipelined. Does nothing while requests from an
+    /// earlier call are still in flight. The caller must then pass exactly the work in `upcoming`
+    /// to [`handle`](Self::handle), in order.
     ///
     /// The call is optional, and costs one comparison for a service that begins no request early.
     #[inline]
@@ -328,9 +332,9 @@ impl Applier {
     /// the buffered replies; see [`Work::slice`].
     #[inline]
     pub fn slice(&self, work: &Work) -> Duration {
-        /// Time for which replies are buffered while each operation waits for the disk. Replies
-        /// sent one by one would make clients send requests one by one, each with a sync and
-        /// datagrams of its own.
+        /// Time for which replies are buffered, to be sent together, while each operation has to
+        /// wait for the disk. If replies left one by one, clients would send their next requests
+        /// one by one. Each request would then need its own disk sync and datagrams.
         const WHILE_COLD: Duration = Duration::from_millis(2);
         if self.is_cold { WHILE_COLD } else { work.slice() }
     }
@@ -358,12 +362,13 @@ impl Applier {
         }
     }
 
-    /// Executes operations of the next entry, and halts if the service panics. Returns the position
-    /// of the entry's next operation, or `None` if the entry is complete.
+    /// Executes the operations of the next log entry, and halts if the service panics. After each
+    /// operation, `goes_on` decides whether to continue. Returns the position of the entry's next
+    /// operation, or `None` if the entry is complete.
     ///
     /// `translated` is the address at which this node reaches the entry's client, if a NAT makes it
-    /// differ from the one in the entry. `started` is set if a job has already executed the only
-    /// operation.
+    /// differ from the address in the entry. `started` is set if the entry has a single operation,
+    /// which the scheduler has already run ahead of its turn.
     fn execute(
         &mut self,
         committed: &Committed,
@@ -438,8 +443,9 @@ impl Applier {
         }
     }
 
-    /// Finishes an operation or an entry without a request: queues the messages that it has caused
-    /// for their clients, and counts it as executed.
+    /// Finishes executing `done`, which is a client operation or a log entry without a request, and
+    /// counts it as executed. Queues the messages that the service has produced for clients. They
+    /// are also sent if `is_replier` says that this node answers the entry.
     #[inline(always)]
     fn conclude(&mut self, is_replier: bool, done: &Committed, effect: Effect, send: &mut Transmit<'_>) {
         if self.replicated.has_new_messages() {
@@ -532,8 +538,9 @@ impl Applier {
         }
     }
 
-    /// Refuses an admitted request. The session keeps the refusal as the reply of the operation,
-    /// so that no retransmission is executed after the cause is gone.
+    /// Refuses, with `reason`, a committed request that its session has already accepted for
+    /// execution. The session caches the refusal as the reply. So a retransmission is not executed
+    /// either, even if the reason no longer applies.
     fn refuse(&mut self, shared: &Shared, of: &Committed, reason: &str, send: &mut Transmit<'_>) -> Effect {
         let Committed { index, ref entry, .. } = *of;
         let reply = self.reply_writer.new_reply();
@@ -545,8 +552,9 @@ impl Applier {
         Effect::Refused
     }
 
-    /// Executes an admitted request, or takes its results from the job that has executed it. Caches
-    /// the reply to a write, and sends the reply if this node was chosen to reply.
+    /// Executes a request that has passed the session checks. If a worker thread has already
+    /// executed it, takes the results from `started` instead. Caches the reply to a write, and
+    /// sends the reply if the leader has chosen this node to answer.
     #[inline(always)]
     fn execute_request(
         &mut self,
@@ -591,8 +599,11 @@ impl Applier {
         Ok(effect)
     }
 
-    /// Opens a session, and tells its id to the client and to the service. An incompatible client
-    /// gets a session too, because only a session can cache the refusals of its operations.
+    /// Opens the session that `entry` requests, and notifies the service. If `is_replier` is set,
+    /// this node sends the session's id to the client.
+    ///
+    /// `client_hello` describes the service that the client expects. An incompatible client gets a
+    /// session too, because only a session can cache the refusals of its operations.
     fn open_session(
         &mut self,
         turn: Turn,
@@ -622,8 +633,9 @@ impl Applier {
         Ok(Effect::SessionOpened)
     }
 
-    /// Executes a tick entry, which has no request, but may correct the time of day and carry
-    /// session updates such as keep-alives. Replies to the clients of those updates.
+    /// Executes a log entry without a request (a tick entry). Its `body` may correct the cluster's
+    /// wall clock, and carry session updates such as keep-alives. If `is_replier` is set, this node
+    /// replies to the clients that sent those updates.
     fn update_clock_and_sessions(
         &mut self,
         turn: Turn,
@@ -657,9 +669,10 @@ impl Applier {
 
     /// Executes and answers a read that has no log entry of its own, on the current state.
     ///
-    /// Only a log entry can refuse a request, because no session would cache a refusal made here.
-    /// So a read that would be refused gets no reply, and its client retransmits it to all nodes.
-    /// The same holds for a read that a new version of the service classifies as a write.
+    /// This method never sends a refusal, because a session caches only the refusals of requests
+    /// that are in the log. So a read that would be refused gets no reply, and its client
+    /// retransmits it to all nodes. The same holds for a read that a new version of the service
+    /// classifies as a write.
     fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
         let (index, sessions) = (self.applied(), self.sessions());
         if !sessions.may_read_directly(request) {
@@ -714,9 +727,10 @@ impl Applier {
         scheduler.route(&mut lender, work, &mut upcoming)
     }
 
-    /// Adds `work` to the scheduler, with the `plan` that [`route`](Self::route) has just returned
-    /// for it. The returned ticket identifies the work. It reappears once, in [`Step::Executed`] or
-    /// in a job, unless `step` returns an error for it.
+    /// Queues `work` for parallel execution, with the `plan` that [`route`](Self::route) has just
+    /// returned for it. Returns a ticket that identifies the work. A later call of `step` returns
+    /// that ticket exactly once, in [`Step::Executed`] or in a job for a worker thread, unless the
+    /// work fails.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
         let translated = if let Work::Apply(entry) = &work { self.reply_writer.translation(entry.index) } else { None };
         self.scheduler.push(self.replicated.sessions(), (work, plan), translated)
@@ -755,8 +769,8 @@ impl Applier {
         self.scheduler.complete(self.replicated.partitions_and_sessions().0, job);
     }
 
-    /// Finishes the oldest work in the parallel scheduler's queue. Executes it, or only the
-    /// remaining steps if a job has already run its request.
+    /// Removes the oldest work from the parallel scheduler's queue, and executes it. If a worker
+    /// thread has already run the request, performs only the remaining steps.
     fn retire(&mut self, send: &mut Transmit<'_>) -> Result<Step, ApplyPanic> {
         let Retired { ticket, cost, work, translated, started } = self.scheduler.pop();
         let step = if started.is_some() { Step::Retired } else { Step::Executed(ticket, cost) };
@@ -856,9 +870,11 @@ impl Applier {
         self.replicated.change_version(to)
     }
 
-    /// Tests whether `restore` can load a state, and then returns the service in its initial state.
-    /// The applier must be new. The test is skipped if the service cannot return to its initial
-    /// state, as when a validating field refuses its own default.
+    /// Tests whether a snapshot can be loaded, by calling `restore` on this applier, which must be
+    /// new. Then resets the service to its initial state, and returns it.
+    ///
+    /// The test is skipped if the service cannot be reset. That happens, for example, if the
+    /// deserializer of a field rejects that field's default value.
     ///
     /// # Errors
     /// Why the snapshot cannot be restored.
@@ -929,15 +945,17 @@ impl Applier {
         self.halt().map(|halt| halt.index)
     }
 
-    /// Hash of all replicated state, equal on all replicas at equal indices. `None` if the service
-    /// has no state hash, has panicked, has scheduled work, or is in the middle of a bundle.
+    /// Hash of all replicated state, equal on all replicas at equal log indices. `None` if the
+    /// service provides no state hash or has panicked. Also `None` while scheduled work is
+    /// unfinished, or an entry with several operations is partly executed.
     pub fn state_hash(&self) -> Option<u64> {
         if self.halt().is_none() && self.is_at_index() { self.replicated.state_hash() } else { None }
     }
 
-    /// While the cluster runs an older service version than this program's, describes a table row
-    /// that the older program could not decode, and why. `None` if there is no such row, or
-    /// whenever [`Self::state_hash`] cannot look at the state.
+    /// Describes a table row that the cluster's active service version could not decode, and why.
+    /// Such a row can exist only while that version is older than this program's. Returns `None` if
+    /// there is no such row. Like [`Self::state_hash`], it also returns `None` after a panic of the
+    /// service, or while a log entry is only partly executed.
     pub fn premature_pair(&self) -> Option<String> {
         if self.halt().is_none() && self.is_at_index() { self.replicated.premature_pair() } else { None }
     }

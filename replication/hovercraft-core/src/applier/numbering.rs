@@ -43,12 +43,13 @@ impl Numbering {
         self.last += 1;
     }
 
-    /// Adapts the operation numbers and fencing tokens that the service sees when the timeline
-    /// changes from `former` to `next`, after the entry at `applied`. A timeline is the part of the
-    /// log that one cluster has written.
+    /// Updates the numbering of operations and the fencing tokens when the timeline changes from
+    /// `former` to `next`, after the log entry `applied`. A timeline is the part of the log written
+    /// since a cluster was initialised, restored or recovered.
     ///
-    /// The leader derives a new timeline's first token from log indices. Entries with several
-    /// operations may have advanced the tokens beyond that, so the higher value is used.
+    /// The leader computes the first token of `next` from log indices. An entry with several
+    /// operations uses several tokens, so the tokens may already be higher. In that case they
+    /// continue from the higher value.
     pub(super) fn follow(&mut self, applied: LogIndex, former: Timeline, next: Timeline) {
         self.timeline = if next.beginning() == former.beginning() {
             next.with_beginning(self.timeline.beginning())
@@ -60,9 +61,10 @@ impl Numbering {
         };
     }
 
-    /// Returns by how much the last fencing token exceeds the one that `of_settings`, the cluster's
-    /// mapping from indices to tokens, gives to the log index `applied`. An entry with several
-    /// operations causes a surplus: it has one index, but takes a token for each operation.
+    /// Returns how far the last fencing token is ahead of the token that `of_settings` assigns to
+    /// the log index `applied`. `of_settings` is the cluster's mapping from log indices to tokens.
+    /// Tokens run ahead because an entry with several operations has one index, but takes a token
+    /// for each operation.
     pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
         self.timeline.token(self.last).saturating_sub(of_settings.token(applied))
     }

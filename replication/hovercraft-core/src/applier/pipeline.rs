@@ -10,23 +10,25 @@ use crate::id::NodeId;
 use crate::log::entry::EntryKind;
 use crate::session::excludes;
 
-/// Decides how far ahead a service may [begin](crate::StateMachine::begin) requests.
+/// Decides how many requests a service may [begin](crate::StateMachine::begin) early, before the
+/// preceding log entries are applied.
 ///
-/// Looking ahead changes no replicated state. Admission, cached replies, messages and the applied
-/// index follow entry by entry, as for any other service. So they do not depend on how many entries
-/// a replica has seen at once.
+/// Beginning early changes no replicated state. Session checks, cached replies, messages to clients
+/// and the applied index still advance entry by entry. So they do not depend on how many entries a
+/// replica has seen at once.
 ///
-/// A request that has begun cannot be taken back. The pipeline therefore stops at the first entry
-/// that its session might refuse, or before which a timer or a callback might run.
+/// A request that has begun cannot be undone. The pipeline therefore stops at the first request
+/// that the client's session might refuse, or before which a timer or a callback might run.
 #[derive(Debug)]
 pub(super) struct Pipeline {
     me: NodeId,
-    /// Maximum number of requests that the service may have begun and not completed (its
-    /// `IN_FLIGHT_MAX`). It is 0 if the service begins no request before the preceding log entries
-    /// are applied.
+    /// Maximum number of requests that the service may have begun but not completed: the service's
+    /// `IN_FLIGHT_MAX`. The value 0 turns pipelining off, so that a request begins only after all
+    /// earlier log entries are applied.
     depth: usize,
-    /// [Number](Replicated::number) of the last operation that [`fill`](Self::fill) has started
-    /// ahead of its turn, or has passed over because another node executes it.
+    /// [Number](Replicated::number) of the last operation that [`fill`](Self::fill) has handled.
+    /// That method starts an operation before the preceding ones are applied, or skips it if
+    /// another node executes it.
     begun: u64,
 }
 
@@ -41,9 +43,9 @@ impl Pipeline {
         self.depth > 0
     }
 
-    /// Whether the service can begin further requests before the preceding entries are applied. It
-    /// must support that, and must have completed all requests that it has begun. `executed` is the
-    /// number of the last executed operation.
+    /// Whether the service can begin further requests early, before the preceding entries are
+    /// applied. This requires that the service supports early starts, and that all requests begun
+    /// so far are executed. `executed` is the serial number of the last executed operation.
     #[inline]
     pub(super) fn wants_requests(&self, executed: u64) -> bool {
         self.is_used() && self.begun <= executed
@@ -54,8 +56,9 @@ impl Pipeline {
         self.begun = 0;
     }
 
-    /// Checks that the service has begun at most `IN_FLIGHT_MAX` requests ahead of `executed`, the
-    /// number of the last executed operation. The error names the violated invariant.
+    /// Checks that the service has started at most `IN_FLIGHT_MAX` requests that it has not
+    /// completed. `executed` is the serial number of the last completed operation. The error names
+    /// the violated invariant.
     pub(super) fn check(&self, executed: u64) -> Result<(), String> {
         let fits = self.begun <= executed + self.depth as u64;
         invariant!(fits, "at most IN_FLIGHT_MAX requests have begun and are not complete");

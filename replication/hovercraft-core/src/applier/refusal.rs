@@ -7,10 +7,12 @@
 use crate::service::Descriptor;
 use crate::session::Compatibility;
 
-/// Start of the reason with which a node refuses a write of a client whose key lacks that right.
+/// Beginning of the error message for a write that is refused because the client's credential (key)
+/// permits only reads.
 pub const ONLY_READS: &str = "the key of this client permits only reads";
 
-/// Reason for a request on which the leader's service has panicked before it was ordered.
+/// Error text for a request that made the service panic on the leader, while it was decoded or
+/// classified as a read or write.
 pub(super) const OF_PANIC: &str =
     "the service has panicked when it decoded or classified this request; the log of the leader has the message";
 
@@ -22,8 +24,9 @@ const REJECTION_LEN_MAX: usize = 1024;
 /// client need not have proved its address, so the reply must not amplify its request much.
 const REJECTION_EXCESS_MAX: usize = 256;
 
-/// Returns the refusal text for a request that is not a read, from a client whose key permits only
-/// reads.
+/// Returns the error text for a read-only client whose request the service does not classify as a
+/// read. The text differs if `compatibility` shows that the client has request types which the
+/// cluster's active service version, `in_force`, does not know.
 pub(super) fn of_reader(compatibility: Compatibility, in_force: &Descriptor) -> String {
     if !compatibility.is_ahead() {
         return format!("{ONLY_READS}, and the service does not take this request for a read");
@@ -35,15 +38,18 @@ pub(super) fn of_reader(compatibility: Compatibility, in_force: &Descriptor) -> 
     )
 }
 
-/// Returns the refusal text for each request of a client that is incompatible with the active
-/// version of the service.
+/// Returns the error text with which a node refuses the requests of an incompatible client. The
+/// text names `in_force`, the service version that the cluster runs.
 pub(super) fn of_incompatibility(in_force: &Descriptor) -> String {
     format!("{}; use a client that was built for that", cluster_runs(in_force))
 }
 
-/// Returns the refusal text for an incompatible client, including the `difference` between client
-/// and service. It is truncated for the reply to a ClientHello of `len` bytes. The client reports
-/// it instead of the text of [`of_incompatibility`].
+/// Returns the text that tells a client why it is incompatible with the running service version
+/// `in_force`. It is the text of [`of_incompatibility`] followed by `difference`, and the client
+/// reports it in place of that shorter text.
+///
+/// It is truncated to a limit that depends on `len`, the length of the client's handshake message
+/// (ClientHello).
 pub(super) fn of_client_hello(len: usize, difference: &str, in_force: &Descriptor) -> String {
     let mut reason = format!("{}. The difference: {difference}", of_incompatibility(in_force));
     let len_max = (len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);

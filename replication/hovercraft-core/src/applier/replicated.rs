@@ -74,7 +74,8 @@ pub(super) struct Replicated {
     initial: (Option<Vec<u8>>, Settings),
 }
 
-/// The log entry that is being applied, as timers and session callbacks see it.
+/// The log entry that is being applied, as seen by the service's callbacks for timers and for
+/// client sessions.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Turn {
     pub(super) index: LogIndex,
@@ -89,17 +90,18 @@ pub(super) struct Turn {
 /// messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ApplyReport {
-    /// Log time at which the next timer fires or the next session expires.
+    /// Time at which the next timer fires or the next session expires, on the clock with which the
+    /// leader timestamps log entries.
     pub due: Instant,
     /// The time of day on which all replicas agree, because it derives from the log.
     pub clock: AgreedClock,
-    /// Whether a client has messages to acknowledge.
+    /// Whether the service has pushed messages to any client that the client has not acknowledged
+    /// yet.
     pub has_messages: bool,
     /// Whether a timer is pending.
     pub has_timers: bool,
-    /// By how much the service's fencing tokens exceed those derived from log indices. A log entry
-    /// with several operations causes a surplus: it has one index, but takes a token for each
-    /// operation.
+    /// Amount by which the service's fencing tokens have run ahead of a count of one token per log
+    /// entry. An entry with several operations adds to it, because each operation takes a token.
     pub token_surplus: u64,
     /// Bytes of changes that the tables of the service have put into memory since this node
     /// started. It is 0 for a service without tables.
@@ -164,7 +166,9 @@ impl Replicated {
         self.applied
     }
 
-    /// Number of the last executed operation or entry, which a service sees as its index.
+    /// Serial number of the last executed operation or log entry. The service sees this number in
+    /// place of the log index. Unlike the log index, it counts each operation of an entry that has
+    /// several.
     #[inline]
     pub(super) fn number(&self) -> u64 {
         self.numbering.last()
@@ -223,8 +227,9 @@ impl Replicated {
         }
     }
 
-    /// The context in which the service executes a call for the operation with this
-    /// [`number`](Self::number), whose log time is `now`.
+    /// Returns the context that the service gets when it executes an operation.
+    /// [`number`](Self::number) is the operation's serial number in the log, and `now` is the
+    /// timestamp of its log entry.
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // Without a log (mode `unreplicated`) the version of the program is in force.
         let version = if self.has_log() { self.settings.service_version() } else { self.program };
@@ -245,11 +250,11 @@ impl Replicated {
         self.settings.service_version() > 0
     }
 
-    /// Begins the next entry, or the next operations of a partly executed entry. Advances log time
-    /// to the entry's time, which ends expired sessions.
+    /// Begins executing the log entry at `index`, or continues a partly executed one. Advances the
+    /// replicated clock to the entry's timestamp `time`, which ends expired sessions.
     ///
-    /// Returns log time, which never decreases. The first entry of a term may have time 0, and a
-    /// damaged message may name any earlier time.
+    /// Returns the time on that clock, which never decreases and so may be later than `time`. The
+    /// first entry of a term may have time 0, and a damaged message may name any earlier time.
     pub(super) fn begin_entry(&mut self, index: LogIndex, time: Instant) -> Instant {
         assert_eq!(index, self.applied + 1, "entries are applied in the order of the log");
         self.sessions.advance(time)
@@ -323,9 +328,9 @@ impl Replicated {
         self.run(turn, Cause::SessionStart, |service, context| service.session_opened(ClientId(client), context))
     }
 
-    /// Checks the compatibility of all sessions' clients again, if the current entry has replaced
-    /// the service version `former`. Announces to the service the sessions that are compatible for
-    /// the first time.
+    /// After an upgrade from the service version `former`, checks again whether each session's
+    /// client is compatible with the service. Notifies the service of each session that is
+    /// compatible for the first time. Does nothing if the version is still `former`.
     pub(super) fn judge_sessions(&mut self, turn: Turn, former: &Descriptor) -> Result<(), Panic> {
         if *former == *self.settings.service {
             return Ok(());
@@ -334,7 +339,9 @@ impl Replicated {
         fit_at_last.into_iter().try_for_each(|client| self.announce_session(turn, client))
     }
 
-    /// Runs a timer or a session callback of the service, unless its entry is skipped.
+    /// Runs `callback`, which notifies the service of a timer or of the start or end of a session.
+    /// Does nothing if an operator has ordered the log entry to be skipped. A panic of the service
+    /// is returned as an error with `cause`.
     fn run(
         &mut self,
         turn: Turn,
@@ -361,8 +368,8 @@ impl Replicated {
         true
     }
 
-    /// Corrects the replicated time of day. `zero` is the time of day at log time 0. The time may
-    /// move backwards only if `goes_back`.
+    /// Corrects the replicated time of day, which is `zero` plus the timestamp that the leader
+    /// writes into each log entry. The time of day may move backwards only if `goes_back` is true.
     pub(super) fn correct_clock(&mut self, turn: Turn, zero: UnixTime, goes_back: bool) {
         // Mode `unreplicated` has no settings in a log. Its timeline begins with its process.
         if !self.has_log() && !self.clock.is_set() {
@@ -396,8 +403,8 @@ impl Replicated {
         Ok(versions.with_format(self.format).check(in_force)?)
     }
 
-    /// Tells the service about the version that a log entry sets. The error is that of its
-    /// migration.
+    /// Switches the service to the version `to`, which a log entry has made the cluster's active
+    /// version. Returns an error if migrating the service's state to that version fails.
     pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
         assert!(to.version() <= self.program, "the node core stops before a version that this program does not have");
         match self.settings.service_version() {
@@ -420,8 +427,9 @@ impl Replicated {
         self.sessions.enter(request.session?, index, (request.client, request.key))
     }
 
-    /// Decides whether an operation is executed, and records its sequence number in its session.
-    /// `entered` is the session handle that `enter` has returned for the entry.
+    /// Decides whether to execute the operation in `entry`, and records its sequence number in the
+    /// client's session. `entered` is that session's handle, as returned by `enter`. If it is
+    /// `None` although the operation names a session, the session has expired.
     #[inline(always)]
     pub(super) fn admit(&mut self, entered: Option<Handle>, entry: &Entry) -> Admission {
         match (entry.request.session, entered) {
@@ -446,9 +454,9 @@ impl Replicated {
             .map_err(|message| Panic { cause: Cause::Write, message })
     }
 
-    /// Merges the timers and client messages of a write into the replicated state. A worker thread
-    /// has executed that write on these `partitions` of the service's state. `effects` has only the
-    /// next timer of each partition.
+    /// Merges `effects`, the timers and the messages to clients that a write has produced, into the
+    /// replicated state. A worker thread has executed that write on these `partitions` of the
+    /// service's state. Of the timers, `effects` contains only the earliest of each partition.
     pub(super) fn take_effects(&mut self, partitions: impl Iterator<Item = u64>, effects: &mut Effects) {
         for partition in partitions {
             self.effects.timers.follow(partition, effects.timers.get(partition));
@@ -507,8 +515,9 @@ impl Replicated {
         }
     }
 
-    /// Probes the clients with unacknowledged messages: those that are due at the local time `now`,
-    /// or with `all` every one.
+    /// Asks clients which of the service's unacknowledged messages they have received. Only clients
+    /// whose probe is due at the local time `now` are asked. With `all`, a probe is due for every
+    /// client with unacknowledged messages.
     pub(super) fn probe(&mut self, now: Instant, all: bool, counters: &mut ApplierCounters, deliver: &mut Deliver<'_>) {
         self.unacknowledged.probe(now, all, PROBES_MAX, &mut |probe| {
             if let Some(receiver) = self.sessions.owner(probe.client) {
@@ -518,9 +527,9 @@ impl Replicated {
         });
     }
 
-    /// Retransmits the messages that a client's SACK reports as missing, if `key` owns the session
-    /// `client`. They go to the address that the log has for the session, and not to the SACK's
-    /// source.
+    /// Retransmits the service's messages that a client's SACK reports as missing. Does nothing
+    /// unless the session `client` belongs to the authentication key with the id `key`. The
+    /// messages go to the session's address as recorded in the log, not to the SACK's source.
     pub(super) fn retransmit(
         &mut self,
         now: Instant,
@@ -564,8 +573,9 @@ impl Replicated {
     }
 
     /// Returns the state hashes that replicas compare to detect divergence. The second value
-    /// describes a table row, if any, that the older program of the cluster's active service
-    /// version could not decode (a [premature pair](Self::premature_pair)).
+    /// matters while this program is newer than the cluster's active service version. It describes
+    /// a table row that a program of that version could not decode, if there is one (a [premature
+    /// pair](Self::premature_pair)).
     pub(super) fn digest(&self) -> (StateDigest, Option<String>) {
         let tables = self.tables();
         let digest = StateDigest {
@@ -592,8 +602,10 @@ impl Replicated {
     }
 
     /// Returns a copy of the whole replicated state, which another thread can write as a snapshot.
-    /// The copy keeps `origin` in case it is saved as an incremental checkpoint. `origin` has the
-    /// bytes of table changes so far, and a count of how often the state was replaced.
+    ///
+    /// `origin` is stored in the copy, for use if the copy is saved incrementally. It holds two
+    /// counters: the bytes changed in the service's tables so far, and the number of times that the
+    /// state was replaced.
     pub(super) fn freeze(&self, origin: (u64, u64)) -> Frozen {
         let sections = Sections {
             applied: self.applied,
@@ -608,8 +620,9 @@ impl Replicated {
         Frozen::new(Head { sections, hash: self.state_hash(), program: self.program }, &*self.service, origin)
     }
 
-    /// Replaces the state by that of a snapshot. `head` was read from `from`, where the service's
-    /// part follows. After an error the state is unspecified.
+    /// Replaces the replicated state with the contents of a snapshot. `head` is the start of the
+    /// snapshot, which the caller has already read. `from` supplies the rest: the service's tables,
+    /// and a reader of its serialized state. After an error the state is unspecified.
     pub(super) fn restore(&mut self, head: Head, from: (Vec<ByteTable>, &mut dyn Read)) -> Result<(), RestoreError> {
         catch(|| self.service.follow(&head.sections.settings.service)).map_err(RestoreError::Service)?;
         frozen::read_service(from, &mut *self.service)?;

@@ -18,9 +18,11 @@ use crate::session::{CachedReply, Remembered};
 
 const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
 
-/// Writes the replies and messages to clients, and the feedback to gateways and routers.
+/// Builds the packets that a node sends for executed entries. Clients get replies and the service's
+/// messages, and gateways and routers get reports of answered requests.
 ///
-/// Nothing here is replicated or part of a snapshot: it only decides which packets this node sends.
+/// Its state is neither replicated nor part of a snapshot: it only decides which packets this node
+/// sends.
 #[derive(Debug)]
 pub(super) struct ReplyWriter {
     packet_max: usize,
@@ -43,9 +45,9 @@ pub(super) struct ReplyWriter {
 struct Responder {
     alone: Responses,
     shared: SharedResponse,
-    /// Whether the last reply added to the packet in `shared` belongs to the request that is being
-    /// executed. The reply to that request's next operation can then be appended with the same
-    /// header fields.
+    /// Whether the packet being built in `shared` ends with a reply to an earlier operation of the
+    /// current multi-operation request. If so, the next operation's reply can be appended with the
+    /// same header fields.
     is_continued: bool,
     /// The client address in the current entry, and the address at which this node reaches that
     /// client through a NAT. `None` if no translation is needed.
@@ -160,8 +162,8 @@ impl ReplyWriter {
         self.origin
     }
 
-    /// Sets the request timing that the following responses report to their client. Called at the
-    /// start of each piece of work that may reply.
+    /// Sets the congestion control signals (the header extension *timing*) that the following
+    /// responses carry. Called at the start of each work item that may send a reply.
     #[inline]
     pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
         (self.origin.timing, self.responses.is_continued) = (timing, false);
@@ -184,8 +186,8 @@ impl ReplyWriter {
         self.forwarders = forwarders;
     }
 
-    /// Records that this node reaches the client of the entry at `index` at `address`, because a
-    /// NAT has translated it (protocol.md §7.16). Only the latest such record is kept.
+    /// Records that the reply for the log entry `index` must go to `address`, because a NAT has
+    /// translated the client's address (protocol.md §7.16). Each call replaces the previous record.
     pub(super) fn translate(&mut self, index: LogIndex, address: Address) {
         self.translated = (index, address);
     }
@@ -249,9 +251,9 @@ impl ReplyWriter {
         self.send_as(self.origin, request, reply, counters, send);
     }
 
-    /// Sends a reply with the header metadata `origin` instead of the current metadata. A job on a
-    /// worker thread uses the metadata from its start, so that its reply equals that of a node
-    /// without workers.
+    /// Sends a reply whose header carries the cluster id, membership epoch and timing in `origin`,
+    /// instead of the current values. A request that ran on a worker thread passes the values from
+    /// when it started. Its reply then equals that of a node without worker threads.
     pub(super) fn send_as(
         &mut self,
         origin: Origin,
@@ -278,7 +280,8 @@ impl ReplyWriter {
         *if is_kept { &mut counters.pulls_answered } else { &mut counters.pulls_unanswered } += 1;
     }
 
-    /// Sends a message of the service to a client, given as its address and the number of its key.
+    /// Sends a message that the service pushes to a client. `to` is the client's address, and `key`
+    /// identifies the credential with which the client has authenticated.
     pub(super) fn send_message(&self, message: &Outgoing<'_>, (to, key): (Address, u32), send: &mut Transmit<'_>) {
         let (cluster, to) = (self.origin.cluster, self.responses.route(to));
         let extensions = Extensions {
@@ -324,8 +327,8 @@ impl ReplyWriter {
         }
     }
 
-    /// Checks that responses use the cluster id and the reply limit of the active `settings`. The
-    /// error names the violated invariant.
+    /// Checks that responses carry the cluster id from `settings`, and that the reply buffer has
+    /// the maximum length from `settings`. The error names the violated invariant.
     pub(super) fn check(&self, settings: &Settings) -> Result<(), String> {
         invariant!(self.origin.cluster == settings.cluster, "answers name the cluster of the settings in force");
         let reply_max = self.reply.as_bytes().len() + self.reply.remaining();
@@ -335,11 +338,11 @@ impl ReplyWriter {
 }
 
 /// Sends a reply to the client of `request`. Returns `true` if the reply is only buffered, to share
-/// a packet with further replies to its bundle of operations.
+/// a packet with the replies to other operations that were sent in the same request.
 ///
 /// A client without a session gets the format of R2P2's C implementation, which cannot express a
-/// status. So it receives successful replies only. A DROP would tell it that its only copy was
-/// certainly not executed (protocol.md §9).
+/// status. So it receives successful replies only. A DROP packet cannot replace an error reply: it
+/// would tell the client that its request was certainly not executed (protocol.md §9).
 fn respond(
     responses: &mut Responder,
     Origin { cluster, epoch, timing }: Origin,

@@ -29,16 +29,16 @@ const WINDOW: WindowLimits = WindowLimits { unit: 8 << 10, initial: 16 << 10, mi
 /// send another SACK, so the exchange needs this limit.
 const PROBE_AFTER: Duration = Duration::from_millis(5);
 
-/// Mask for the bits of a retransmission round's number that its packets carry as a label. The
-/// label's highest bit is always set, because 0 means no label.
+/// Mask for the low 15 bits of a retransmission round's number. The packets of the round carry
+/// these bits in a 16-bit label. The label's highest bit is always set, because 0 means no label.
 const LABEL_BITS: u16 = 0x7fff;
 
 /// Maximum number of messages that are retransmitted for one SACK. The applier executes no entry
 /// while it sends them.
 const ROUND_MAX: usize = 1024;
 
-/// Maximum number of retransmitted messages in flight to one client. The leader compares each of
-/// that client's SACKs with them.
+/// Maximum number of retransmitted messages in flight to one client. The leader checks these
+/// messages against every selective acknowledgement (SACK) from that client.
 const FLIGHTS_MAX: usize = 8 * ROUND_MAX;
 
 /// Maximum number of a client's SACKs that the leader processes in one [`PERIOD`]. A client sends
@@ -62,8 +62,8 @@ const BYTES_PER_SECOND: f64 = 128_000.0;
 struct Budget {
     /// Remaining budget in bytes. It is negative after a message that cost more than was left.
     bytes: f64,
-    /// Number of the first message to this client whose size has not yet been added to its
-    /// retransmission budget.
+    /// Sequence number of the first message that is not yet counted in this budget. Each new
+    /// message to the client raises the budget for retransmissions according to its size.
     next: u64,
     /// Time at which the budget of bytes that the leader may retransmit to this client was last
     /// refilled.
@@ -71,9 +71,10 @@ struct Budget {
 }
 
 impl Budget {
-    /// Refills the byte budget for retransmissions to a client, in proportion to the new messages
-    /// and the elapsed time. The budget is capped at [`RETRANSMISSIONS`] times the `bytes` of the
-    /// unacknowledged messages, whose numbers are in `kept`.
+    /// Refills the byte budget for retransmissions to a client, in proportion to the elapsed time
+    /// and to the size of the messages added since the last refill. `kept` has the numbers of the
+    /// unacknowledged messages, and `bytes` is their total size. `cost_of` returns the size of a
+    /// message, given its number. The budget is capped at [`RETRANSMISSIONS`] times `bytes`.
     fn grow(&mut self, now: Instant, (kept, bytes): &(Range<u64>, usize), cost_of: impl Fn(u64) -> usize) {
         let new: usize = (self.next.max(kept.start)..kept.end).map(cost_of).sum();
         let added = (RETRANSMISSIONS * new) as f64 + now.since(self.at).as_secs_f64() * BYTES_PER_SECOND;
@@ -163,11 +164,16 @@ impl Retransmitter {
         }
     }
 
-    /// Processes the client's SACK with this `number`. Returns the retransmissions or the probe to
-    /// send, with the label for their packets, or `None` if nothing is due.
+    /// Processes a client's selective acknowledgement (SACK) of the messages that the service has
+    /// pushed to it. `number` is the SACK's sequence number, which reveals outdated and duplicate
+    /// SACKs.
     ///
-    /// `kept` has the numbers of the messages that the nodes keep, and their total cost in bytes.
-    /// `cost_of` returns the cost of one message.
+    /// Returns a label for the packets to send, and either the messages to retransmit or a probe
+    /// that asks for another SACK. Returns `None` if nothing is due.
+    ///
+    /// `kept` has the numbers of the messages that are kept for retransmission, and their total
+    /// size in bytes. `cost_of` returns the size of one message. Sizes include a fixed overhead per
+    /// message.
     pub(super) fn follow(
         &mut self,
         now: Instant,
@@ -212,9 +218,9 @@ impl Retransmitter {
         Some((label, Round::Messages(chosen.into_iter().map(|(number, _)| number).collect())))
     }
 
-    /// Begins a round of retransmissions of the service's messages to this client. Returns the
-    /// label that the round's packets carry and the client's SACK echoes. A probe, which only asks
-    /// for a SACK, is a round without messages.
+    /// Begins a round of retransmissions of the service's messages to this client, and returns a
+    /// label that identifies the round. The round's packets carry the label, and the client echoes
+    /// it in its SACK. A probe, which only asks for a SACK, is a round without messages.
     pub(super) fn begin_round(&mut self, now: Instant) -> u16 {
         (self.round, self.sent) = (self.round + 1, Some(now));
         self.round as u16 | !LABEL_BITS

@@ -38,12 +38,14 @@ pub(super) struct Unacknowledged {
     /// All messages, in log order.
     messages: OrderedSlab<Message>,
     bytes: usize,
-    /// Sum of the hashes of all queues and messages.
+    /// Wrapping sum of the hashes of all unacknowledged messages to clients, and of the per-session
+    /// queues that hold them.
     sum: u64,
     probes: Probes,
 }
 
-/// The messages of one session. It exists from the first message until the session ends.
+/// The messages that the service has pushed to one client session, kept until the client
+/// acknowledges them. The queue exists from the first message until the session ends.
 #[derive(Clone, Debug)]
 struct Queue {
     /// The client has acknowledged all messages up to this number: it has received them, or learnt
@@ -60,12 +62,13 @@ struct Queue {
     /// Local time of the next probe, which asks the client which of the service's messages it has
     /// received, and the wait after that probe.
     probe: (Instant, Duration),
-    /// This node's state for retransmissions to the client. It exists from the first SACK until all
-    /// messages are acknowledged.
+    /// This node's state for retransmitting the service's messages to the client. It exists from
+    /// the client's first selective acknowledgement (SACK) until the client has acknowledged all
+    /// messages.
     retransmitter: Option<Box<Retransmitter>>,
 }
 
-/// A message to a client.
+/// A message that the service pushes to a client, as opposed to a reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Message {
     pub(super) client: u64,
@@ -78,12 +81,13 @@ pub(super) struct Message {
     hash: u64,
 }
 
-/// The schedule by which this node probes clients if it leads. Each session with unacknowledged
-/// messages is in exactly one of the two sets.
+/// The schedule by which the leader asks clients which of the service's pushed messages they have
+/// received. Each session with unacknowledged messages is in exactly one of the sets `fresh` and
+/// `due`.
 #[derive(Clone, Debug, Default)]
 struct Probes {
-    /// Sessions with unacknowledged messages from the service, whose client's next probe has not
-    /// been scheduled yet.
+    /// Ids of the sessions that have unacknowledged messages from the service, but no scheduled
+    /// time yet for the leader to probe the client.
     fresh: BTreeSet<u64>,
     /// Ids of the sessions with unacknowledged messages, ordered by the local time at which the
     /// leader next probes their clients.
@@ -156,7 +160,9 @@ impl Message {
 }
 
 impl Unacknowledged {
-    /// Adds a message to an open session, and returns how many old messages were dropped for it.
+    /// Stores a message from the service for the open session `client`, until the client
+    /// acknowledges it. `index` is the log entry that produced the message. Returns how many older
+    /// messages were dropped to make room.
     pub(super) fn push(&mut self, client: u64, index: LogIndex, body: Option<Bytes>) -> u64 {
         let queue = self.queues.entry(client).or_insert_with(|| Queue::new(0, 1));
         if queue.acknowledged + 1 == queue.next {
@@ -183,9 +189,9 @@ impl Unacknowledged {
         dropped
     }
 
-    /// Returns the newest message of a session for its first transmission. Returns `None` if the
-    /// client's buffer may lack room for it. The client then gets the message when a SACK asks for
-    /// it.
+    /// Returns the service's newest message to `client`, so that it can be sent for the first time.
+    /// Returns `None` if the client's receive buffer may be too full. The message is then sent
+    /// later, when the client reports it missing in a SACK.
     pub(super) fn first_copy(&self, client: u64) -> Option<Outgoing<'_>> {
         let queue = self.queues.get(&client)?;
         // Dropped messages are missing from `bytes`, but may still fill the client's room.
@@ -240,9 +246,11 @@ impl Unacknowledged {
         !self.probes.fresh.is_empty() || !self.probes.due.is_empty()
     }
 
-    /// Retransmits through `send` the messages that `client` reports as missing, as far as the
-    /// session's congestion window permits. `sack` is the SACK's number and its contents. For
-    /// `rounds_after` see [`ApplierConfig::rounds_after`](super::ApplierConfig::rounds_after).
+    /// Retransmits the service's messages that `client` reports as missing, as far as the session's
+    /// congestion window permits. Each message is passed to `send`. `sack` is the client's
+    /// selective acknowledgement, preceded by its sequence number. `rounds_after` sets where the
+    /// numbering of retransmission rounds starts; see
+    /// [`ApplierConfig::rounds_after`](super::ApplierConfig::rounds_after).
     pub(super) fn retransmit(
         &mut self,
         now: Instant,

@@ -15,15 +15,16 @@ use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 /// Time for which a driver executes work without a pause. It then sends the buffered replies and
 /// handles network I/O, even if more work is waiting.
 pub const SLICE: Duration = Duration::from_micros(50);
-/// Time for which a driver executes bundles of writes before it sends the buffered replies. It is
-/// longer than `SLICE`, because replies that leave together let clients form larger bundles.
+/// Time for which a node executes log entries that each carry several writes, before it sends the
+/// buffered replies. It is longer than `SLICE`, because a client that gets many replies at once can
+/// pack more operations into its next request.
 const SLICE_OF_BUNDLES: Duration = Duration::from_micros(500);
 
-/// A committed entry with its body. For a bundle (an entry with several operations), it may stand
-/// for only the operations that are not executed yet.
+/// A committed log entry with its body, ready for execution. If the entry holds several client
+/// operations, this value may cover only those that are not executed yet.
 ///
-/// A single [operation](Self::operations) of a bundle has the same form, with its own head and
-/// body.
+/// The same type also represents a single [operation](Self::operations) of such an entry, with that
+/// operation's own header and body.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
     /// Index of the entry.
@@ -40,8 +41,8 @@ pub struct Committed {
     /// retransmitted the request, and a sessionless client may use the RPC id for another request
     /// by now.
     pub replayed: bool,
-    /// Position in the entry of the first operation that is not executed yet. For a bundle, all
-    /// later operations of the entry are included.
+    /// Position within the log entry of the first operation that is not executed yet. If the entry
+    /// has several operations, this work item covers that operation and all later ones.
     pub part: Part,
 }
 
@@ -55,8 +56,7 @@ pub struct Part {
 }
 
 impl Part {
-    /// The position that stands for a whole entry: it starts at the first operation, and includes
-    /// the last.
+    /// The part that covers all operations of a log entry, from the first to the last.
     pub const WHOLE: Self = Self { position: 0, is_last: true };
 }
 
@@ -68,8 +68,9 @@ impl Committed {
         if let Bundling::Bundle { count, .. } = self.entry.request.bundling { count - self.part.position } else { 1 }
     }
 
-    /// Returns how many of the remaining operations `node` executes, unless their session refuses
-    /// them. Every node executes writes, but only the node chosen to reply executes reads.
+    /// Returns how many of this committed entry's remaining operations `node` has to execute. Every
+    /// node executes the writes, but only the node chosen to reply executes the reads. The count
+    /// includes operations that the client's session may still refuse.
     pub fn count_for(&self, node: NodeId) -> u8 {
         match self.entry.request.bundling {
             _ if self.entry.kind != EntryKind::Request => 0,
@@ -114,8 +115,8 @@ impl Committed {
         if self.entry.read_only || self.entry.request.bundling == Bundling::Alone { SLICE } else { SLICE_OF_BUNDLES }
     }
 
-    /// Returns the congestion control data for the response: the request's arrival time, and the
-    /// mark that encodes its queueing delay. `None` if the entry is not a request.
+    /// Returns the congestion control data for the response: when the request arrived, and a code
+    /// for how long it was queued. `None` if the log entry is not a request.
     pub(super) fn timing(&self) -> Option<Timing> {
         self.entry.is_request().then(|| Timing::of_response(self.received, self.entry.mark))
     }
@@ -184,7 +185,7 @@ pub enum Work {
     Reset,
     /// Answer a retransmission of an executed write from its session's cache.
     RetransmitReply {
-        /// Head of the retransmitted request.
+        /// Metadata of the retransmitted request: its identifiers and the address for the reply.
         request: RequestHead,
     },
     /// Send the packets of a long reply that a client asks for, after this node has sent the first
@@ -192,8 +193,8 @@ pub enum Work {
     Pull {
         /// Header of the request in which the client asks for further packets of a long reply.
         request: RequestHead,
-        /// The log index in the header of the multi-packet reply whose packets the client asks for.
-        /// It identifies that reply.
+        /// The log index that identifies the multi-packet reply of which the client wants more
+        /// packets. The header of that reply states this index.
         index: LogIndex,
         /// The packets of the reply that the client asks for.
         pull: Pull,
@@ -201,17 +202,18 @@ pub enum Work {
     /// Take a snapshot at this point: call [`Applier::freeze`](super::Applier::freeze), and write
     /// the result with [`crate::snapshot::keep`] while the applier continues.
     Snapshot(SnapshotWanted),
-    /// Take a checkpoint at this point: call [`Applier::freeze`](super::Applier::freeze), and write
-    /// the result with [`Frozen::save`](super::Frozen::save) while the applier continues.
+    /// Save the current state with the node's on-disk tables (a checkpoint). Call
+    /// [`Applier::freeze`](super::Applier::freeze), and write the result with
+    /// [`Frozen::save`](super::Frozen::save) while the applier continues.
     Checkpoint(SnapshotWanted),
     /// Replace the replicated state. Either load a snapshot from the snapshot store with
     /// [`Applier::restore`](super::Applier::restore), or reopen the state saved in this node's
     /// on-disk tables with [`Applier::resume`](super::Applier::resume). Later work refers to the
     /// new state.
     Install(SnapshotInfo),
-    /// Report this membership epoch (version number) in replies, unless they already report a later
-    /// one. This work follows the installation of a snapshot, whose membership the applier does not
-    /// read.
+    /// Report this membership version in replies to clients, unless they already report a later
+    /// version. The node sends this after a snapshot is installed, because the code that executes
+    /// entries does not read the snapshot's membership.
     Epoch(u64),
     /// Send the reply for the entry with this index to this address, because a NAT has changed the
     /// client address that the entry contains (protocol.md §7.16).
@@ -221,14 +223,14 @@ pub enum Work {
     Forwarders(Vec<Address>),
     /// Hash the state, for [`Applier::take_digest`](super::Applier::take_digest).
     Digest,
-    /// Probe the clients that have not acknowledged their messages for a while. Only the leader
-    /// does so.
+    /// Send a probe to each client that has left messages from the service unacknowledged for a
+    /// while. Only the leader does so.
     Probe {
         /// The time, on the clock of this node.
         now: Instant,
-        /// Whether to tell every client with unacknowledged messages immediately which messages are
-        /// kept for it. The node that had to send those messages may have failed before it sent
-        /// them.
+        /// Whether to probe every client with unacknowledged messages at once, even if its probe is
+        /// not due. A probe tells the client which of the service's messages are kept for it. The
+        /// node responsible for those messages may have failed before sending them.
         all: bool,
     },
     /// Retransmit the messages that a client lacks. Only the leader does so.
@@ -279,9 +281,9 @@ impl Work {
         if let Self::Apply(committed) = self { committed.slice() } else { SLICE }
     }
 
-    /// Returns the timing data (arrival time and congestion mark) for the response to this work. A
-    /// reply from the session's cache has none, because it may answer any retransmission of its
-    /// request.
+    /// Returns the timing data for the response to this work: when the request arrived, and a
+    /// congestion signal. Returns `None` for a reply that is resent from the session's cache,
+    /// because it may answer any retransmission of the request.
     pub(super) fn timing(&self) -> Option<Timing> {
         match self {
             Self::Apply(committed) => committed.timing(),

@@ -113,8 +113,9 @@ impl Directory {
         }
     }
 
-    /// Resets the membership epoch, so that the next membership is accepted whatever its epoch.
-    /// This is needed when it belongs to another cluster.
+    /// Forgets the version number (epoch) of the known membership, so that the client accepts the
+    /// next membership whatever its number. This is needed when the next membership comes from a
+    /// different cluster.
     pub(super) fn forget_epoch(&mut self) {
         self.epoch = 0;
     }
@@ -143,7 +144,8 @@ impl Directory {
         self.learnt.iter().rev().chain(&self.seeds).nth(turn).copied()
     }
 
-    /// Returns whether [`known`](Self::known) visits this address.
+    /// Returns whether `address` is a configured seed or a node address that the client has learnt,
+    /// as listed by [`known`](Self::known).
     pub(super) fn knows(&self, address: Address) -> bool {
         self.learnt.contains(&address) || self.seeds.contains(&address)
     }

@@ -72,7 +72,7 @@ pub enum Recipient {
     /// The whole replica group: the packet goes to all [addresses](Receivers::addresses) that
     /// [`Endpoint::group`] has at this time.
     Group,
-    /// One node.
+    /// The packet goes only to the node at this address.
     Address(Address),
 }
 
@@ -217,8 +217,9 @@ impl Endpoint {
         self.core.begin_key_change()
     }
 
-    /// Continues under the new key. The session ends unless the new key owns it too
-    /// (`owns_session`). See [`Client::end_key_change`].
+    /// Completes a change of the client's authentication key, so that the client continues with the
+    /// new key. `owns_session` says whether the new key may use the current session; if not, the
+    /// session ends. See [`Client::end_key_change`].
     pub fn end_key_change(&mut self, owns_session: bool) {
         self.core.end_key_change(owns_session);
     }
@@ -307,7 +308,8 @@ impl Endpoint {
         self.core.outstanding() - self.search.outstanding()
     }
 
-    /// Checks the invariants of the endpoint and of its core, for tests and simulations.
+    /// Checks the invariants of the endpoint and of the R2P2 client inside it, for tests and
+    /// simulations. For example, the client must send to exactly the known members.
     ///
     /// # Errors
     /// A description of the first invariant that does not hold, which is a bug in the client.
@@ -320,7 +322,7 @@ impl Endpoint {
         self.core.check()
     }
 
-    /// The client core, for inspection.
+    /// Returns the underlying R2P2 client state machine, for inspection.
     pub fn core(&self) -> &Client {
         &self.core
     }

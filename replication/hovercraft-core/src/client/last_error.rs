@@ -5,8 +5,8 @@ use std::time::Duration;
 use r2p2::Instant;
 use r2p2::client::KeyRefusal;
 
-/// Time for which a packet or report from a node counts when the client explains missing replies. A
-/// client without replies asks the nodes for the members about once a second.
+/// Maximum age of a node's packet or report that the client still uses to diagnose why it gets no
+/// replies. While it gets none, the client asks the nodes for the membership about once a second.
 const RECENT: Duration = Duration::from_secs(3);
 
 /// Reason why a client gets no replies. The message says what the client has seen, and what to do.

@@ -29,9 +29,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Maximum pause between membership queries while the client's operations wait for the cluster id,
 /// provided that some node answers the queries.
 const PAUSE_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
-/// Number of silence periods (see `silence`) without a reply to any request after which the client
-/// adopts another cluster, although nodes of its own cluster still answer membership queries. Those
-/// nodes have no leader then, and the operator has replaced them.
+/// Time without a reply to any request after which the client switches to another cluster, as a
+/// multiple of the timeout `silence`. It applies when nodes of the client's old cluster still
+/// answer membership queries. The client then assumes that those nodes have no leader, and that an
+/// administrator has replaced them.
 const SILENCES_WITHOUT_LEADER: u32 = 12;
 /// Maximum number of nodes asked at a time.
 const ASKED_MAX: usize = 8;
@@ -96,8 +97,8 @@ impl Search {
         }
     }
 
-    /// Sends the membership queries that are due. Returns when to call this method again, if
-    /// nothing happens before.
+    /// Sends the membership queries that are due. Returns the time at which this method must be
+    /// called again at the latest, if there is one.
     pub(super) fn advance(&mut self, now: Instant, core: &mut Client, directory: &Directory) -> Option<Instant> {
         if !self.enabled {
             return None;
@@ -292,7 +293,8 @@ impl Search {
     }
 }
 
-/// Time without any reply after which the client asks all nodes.
+/// Returns how long the client may go without any reply before it asks all nodes for the current
+/// membership.
 fn silence(core: &Client) -> Duration {
     SILENCE.max(core.config().retransmit_min * SILENCE_TIMEOUTS)
 }

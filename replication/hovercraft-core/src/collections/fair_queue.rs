@@ -8,17 +8,20 @@ use std::collections::{BTreeMap, VecDeque};
 use r2p2::congestion::Turns;
 use r2p2::wire::PAYLOAD_MAX;
 
-/// A queue that serves client keys round-robin. Within one key, the short (single-packet) items
-/// keep their order, and so do the long items.
+/// A queue that serves clients round-robin, grouped by their credential. Among the items of one
+/// credential, single-packet items keep their order, and so do multi-packet items.
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
-    /// The next items in their final order, each with its number of operations. While all items are
-    /// short (one packet) and have the same client key, they are all here.
+    /// The items that leave the queue next, in their final order, each with its number of
+    /// operations. This holds the whole queue as long as every item fits one packet and all come
+    /// from the same client credential.
     front: VecDeque<(u8, T)>,
-    /// The client key that all items share. `None` once a multi-packet item or an item of another
-    /// key arrives.
+    /// The id of the client credential, while all queued items are single-packet items sent with
+    /// that same credential. `None` once a multi-packet item or an item with another credential
+    /// arrives.
     sole: Option<u32>,
-    /// The items that are not in `front` yet, by client key. None of these queues is empty.
+    /// The items that have not moved to `front` yet, in one queue per client credential (key
+    /// number). None of these queues is empty.
     behind: BTreeMap<u32, Lanes<T>>,
     behind_len: usize,
     /// The client keys (numbers that identify credentials) that have items queued in `behind`, in
@@ -33,7 +36,8 @@ pub(crate) struct Size {
     pub(crate) operations: u8,
 }
 
-/// The waiting items of one client key, split into single-packet and multi-packet items.
+/// The queued items of all clients that share one credential, split into single-packet and
+/// multi-packet items.
 #[derive(Debug)]
 struct Lanes<T> {
     /// The single-packet items, each as (number of operations, item).
@@ -92,7 +96,8 @@ impl<T> FairQueue<T> {
         self.push_sized(key, Size { len: 0, operations: 1 }, item);
     }
 
-    /// Adds an item with the given length and number of operations under the client key `key`.
+    /// Queues an item with the given length in bytes and number of operations. `key` identifies the
+    /// credential of the item's client; the queue serves the credentials round-robin.
     #[inline]
     pub(crate) fn push_sized(&mut self, key: u32, Size { len, operations }: Size, item: T) {
         let item = (operations, item);

@@ -89,7 +89,8 @@ pub(crate) struct Unstable {
     pub(crate) entries: Vec<AppendEntry>,
 }
 
-/// State, the clock, and the order of calls.
+/// Methods that create the Raft state machine, read its state, advance its clock, and propose
+/// entries.
 impl Consensus {
     /// Creates a follower with this log. Term and vote are those set by [`Log::resume_from`].
     pub fn new(config: &NodeConfig, log: Log) -> Self {
@@ -233,7 +234,8 @@ impl Consensus {
         Some(Unstable { first, term, entries })
     }
 
-    /// Reports that the log contains all entries of `Consensus::take_unstable`.
+    /// Tells the `raft` crate that the caller has appended to the log all entries that
+    /// `Consensus::take_unstable` returned.
     pub(crate) fn stored(&mut self) {
         if let Some(last) = self.raft.raft_log.unstable_entries().last() {
             let (index, term) = (last.index, last.term);
@@ -313,7 +315,8 @@ impl Consensus {
         }
     }
 
-    /// Draws an election timeout for a new term or role, and keeps the crate from using its own.
+    /// Draws a random election timeout if the term or role has changed, and keeps the `raft` crate
+    /// from using a timeout of its own.
     fn after_step(&mut self) {
         let (term, role) = (self.raft.term, self.raft.state);
         if self.raft.leader_id != INVALID_ID {
@@ -410,11 +413,11 @@ impl Consensus {
         self.raft.prs().get(peer.raft()).map(|progress| progress.next_idx)
     }
 
-    /// Ends the probing of a peer that has retransmitted its acknowledgement of `matched`, which
-    /// shows that its log matches.
+    /// Moves `peer` from state Probe to state Replicate after it has acknowledged the index
+    /// `matched` again, which shows that its log matches the leader's.
     ///
-    /// The crate waits for a *new* acknowledgement before it changes the peer to state Replicate.
-    /// In an idle group that would never arrive.
+    /// The `raft` crate makes that change only when a *higher* index is acknowledged. In an idle
+    /// group that would never happen.
     pub fn confirm(&mut self, peer: MemberId, matched: LogIndex) {
         let last = self.log().last();
         if self.is_leader()
@@ -451,8 +454,8 @@ impl Consensus {
         self.commit_to(index, None);
     }
 
-    /// Commits up to `commit` after a *notice* of this term: a commit notice, a heartbeat or an
-    /// AggCommit.
+    /// Raises the commit index to `commit`, which was announced in this term by a message without
+    /// entries. That is a commit notice, a heartbeat, or the aggregator's AggCommit.
     ///
     /// It commits at most the part of the log that is verified to match the leader's (protocol.md
     /// §6.6). Returns whether the commit index rose.
@@ -547,8 +550,9 @@ impl Consensus {
         }
     }
 
-    /// Returns the vote request to send to the other voters, with the term for which it asks.
-    /// `None` unless this node is collecting votes or pre-votes.
+    /// Returns the vote request to send to the other voters, and the term of the election. `None`
+    /// unless this node is collecting votes or pre-votes. `transfer` marks the request as part of a
+    /// leader transfer, so that voters may grant it although they still know a leader.
     pub fn request_for_votes(&self, transfer: bool) -> Option<(Term, Vote)> {
         let pre = self.is_asking();
         if !pre && self.raft.state != StateRole::Candidate {
@@ -670,16 +674,15 @@ impl Consensus {
         self.raft.promotable()
     }
 
-    /// Adopts the latest membership of the log. Returns whether it differs from the one used
-    /// before.
+    /// Adopts the latest membership in the log, and returns whether the membership has changed.
+    /// Call it once all entries from `Consensus::take_unstable` are in the log.
     ///
-    /// Must be called when the log holds all entries of `Consensus::take_unstable`. The log of a
-    /// leader only grows, so a leader passes the change to the `raft` crate, which keeps its
-    /// knowledge of the followers.
+    /// A leader's log only grows. So a leader passes the change to the `raft` crate, which keeps
+    /// tracking the followers' progress.
     ///
-    /// On any other node the crate's state is created again from the log. There a change may have
-    /// been taken back, or several may have arrived at once. Nothing is lost, because a follower
-    /// has no knowledge of other nodes.
+    /// Any other node rebuilds the crate's state from the log, because a change may have been
+    /// truncated, or several may have arrived at once. This loses nothing, because a follower
+    /// tracks no other nodes.
     pub fn follow_membership(&mut self) -> bool {
         let next = self.log().membership();
         if *next == self.membership {

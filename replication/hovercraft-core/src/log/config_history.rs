@@ -25,12 +25,14 @@ impl<T> ConfigHistory<T> {
         self.changes.back().map_or(&self.base, |(_, value)| value)
     }
 
-    /// Index of the entry that set the latest value; `None` if it is no longer in the log.
+    /// Returns the index of the log entry that set the latest value; `None` if the log no longer
+    /// contains that entry.
     pub(crate) fn since(&self) -> Option<LogIndex> {
         self.changes.back().map(|(index, _)| *index)
     }
 
-    /// Value at `index`. For entries removed from the log this is the base value.
+    /// Returns the value in force at the log index `index`. For an index that was compacted away,
+    /// returns the value at the start of the remaining log.
     pub(crate) fn at(&self, index: LogIndex) -> &T {
         let at = self.changes.iter().rev().find(|(changed, _)| *changed <= index);
         at.map_or(&self.base, |(_, value)| value)

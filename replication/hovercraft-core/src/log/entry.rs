@@ -76,14 +76,15 @@ pub struct RequestHead {
     /// Number of the key with which the client has authenticated, or 0 without a key. The client's
     /// sessions belong to this key, and the reply is encrypted for it.
     pub key: u32,
-    /// Whether the client's key lacks the right to write. The entry records this, because only the
-    /// service version in force at the entry decides whether the request is a write.
+    /// Whether the client's credential (key) permits only reads. The log entry stores this flag so
+    /// that the check can wait until execution. Only the service version that is active at that
+    /// entry can decide whether the request is a write.
     pub only_reads: bool,
     /// Whether the client's key has operator rights. A service may base decisions on this.
     pub operates: bool,
-    /// Whether the service panicked when the leader classified this operation; set only in log
-    /// entries. Every replica then refuses the operation (protocol.md §7.9). A bundle has a bit for
-    /// each operation instead.
+    /// Whether the service panicked when the leader asked it to classify this operation as a read
+    /// or a write. Every replica then refuses the operation (protocol.md §7.9). The flag is set
+    /// only in log entries. A request with several operations has a bit for each operation instead.
     pub is_refused: bool,
     /// Whether the request is a single operation, a bundle of several operations, or an operation
     /// taken from a bundle.
@@ -109,13 +110,14 @@ pub enum Bundling {
         /// entries. A refused operation does not count as a read.
         refused: u32,
     },
-    /// The request is one operation taken from a bundle, so its reply may share a packet with other
-    /// replies. This variant never appears in a message or a log record.
+    /// The request is one operation unpacked from a bundle (a request with several operations). Its
+    /// reply may therefore share a packet with other replies. This variant never appears in a
+    /// message or a log record.
     Member,
 }
 
 impl RequestHead {
-    /// Head of an entry that has no request.
+    /// Placeholder for the request metadata of a log entry that has no client request.
     pub const NONE: Self = Self {
         client: Address::NONE,
         rid: 0,
@@ -189,23 +191,24 @@ impl RequestHead {
         self.session.is_some_and(|session| session.client == 0)
     }
 
-    /// Whether the request is a keep-alive or the end of a session: it has the sequence number 0.
+    /// Whether the request keeps its session alive or closes it. Such requests have the sequence
+    /// number 0.
     pub fn updates_session(&self) -> bool {
         self.session.is_some_and(|session| session.client != 0 && session.seq == 0)
     }
 }
 
-/// Computes the identity of a request: a keyed hash of 128 bits that names the request in the
-/// unordered set, in the log and in Fetch messages.
+/// Computes the identity of a request: a keyed hash of 128 bits. Nodes use it to name the request
+/// before it has a log entry, in the log, and in Fetch messages.
 ///
-/// With a session the hash covers (client id, seq, body), so all retransmissions of an *operation*
-/// have the same identity. Without a session, and while opening one, it covers the client's address
-/// and [`RequestHead::number`] or the nonce of the opening instead. The same bytes from two clients
-/// are thus two requests.
+/// With a session, the hash covers (client id, seq, body), so all retransmissions of an operation
+/// have the same identity. Without a session, it covers the client's address,
+/// [`RequestHead::number`] and the body. A request that opens a session uses its nonce in place of
+/// that number. The same bytes from two clients are thus two requests.
 ///
-/// The hash always covers `owner`, the number of the client's key. Otherwise a client could send
-/// the next operation of another client's session, and the real operation would count as a
-/// duplicate.
+/// The hash always covers `owner`, the id of the key with which the client has authenticated.
+/// Otherwise a client could send the next operation of another client's session, and the real
+/// operation would count as a duplicate.
 pub fn identity(
     key: &DigestKey,
     client: Address,
@@ -270,7 +273,8 @@ impl Entry {
         matches!(self.kind, EntryKind::Membership | EntryKind::Settings | EntryKind::Tick)
     }
 
-    /// Whether `body` can be the body of this entry.
+    /// Whether `body` is well-formed for this kind of log entry. For example, the body of a
+    /// membership entry must parse as a membership, whereas a client request may have any body.
     pub fn fits_body(&self, body: &[u8]) -> bool {
         match self.kind {
             EntryKind::Membership => Membership::parse(body).is_some(),
@@ -360,7 +364,8 @@ impl Entry {
 
 const FLAG_READ_ONLY: u8 = 0x01;
 const FLAG_SESSION: u8 = 0x02;
-/// Position of the congestion mark in the flags byte, where it occupies the upper six bits.
+/// Bit offset of the congestion mark, a code for the request's queueing delay, in an entry's flags
+/// byte. The mark occupies the upper six bits.
 const MARK_SHIFT: u8 = 2;
 
 /// The bit of the encoded body length that stores [`RequestHead::only_reads`]. No body is long
@@ -387,8 +392,8 @@ const BUNDLE_BIT: u32 = 1 << 30;
 /// sequence number and the first unacknowledged one.
 const REFUSED_BIT: u32 = 1 << 28;
 
-/// Maximum distance between the sequence number of a bundle and the first unacknowledged sequence
-/// number of its session.
+/// Maximum amount by which the sequence number of a bundle (a request with several operations) may
+/// exceed the first unacknowledged sequence number of its session.
 pub(crate) const BUNDLE_DISTANCE_MAX: u64 = 1 << 13;
 
 const _: () = assert!(3u64.pow(BUNDLE_MAX as u32).checked_mul(BUNDLE_DISTANCE_MAX + 1).is_some());

@@ -43,16 +43,18 @@ const RAFT_ENTRIES_MAX: u64 = 1024;
 /// Limits on the applied entries that stay in memory. Beyond either limit the oldest are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// Maximum number of entries (R).
+    /// Maximum number of log entries that stay in memory (R).
     pub entries_max: usize,
     /// Maximum total size in bytes of the log entries and their request bodies that stay in memory
     /// (M).
     pub bytes_max: usize,
-    /// Minimum number of the newest requests that [`Log::find`] finds while they are in memory.
+    /// Minimum number of recent requests that [`Log::find`] can look up, as long as their entries
+    /// are in memory.
     ///
-    /// It is at least the number of entries that may wait for execution. An older request can only
-    /// return as a client's retransmission, which the session table recognises. Followers do not
-    /// report requests that may be this old to the leader as unordered (in ForwardIds messages).
+    /// The value is at least the number of entries that may wait for execution. An older request
+    /// can only arrive again as a client's retransmission, which the session table recognises.
+    /// Followers leave requests that may be this old out of ForwardIds messages, which tell the
+    /// leader of requests without a log entry.
     pub requests_min: usize,
 }
 
@@ -148,9 +150,10 @@ impl Log {
         Self { journal_base: if has_journal { self.last() } else { LogIndex::MAX }, ..self }
     }
 
-    /// Prepends the older entries of the on-disk `journal` to this empty log, if the journal has
-    /// the entry after which the log starts. They count as having the log's initial membership and
-    /// settings, so they are only good for sending to other nodes.
+    /// Extends this empty log backwards with the older entries of the on-disk `journal`. Does
+    /// nothing unless the journal has the entry just before the log's start. The added entries may
+    /// only be sent to other nodes, because the log does not know their actual membership and
+    /// settings.
     pub fn with_earlier(self, journal: &Terms) -> Self {
         if journal.term_at(self.last()) != Some(self.last_term()) {
             return self;
@@ -187,14 +190,15 @@ impl Log {
         self.settings.at(index)
     }
 
-    /// Index of the entry that set the current settings, or of the last removed entry if none in
-    /// the log did.
+    /// Index of the log entry that set the cluster's current settings. If the log no longer has
+    /// such an entry, the index just before the log's oldest entry.
     pub fn settings_since(&self) -> LogIndex {
         self.settings.since().unwrap_or(self.oldest() - 1)
     }
 
-    /// Whether the log has not yet named a version of the service at `index`. Until it does, each
-    /// node keeps the state in its own program's layout, so no snapshot may replace these entries.
+    /// Whether no log entry up to `index` has set the version of the service yet. Until an entry
+    /// does, each node encodes the state as its own executable defines it. So these early entries
+    /// must not be replaced by a snapshot.
     pub fn precedes_version(&self, index: LogIndex) -> bool {
         self.settings_at(index).service_version() == 0
     }
@@ -222,8 +226,8 @@ impl Log {
         self.memberships.from(index, self.oldest() - 1)
     }
 
-    /// Index of the entry that set the current membership, or of the last removed entry if none in
-    /// the log did.
+    /// Index of the entry that set the current membership. If the log does not contain such an
+    /// entry, returns the index just before the log's oldest entry.
     pub fn membership_since(&self) -> LogIndex {
         self.memberships.since().unwrap_or(self.oldest() - 1)
     }
@@ -344,9 +348,9 @@ impl Log {
         removed
     }
 
-    /// Whether entries up to `applied` may be removed from memory. A follower that lacks them may
-    /// need a snapshot. No snapshot can be taken before the log has set the first version of the
-    /// service.
+    /// Whether the entries up to `applied` may be removed from memory. They must stay until the log
+    /// has set the service's first version. Before that no snapshot can be taken, and a follower
+    /// that lacks the entries may need one.
     pub fn may_compact(&self, applied: LogIndex) -> bool {
         self.first() > 1 || !self.precedes_version(applied)
     }
@@ -376,8 +380,10 @@ impl Log {
         forgotten
     }
 
-    /// Checks the size, the memberships and the settings against the entries. Returns the violated
-    /// invariant.
+    /// Checks the log's invariants, and returns a description of a violated one. The cached size
+    /// must equal the total size of the entries. The recorded changes of membership and settings
+    /// must match the entries that make them. Every entry that the log offers must still be in
+    /// memory or on disk.
     pub(crate) fn check(&self) -> Result<(), String> {
         let (first, mut bytes, mut memberships, mut settings) = (self.first(), 0, Vec::new(), Vec::new());
         for (record, index) in self.records.iter().zip(first..) {

@@ -19,8 +19,9 @@ pub const SKIPPED_MAX: usize = 1024;
 /// Maximum number of revoked client keys.
 pub const REVOKED_MAX: usize = 512;
 
-/// Upper bound on the length of encoded settings, in bytes: a service descriptor, and 32 KiB for
-/// the skipped entries, the revoked keys and the other values.
+/// Upper bound on the length of the encoded cluster settings, in bytes. It allows for the service's
+/// name, version and type schemas, plus 32 KiB. The 32 KiB hold the log entries that an operator
+/// has skipped, the revoked client credentials and the other values.
 pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 
 /// Upper bound on the setting `timing.lease_wait_s`: 30 days.
@@ -114,9 +115,10 @@ impl Skip {
         Self(2 << (position % BUNDLE_MAX))
     }
 
-    /// Returns the least that is skipped of a log entry when an operator skips its operation at
-    /// `position`. For position 0 that is the entry's timers and session callbacks; otherwise it is
-    /// the operation.
+    /// Returns the smallest part of a log entry that is excluded from execution when an operator
+    /// skips the entry's operation at `position`. For position 0, that part is the timers and
+    /// session callbacks that run with the entry. For any other position, it is the operation
+    /// itself.
     pub const fn least(position: u8) -> Self {
         if position == 0 { Self::CALLBACKS } else { Self::operation(position) }
     }
@@ -341,7 +343,8 @@ pub enum SettingError {
         /// The largest allowed value.
         max: u64,
     },
-    /// The key cannot be revoked, because it does not belong to a single client.
+    /// The authentication key cannot be revoked, because it is not the key of one individual
+    /// client.
     #[error("key {key} does not belong to a single client; to end its access, use `hovercraft key replace`")]
     Irrevocable {
         /// Numeric id of the key (credential) that cannot be revoked.
@@ -425,16 +428,16 @@ const KEYS: [Key; 7] = [
     },
 ];
 
-/// Upper bound on [`SessionLimits::seq_window`]. With a wider window, a log entry could not encode
-/// a bundle's first unacknowledged sequence number.
+/// Upper bound on [`SessionLimits::seq_window`]. With a wider window, a log entry with several
+/// operations could not encode the client's first unacknowledged sequence number.
 const SEQ_WINDOW_MAX: u64 = super::entry::BUNDLE_DISTANCE_MAX;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct SettingsMessage {
     #[prost(fixed64, tag = "1")]
     cluster: u64,
-    /// The descriptor of the service version that the cluster runs, encoded by
-    /// [`Descriptor::emit`].
+    /// Description of the service version that the cluster runs, such as its number and message
+    /// types, as encoded by [`Descriptor::emit`].
     #[prost(bytes = "bytes", tag = "2")]
     service: Bytes,
     #[prost(uint64, tag = "3")]
@@ -457,8 +460,9 @@ struct SettingsMessage {
     /// session callbacks that are due at these entries are skipped.
     #[prost(uint64, repeated, tag = "11")]
     spared: Vec<u64>,
-    /// For each log entry in `skipped`, the [`Skip`] bits that say which of its parts no node
-    /// executes. Empty unless some entry with several operations skips one other than the first.
+    /// For each log entry in `skipped`, the [`Skip`] bits that say which of its operations and
+    /// callbacks all nodes skip. The list is empty unless an operation other than the first of its
+    /// entry is skipped.
     #[prost(uint64, repeated, tag = "12")]
     skipped_parts: Vec<u64>,
     #[prost(fixed32, repeated, tag = "15")]

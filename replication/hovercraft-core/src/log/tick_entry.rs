@@ -15,13 +15,14 @@ pub const UPDATES_MAX: usize = 256;
 /// time, so that timers fire and sessions expire.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TickEntry {
-    /// The cluster's corrected time of day, expressed as the Unix time at log time 0. `None` if the
-    /// entry makes no correction.
+    /// A correction of the cluster's time of day: the Unix time that corresponds to 0 on the
+    /// monotonic clock that timestamps log entries. `None` if this entry makes no correction.
     pub clock: Option<UnixTime>,
     /// Whether an operator has allowed the correction in `clock` to set the cluster's time of day
     /// back.
     pub goes_back: bool,
-    /// At most [`UPDATES_MAX`] session updates, strictly ordered by session id and client key.
+    /// Clients' keep-alives, acknowledgements and session ends; at most [`UPDATES_MAX`]. They are
+    /// strictly sorted by session id, and then by the id of the client's authentication key.
     pub updates: Vec<SessionUpdate>,
 }
 
@@ -30,13 +31,13 @@ pub struct TickEntry {
 pub struct SessionUpdate {
     /// Id of the session.
     pub client: u64,
-    /// Number of the key with which the client has authenticated; 0 without keys. Only the owner of
-    /// the session can update it.
+    /// Id of the authentication key with which the client has sent this update; 0 if no keys are
+    /// used. The update takes effect only if that key owns the session.
     pub key: u32,
     /// The client's application has consumed all messages from the service up to this number.
     pub acknowledged: u64,
-    /// Set if the update ends the session, to the reason that the service is given: `Closed`, or
-    /// `Expired` if the client abandons the session.
+    /// If this update ends the session, the reason that the service is told: `Closed`, or `Expired`
+    /// if the client abandons the session. Otherwise `None`.
     pub end: Option<SessionEnd>,
     /// Address of the client, to which the reply and later messages are sent.
     pub address: Address,
@@ -47,8 +48,8 @@ pub struct SessionUpdate {
     pub number: u32,
 }
 
-/// The possible values of [`SessionUpdate::end`], indexed by their wire codes in entries and in the
-/// updates of clients.
+/// The possible values of [`SessionUpdate::end`], which says whether and why a session ends. A
+/// value's index in this array is its encoding, both in log entries and in the requests of clients.
 pub(crate) const ENDS: [Option<SessionEnd>; 3] = [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
 /// Flag in the encoded wall-clock time of a tick entry (a log entry that advances time). It is the

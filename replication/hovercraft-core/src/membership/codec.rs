@@ -9,7 +9,7 @@ use r2p2::Address;
 use super::{Addresses, HostName, MEMBERS_MAX, Member, MemberRole, Membership};
 use crate::id::{Incarnation, MemberId, NodeId};
 
-/// Maximum number of nodes whose last incarnation is remembered: all possible node ids.
+/// Maximum number of removed nodes that a membership remembers: one for each possible node id.
 const REMOVED_MAX: usize = NodeId::MAX as usize;
 
 #[derive(Clone, PartialEq, Message)]

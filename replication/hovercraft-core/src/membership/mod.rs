@@ -48,14 +48,16 @@ pub struct Membership {
     /// Host names of the members that have one. Each name resolves to the IP address in
     /// [`Addresses::peers`].
     pub names: BTreeMap<MemberId, HostName>,
-    /// For each member, the boot id (random id of a process or its store) that may act as this
-    /// member, or [`UNCLAIMED`]. The first members of a restored cluster have none, because they
-    /// get their identities with their data.
+    /// For each member, the boot id of the only process that may act as that member, or
+    /// [`UNCLAIMED`]. A boot id is a random number that a process without data draws, and that a
+    /// durable node keeps on disk. The first members of a restored cluster have no boot id here,
+    /// because they get their identities together with their data.
     pub boot_ids: BTreeMap<MemberId, u64>,
 }
 
-/// Placeholder boot id of a member whose identity no process has claimed yet. An operator has added
-/// the member before starting it, or has initialised the cluster without it.
+/// Placeholder for the boot id (the random id of a node's data) of a member that has not been
+/// started yet. An operator has added the member in advance, or has initialised the cluster without
+/// it.
 pub const UNCLAIMED: u64 = 0;
 
 /// Role and addresses of a member.
@@ -137,8 +139,9 @@ impl Membership {
         Self { epoch: 1, members: voters.into_iter().map(member).collect(), ..Self::default() }
     }
 
-    /// Returns this initial membership with each member reserved for the process that has the given
-    /// boot id. `None` unless `boot_ids` lists exactly the nodes of the membership.
+    /// Returns a copy of this initial membership in which each member is bound to one process.
+    /// `boot_ids` identifies each node's process by the random number that it drew at its start.
+    /// `None` unless `boot_ids` lists exactly the nodes of the membership.
     pub fn of_processes(&self, boot_ids: &BTreeMap<NodeId, u64>) -> Option<Self> {
         let has_same_nodes = self.members.keys().map(|id| id.node()).eq(boot_ids.keys().copied());
         let boot_ids = self.members.keys().copied().zip(boot_ids.values().copied()).collect();
@@ -255,21 +258,24 @@ mod tests;
 /// membership in the log and in a datagram.
 pub const MEMBERS_MAX: usize = 16;
 
-/// Increase of the membership's epoch when an operator lets one member continue alone, or founds a
-/// new group from a snapshot.
+/// Amount added to the membership's epoch (version number) when an operator forces one member to
+/// continue alone, or founds a new group from a snapshot.
 const RECOVERY_EPOCHS: u64 = 1 << 32;
 
-/// Increase of the nodes' incarnation numbers when a new group is founded from a snapshot. The old
-/// group may have continued since the snapshot, and used later incarnations.
+/// Amount added to each node's incarnation number when a new group is founded from a snapshot. That
+/// number counts the generations of a node's storage, and is part of its Raft id. The gap avoids
+/// numbers that the old group may have used after the snapshot.
 const REFOUNDED_INCARNATIONS: u32 = 1 << 16;
 
 /// The possible steps from one membership to the next. Each returns a complete membership with the
 /// next epoch.
 impl Membership {
-    /// Adds a node as a learner. Returns its new identity and the next membership.
+    /// Adds `node` as a learner. Returns its new member id and the next membership. With `promote`,
+    /// the learner becomes a voter once it has caught up.
     ///
-    /// Its incarnation is one more than the last one known to the group, or than `after` if that is
-    /// greater.
+    /// The member id contains an incarnation number, which increases each time the node is added
+    /// again. The new number is one more than the greater of `after` and the node's last number in
+    /// this group.
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -299,7 +305,8 @@ impl Membership {
         Ok((id, next))
     }
 
-    /// Reserves the identity `id` for the process with this boot id.
+    /// Reserves the member id `id` for one process. `boot_id` is the random number that this
+    /// process drew when it started without data.
     #[must_use]
     pub fn claimed_by(mut self, id: MemberId, boot_id: u64) -> Self {
         self.boot_ids.insert(id, boot_id);
@@ -357,7 +364,8 @@ impl Membership {
         self
     }
 
-    /// Changes the addresses of a member.
+    /// Returns the next membership, in which each member listed in `moves` has the addresses given
+    /// there.
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -431,9 +439,11 @@ impl Membership {
         Some(alone)
     }
 
-    /// Returns the first membership of a new group that starts from this group's state.
+    /// Returns the first membership of a new group that starts from this group's state, with
+    /// `nodes` as its voters.
     ///
-    /// Each node gets an incarnation that the old group has not known.
+    /// Each node gets a new incarnation number, so its Raft id differs from all ids that the old
+    /// group has used.
     #[must_use]
     pub fn for_new_group(&self, nodes: impl IntoIterator<Item = (NodeId, Addresses)>) -> Self {
         let after = |node: NodeId| {
@@ -449,7 +459,8 @@ impl Membership {
         Self { epoch: self.epoch + RECOVERY_EPOCHS, removed, ..founded }
     }
 
-    /// Returns the last incarnation of each node that is a member or has been one.
+    /// Returns the latest incarnation number of each current or former member. A node's incarnation
+    /// number increases when it rejoins after losing its storage.
     fn last_incarnations(&self) -> BTreeMap<NodeId, Incarnation> {
         let mut last = self.removed.clone();
         last.extend(self.members.keys().map(|id| (id.node(), id.incarnation())));

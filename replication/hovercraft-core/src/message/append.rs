@@ -26,9 +26,10 @@ pub struct Append {
     pub entries_term: Term,
     /// The entries.
     pub entries: AppendEntries,
-    /// The followers' read index requests that this Append answers. Their read index is the last
-    /// entry, which the leader proposed after they arrived (protocol.md §5.8). Empty if `arm` is
-    /// not 0, or if there are no entries.
+    /// The followers' read index requests that this Append answers. The read index for all of them
+    /// is the index of this Append's last entry, which the leader proposed after the requests
+    /// arrived (protocol.md §5.8). Empty if the Append has no entries, or if followers acknowledge
+    /// it to the aggregator because `arm` is not 0.
     pub read_indexes: Vec<ReadIndex>,
 }
 
@@ -69,16 +70,17 @@ impl Append {
         self.prev + self.entries.0.len() as u64
     }
 
-    /// Whether a follower reports the arrival of this Append to the leader, because it is evidently
-    /// catch-up traffic. One sign is that all its entries are committed. The other is that its
-    /// first entry carries a request body, although clients send bodies to all nodes themselves
-    /// (`is_spread`). The regular Append that goes to all followers shows neither sign.
+    /// Whether this Append is evidently catch-up traffic, whose arrival a follower reports to the
+    /// leader. That is so if all its entries are already committed. If clients send their requests
+    /// to all nodes (`is_spread`), it is also so if the first entry carries a request body. Neither
+    /// holds for the regular Append that goes to all followers.
     pub(crate) fn is_reported(&self, is_spread: bool) -> bool {
         let brings_body = |first: &AppendEntry| first.body.is_some() && first.entry.is_request() && is_spread;
         self.entries.0.first().is_some_and(|first| self.commit >= self.last() || brings_body(first))
     }
 
-    /// Length of the fields after the envelope, in bytes.
+    /// Encoded length of this Append in bytes, without the header (envelope) that all messages
+    /// between nodes share.
     pub fn encoded_len(&self) -> usize {
         let item_len = |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);
         super::APPEND_LEN

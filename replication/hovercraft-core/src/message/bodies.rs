@@ -41,7 +41,7 @@ pub struct FetchItem {
 /// Reply to a [`Fetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bodies {
-    /// The pieces of the bodies that the sender has.
+    /// The requested fragments of request bodies, as far as the replying node has them.
     pub found: Vec<Piece>,
     /// Identities of the requests whose bodies the sender does not have.
     pub missing: Vec<Digest>,
@@ -86,9 +86,10 @@ impl Piece {
 /// another.
 const PIECE_HEAD_LEN: usize = 1 + HEAD_LEN + CHECKSUM_LEN + 4;
 
-/// Length of the checksum of a request's head, in bytes. The request's identity hash covers the
-/// body, the client and the sequence number, but not the first unacknowledged sequence number.
-/// Damage to that field would make replicas reject operations that the client still waits for.
+/// Length in bytes of the checksum that protects a request's metadata when nodes exchange its body.
+/// The hash that identifies the request covers body, client and sequence number, but not the
+/// client's first unacknowledged sequence number. Damage to that field would make replicas reject
+/// operations that the client still waits for.
 const CHECKSUM_LEN: usize = 8;
 
 /// A follower's report to the leader of requests that have had no log entry for too long. The
@@ -133,7 +134,9 @@ impl Bodies {
         }
     }
 
-    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
+    /// Parses the fields of a `Bodies` message that follow the header common to all messages.
+    /// `from` must be a reader over the bytes of `message`. The returned request bodies share the
+    /// memory of `message`.
     pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let missing = parse_identities(from)?;
         let found_count = count(from, PIECE_HEAD_LEN)?;

@@ -72,8 +72,8 @@ pub enum Message {
     /// The sender accepts the receiving process: it knows of no vote or acknowledgement that this
     /// process has forgotten (§7.5).
     PeerHelloAck(PeerHelloAck),
-    /// The receiver's messages are refused, because its identity, its boot id or its data is not
-    /// the expected one (§7.5).
+    /// The sender refuses the receiver's messages (§7.5). The receiver's member id, its boot id
+    /// (the random id of its copy of the data) or its stored data is not what the sender expects.
     Refused(Refused),
     /// Challenge to a member that sends from an unknown address. The member proves that it receives
     /// there by echoing the number (§7.14).
@@ -171,10 +171,11 @@ pub struct VoteReply {
     pub commit: LogIndex,
     /// Term of the entry at the commit index.
     pub commit_term: Term,
-    /// Boot id (random id of the process or its store) of the candidate that requested the vote.
+    /// Boot id of the candidate that requested the vote. A node draws this random number when it
+    /// starts without data, and keeps it as long as its data.
     pub boot_id: u64,
-    /// Random number of the candidate's process. It is needed because a durable node keeps its boot
-    /// id when it restarts.
+    /// Random id that the candidate's process has drawn at its start. Unlike `boot_id`, which a
+    /// durable node keeps on disk, it changes with every restart.
     pub process: u32,
 }
 
@@ -202,7 +203,8 @@ pub struct PeerHelloAck {
 pub struct Refused {
     /// Reason of the refusal.
     pub reason: Refusal,
-    /// Boot id of the refused process. A process with another boot id ignores the message.
+    /// Random id of the refused process's copy of the node's data. A process with another boot id
+    /// ignores the message.
     pub boot_id: u64,
     /// Random id that the refused node process drew when it started. It distinguishes that process
     /// from earlier runs of the same node.
@@ -216,16 +218,18 @@ pub struct Refused {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Refusal {
-    /// The group remembers another process under this identity.
+    /// The process claims to be a member, but the group knows a different process as that member.
     OtherProcess = 1,
-    /// The group knows another incarnation of this node.
+    /// The group knows this node id with another incarnation number. That number increases when a
+    /// node loses its storage and rejoins.
     OtherIncarnation = 2,
     /// The node was removed from the group.
     Removed = 3,
     /// The node's data directory has returned to an earlier state than the sender remembers.
     StaleStore = 4,
-    /// The sender remembers a different process of the refused durable node. The refused process
-    /// must first introduce itself, by sending a query for the membership (Members).
+    /// A durable node is refused because the sender remembers a different process of it, as after a
+    /// restart. The new process must first introduce itself by sending a membership query
+    /// (Members).
     NoPeerHello = 5,
 }
 

@@ -17,7 +17,8 @@ pub struct PendingAppendLimits {
     pub count_max: usize,
     /// Maximum number of entries in all buffered Appends.
     pub entries_max: usize,
-    /// Maximum size of all buffered Appends with their bodies, in bytes.
+    /// Maximum total size in bytes of the received Appends that a follower buffers until it can
+    /// accept them, including the request bodies in them.
     pub bytes_max: usize,
     /// Time before a missing Append counts as lost. Multicast packets that were only reordered
     /// arrive within this time.
@@ -39,8 +40,9 @@ pub struct PendingAppends {
     held: BTreeMap<LogIndex, (Instant, Append)>,
     entries: usize,
     bytes: usize,
-    /// Arrival time and `prev` of each Append that follows a gap which is not reported to the
-    /// leader yet, oldest first.
+    /// Gaps that the follower has yet to report to the leader, oldest first. Each item describes
+    /// the Append received after the gap: its arrival time, and the log index before its first
+    /// entry.
     unreported: VecDeque<(Instant, LogIndex)>,
 }
 
@@ -112,8 +114,12 @@ impl PendingAppends {
         self.before(index + 1).filter(|append| append.last() > index)
     }
 
-    /// Returns a `Reject` for each gap before a buffered Append that has timed out and was not
-    /// returned before. `end` is the index and term of the log's last entry.
+    /// Returns a `Reject` for each newly overdue gap between the follower's log and the Appends
+    /// that it has received out of order. A gap is overdue once the Append after it has been
+    /// buffered for the configured timeout. This method returns each gap only once.
+    ///
+    /// `end` is the index and term of the log's last entry. The result is empty unless the buffered
+    /// Appends are of `term`.
     pub fn take_new_gaps(&mut self, now: Instant, term: Term, end: (LogIndex, Term)) -> Vec<Reject> {
         let due = self.unreported.partition_point(|(at, _)| now.since(*at) >= self.limits.timeout);
         let starts: Vec<LogIndex> = self.unreported.drain(..due).map(|(_, prev)| prev).collect();
@@ -121,8 +127,9 @@ impl PendingAppends {
         starts.into_iter().filter(is_held).filter_map(|prev| self.gap_before(prev, end)).collect()
     }
 
-    /// All gaps that have been open for too long, in the order of the log. `end` is index and term
-    /// of the last entry of the log.
+    /// Returns a rejection for each gap (missing entries before a buffered Append) that has lasted
+    /// too long, in log order. Returns none unless the buffered Appends belong to `term`. `end` is
+    /// the index and term of the log's last entry.
     pub fn gaps(&self, now: Instant, term: Term, mut end: (LogIndex, Term)) -> impl Iterator<Item = Reject> {
         self.held.values().take_while(move |_| self.term == term).filter_map(move |(at, append)| {
             let (hint, hint_term) = end;
@@ -137,12 +144,16 @@ impl PendingAppends {
         (hint < prev).then_some(Reject { index: prev, hint, hint_term })
     }
 
-    /// Time at which [`Self::take_new_gaps`] may return a gap after `last`, the end of the log.
+    /// Returns when [`Self::take_new_gaps`] may next report a gap, that is, missing entries before
+    /// an Append that this follower has buffered. Only gaps after `last`, the last index of the
+    /// follower's log, count.
     pub fn next_new_gap(&self, last: LogIndex) -> Option<Instant> {
         self.unreported.iter().find(|(_, prev)| *prev > last).map(|(at, _)| *at + self.limits.timeout)
     }
 
-    /// Takes the first Append of `term` if it starts at or before `last`, the end of the log.
+    /// Removes and returns the first buffered Append, if no gap separates it from `last`, the last
+    /// index of the follower's log. If the buffered Appends are of another term than `term`,
+    /// discards them all and returns `None`.
     pub fn take_ready(&mut self, term: Term, last: LogIndex) -> Option<Append> {
         if self.term != term {
             self.clear();
@@ -155,8 +166,9 @@ impl PendingAppends {
         self.take(prev)
     }
 
-    /// Takes the first Append of `term` if it starts beyond `last` and the gap has been open for
-    /// too long.
+    /// Removes and returns the buffered Append with the lowest index, if it has waited too long for
+    /// missing earlier entries. Those entries would follow `last`, the last index of the follower's
+    /// log. Empties the buffer if its Appends are not from `term`.
     pub fn take_overdue(&mut self, now: Instant, term: Term, last: LogIndex) -> Option<Append> {
         if self.term != term {
             self.clear();
@@ -189,9 +201,10 @@ impl PendingAppends {
         self.bytes
     }
 
-    /// Time at which the gap before the first buffered Append times out. `None` if the buffer is
-    /// empty, or if that Append starts at or before `last`: it then waits for a body, and there is
-    /// no gap.
+    /// Time at which this follower's wait for the entries missing between its log and the first
+    /// buffered Append times out. `last` is the last index of the log. Returns `None` if the buffer
+    /// is empty or no entries are missing. In the latter case, the Append waits only for a request
+    /// body.
     pub fn next_overdue(&self, last: LogIndex) -> Option<Instant> {
         let (&prev, (at, _)) = self.held.first_key_value()?;
         (prev > last).then(|| *at + self.limits.timeout)

@@ -38,8 +38,8 @@ pub enum Holding {
     /// The node has the requested log entry. These are the next bytes of its journal record and of
     /// the following records; at most [`PIECE_LEN`].
     Records(Bytes),
-    /// The answering node offers a snapshot instead of log records. It has one that covers the
-    /// requested index, or can take the requested snapshot.
+    /// The answering node offers a snapshot instead of log records. Either it has a snapshot that
+    /// covers the requested index, or it was asked for a snapshot and can create one.
     Compacted,
     /// The node had the entry, and cannot read it.
     Unreadable,

@@ -18,7 +18,7 @@ pub const CHUNKS_MAX: u32 = 256;
 pub struct SnapshotFetch {
     /// Id of the snapshot; 0 for any snapshot with an index of at least `min`.
     pub id: u64,
-    /// Minimum index of a snapshot that helps the sender.
+    /// Lowest log index that the snapshot must cover to be of use to the requesting node.
     pub min: LogIndex,
     /// Number of the first chunk.
     pub first: u64,

@@ -82,8 +82,8 @@ pub enum CommandError {
         /// The reason, as a sentence for the operator.
         reason: String,
     },
-    /// The upgrade of the service's version cannot proceed, even when the nodes that the operator
-    /// has named are left out.
+    /// The service cannot be upgraded to a newer version, even without waiting for the nodes that
+    /// the operator has named as down.
     #[error(
         "{0}. The version changes only without nodes that are down and named, and only if all other members run the \
          same newer program and are a majority"
@@ -220,7 +220,8 @@ impl Changes<'_> {
         decided.map_err(|error| self.reply(Err(error)))
     }
 
-    /// The reply to a command that was carried out or refused.
+    /// Builds the reply to an operator's command from its result, `done`. An acceptance carries the
+    /// member id in `done`, if any. A refusal carries the reason and a hint at the leader.
     pub(super) fn reply(&self, done: Result<Option<MemberId>, CommandError>) -> AdminReply {
         match done {
             Ok(member) => AdminReply::Accepted { epoch: self.raft().membership().epoch, member },
@@ -253,8 +254,9 @@ impl Changes<'_> {
 
 /// Decisions on membership changes and leader transfers.
 impl Changes<'_> {
-    /// Takes the next step in adding a node as a learner (protocol.md §7.5). If an earlier
-    /// incarnation is still a member, that is removed first.
+    /// Decides the next membership change for adding `applicant` as a learner (protocol.md §7.5).
+    /// If the same node is still a member from before it lost its storage, that old member is
+    /// removed first.
     pub(super) fn admit(&self, applicant: &Applicant) -> Result<Change, CommandError> {
         self.may_change()?;
         let Applicant { node, addresses, boot_id, after, learner, join, .. } = *applicant;
@@ -357,8 +359,8 @@ impl Changes<'_> {
         !membership.is_joint() && !membership.members.values().any(|member| member.role == WANTS_VOTE)
     }
 
-    /// Returns the next step of the change that is under way, or the promotion of a learner that
-    /// has caught up.
+    /// Returns the leader's next step in the membership change that is under way. Without such a
+    /// change, returns the promotion of a learner that has caught up, if there is one.
     #[inline]
     pub(super) fn next_step(&self) -> Option<Change> {
         let membership = self.raft().membership();
@@ -415,8 +417,10 @@ impl Changes<'_> {
 
 /// Decisions on changes of the cluster's settings.
 impl Changes<'_> {
-    /// Returns the first settings of a new cluster, which its leader proposes before anything else.
-    /// A cluster that starts from another cluster's state keeps the service version of that state.
+    /// Returns the proposal of a new cluster's first settings, which the leader makes before any
+    /// other proposal. `None` if this node cannot propose them now, or the cluster has them
+    /// already. A cluster that starts from another cluster's state keeps the service version of
+    /// that state.
     #[inline]
     pub(super) fn founding_settings(&self, time: &Timekeeper) -> Option<Change> {
         let is_founded = self.peers.has_own_settings(self.raft());
@@ -435,9 +439,9 @@ impl Changes<'_> {
         Some(Change::Propose(self.settings_entry(&next, leader)))
     }
 
-    /// Returns the settings change that upgrades the cluster to this program's service version and
-    /// format, and ends an operator's hold on upgrades. The caller has checked that the members can
-    /// run them.
+    /// Returns the settings change that upgrades the cluster to the service version and data format
+    /// of this program. The change also lifts an operator's hold on upgrades. The caller has
+    /// checked that the members support the new version and format.
     pub(super) fn upgrade(&self) -> Result<Change, CommandError> {
         let (current, versions) = (self.raft().settings(), &self.config.service);
         // This node is about to stop at the settings in force, if it does not fit them.
@@ -486,7 +490,8 @@ impl Changes<'_> {
         self.upgrade()
     }
 
-    /// Changes the setting with this name.
+    /// Returns the change that sets the cluster setting `name` to `value`. Fails if this node is
+    /// not the leader.
     pub(super) fn set(&self, name: &str, value: u64) -> Result<Change, CommandError> {
         self.must_lead()?;
         self.settings(&self.raft().settings().with(name, value)?)
@@ -502,7 +507,9 @@ impl Changes<'_> {
         self.settings(&self.raft().settings().revoking(key, undo)?)
     }
 
-    /// Decides that no node executes an operation on which the service panics.
+    /// Handles an operator's command that all nodes skip an operation on which the service panics.
+    /// The operation is at `position` within the log entry `index`. Returns the change of the
+    /// cluster settings that this needs, if any.
     pub(super) fn skip(&self, index: LogIndex, position: u8) -> Result<Change, CommandError> {
         let leader = self.must_lead()?;
         let halt = self.execution.halt().filter(|halt| (halt.index, halt.position) == (index, position));

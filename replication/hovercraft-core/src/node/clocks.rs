@@ -31,15 +31,15 @@ struct Sample {
     uptime: Duration,
     /// The time of day that the machine's clock showed.
     shown: UnixTime,
-    /// The time of day that the node uses. It differs from `shown` while the node refuses a jump of
-    /// the clock.
+    /// The wall-clock time that the node uses. It equals `shown`, the reading of the machine's
+    /// clock, unless that clock has jumped and the node ignores the jump.
     trusted: UnixTime,
 }
 
 impl OwnClock {
-    /// Records `shown`, the time of day on the machine's clock. If it has jumped far relative to
-    /// `uptime`, the node ignores the jump and extrapolates the earlier time. A jump to the
-    /// cluster's `agreed` time repairs the clock, and is accepted.
+    /// Records `shown`, a reading of the machine's wall clock. If that clock has jumped far
+    /// relative to `uptime`, the node ignores the jump and extrapolates from its previous reading.
+    /// A jump is accepted if it ends close to `agreed`, the cluster's replicated wall-clock time.
     pub(super) fn read(&mut self, now: Instant, uptime: Duration, shown: UnixTime, agreed: Option<UnixTime>) {
         let expected = self.last.map_or(shown, |last| last.trusted + uptime.saturating_sub(last.uptime));
         let is_repair = agreed.is_some_and(|agreed| !is_far(agreed, shown));
@@ -82,8 +82,8 @@ impl OwnClock {
 /// The wall-clock time of a member, as the leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Reading {
-    /// The member's time of day, converted to log time 0 (the origin of the timestamps in log
-    /// entries).
+    /// The time of day that corresponds to log timestamp 0, according to the member's clock. Adding
+    /// a log entry's timestamp gives the member's time of day at that entry.
     zero: UnixTime,
     /// Whether the member's system clock has jumped, and the member ignores that jump.
     refuses: bool,
@@ -98,8 +98,9 @@ impl Reading {
         Self { zero: at_zero(date, time), refuses: stated & 1 == 1 }
     }
 
-    /// Returns this reading for a member that has become silent. The member may have stopped, so
-    /// its refusal of a clock jump no longer counts.
+    /// Returns this report of a member's clock, adjusted for a member that has become silent. The
+    /// flag that the member refuses a jump in the time of day is cleared, because the member may
+    /// have stopped.
     pub(super) fn of_silent_member(self) -> Self {
         Self { refuses: false, ..self }
     }
@@ -111,14 +112,14 @@ impl Reading {
     }
 }
 
-/// The leader's decision about the cluster's agreed time of day. Each `UnixTime` is the time of day
-/// at log time 0.
+/// The leader's decision on whether to adjust the cluster's agreed time of day. Each `UnixTime` is
+/// the new time of day at the zero point of the monotonic timestamps in log entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     /// The agreed time of day matches the members' clocks, and stays unchanged.
     Keep,
-    /// The agreed time of day is corrected to the members' clocks. If the clocks are behind, it
-    /// stands still until they catch up.
+    /// Correct the cluster's replicated wall clock to match the members' clocks. If their clocks
+    /// are behind, the replicated clock does not go back, but stands still until they catch up.
     Correct(UnixTime),
     /// The agreed time of day is set back to the members' clocks, as an operator has demanded.
     GoBack(UnixTime),
@@ -127,7 +128,8 @@ pub(super) enum Verdict {
     Refuse(i64),
 }
 
-/// The clock readings of a quorum of voters, compared at one instant of log time.
+/// The wall-clock readings of a quorum of voters, all converted to the same instant so that they
+/// can be compared.
 #[derive(Debug)]
 pub(super) struct Readings {
     /// The voters' readings of their wall clocks, in ascending order; never empty.
@@ -192,7 +194,8 @@ impl Readings {
     }
 }
 
-/// The time of day at time 0, if it is `date` at `time`.
+/// Returns the wall-clock time at which the monotonic clock read zero, given that the wall clock
+/// reads `date` when the monotonic clock reads `time`.
 fn at_zero(date: UnixTime, time: Instant) -> UnixTime {
     UnixTime::from_nanos(date.as_nanos().saturating_sub(time.as_nanos()))
 }

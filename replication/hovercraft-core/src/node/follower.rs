@@ -38,11 +38,13 @@ use crate::requests::repliers::QUEUE_MIN;
 /// heartbeat.
 const GAPS_MAX: usize = 16;
 
-/// Number of heartbeats without a new log entry after which a follower reports only its first gap.
-/// The leader probably does not receive the reports, and each gap costs a datagram.
+/// Number of heartbeats without a new log entry after which a follower reports only the first gap
+/// in its log to the leader. By then the leader is probably not receiving these reports, and each
+/// reported gap costs a datagram.
 const STALLED_HEARTBEATS: u32 = 16;
 
-/// Interval at which a follower looks for pending Appends that are too old.
+/// Interval at which a follower checks its buffer of Appends for ones that are too old. The buffer
+/// holds Appends that were received but cannot be added to the log yet.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
 
 /// State of a node as a follower.
@@ -77,8 +79,8 @@ struct InTerm {
     /// The highest log index that this follower could acknowledge when the leader's last heartbeat
     /// arrived.
     matched_at_heartbeat: LogIndex,
-    /// Last index of a catch-up Append that has arrived since the last acknowledgement; 0 if none
-    /// has.
+    /// Highest log index in the Appends that the leader sent to let this follower catch up. Only
+    /// Appends received since the follower's last acknowledgement count; 0 if there are none.
     arrived: LogIndex,
     /// Whether the follower reports the newly timed-out gaps in its log after the current batch of
     /// inputs.
@@ -86,18 +88,22 @@ struct InTerm {
     /// Whether the follower reports the first [`GAPS_MAX`] gaps in its log after the current batch
     /// of inputs, even those that it has reported before.
     all_gaps_due: bool,
-    /// Last index of the log at the latest report of all gaps, and the number of such reports in a
-    /// row with this index.
+    /// Tracks a lack of progress in filling the gaps of this follower's log. Holds the log's last
+    /// index when the follower last reported all its gaps to the leader, and the number of
+    /// consecutive reports at that index.
     stalled: (LogIndex, u32),
-    /// Index up to which the pending Appends were searched for missing bodies.
+    /// Log index up to which this follower has searched its buffered, not yet accepted Appends for
+    /// request bodies that it lacks.
     searched: LogIndex,
-    /// For each pending Append that was searched for missing bodies: its last index, and the total
-    /// bytes of the bodies that it refers to.
+    /// One pair for each received Append that is still buffered and has been checked for missing
+    /// request bodies. The pair holds the Append's last log index, and the total bytes of the
+    /// bodies that its entries refer to.
     searched_lens: VecDeque<(LogIndex, usize)>,
     /// Total bytes of the request bodies that buffered Appends refer to, counting only Appends
     /// already checked for missing bodies. It is the sum of the byte counts in `searched_lens`.
     searched_len: usize,
-    /// When to look for pending Appends that are too old.
+    /// When this follower next looks for received Appends that have waited too long to enter its
+    /// log.
     sweep_at: Instant,
     /// Highest commit index announced in this term by a commit notice, a heartbeat or the
     /// aggregator.
@@ -111,8 +117,8 @@ struct InTerm {
     unreported: usize,
     /// When this follower sent the oldest client reply that it has not reported to the leader yet.
     unreported_since: Option<Instant>,
-    /// When this follower last sent a ForwardIds message (a report of requests that are still
-    /// unordered).
+    /// When this follower last told the leader, in a ForwardIds message, about client requests that
+    /// it has received and that still have no log entry.
     ids_forwarded_at: Option<Instant>,
     /// When this node last appended entries to its log.
     appended_at: Option<Instant>,
@@ -134,9 +140,9 @@ pub(super) struct PreparedAppend {
     inline: Vec<Digest>,
     /// The leader's persisted index.
     persisted: LogIndex,
-    /// The follower's new arm id, which selects the aggregator (or with 0 the leader) as the
-    /// receiver of acknowledgements. `None` if the Append is a late copy that does not determine
-    /// it.
+    /// Says where the follower sends its acknowledgements from now on: 0 for the leader, otherwise
+    /// the id of the leader's current setup of the aggregator. `None` leaves the choice unchanged,
+    /// because the Append is a late copy.
     arm: Option<u64>,
 }
 
@@ -165,13 +171,15 @@ impl Follower {
         self.term == InTerm::default()
     }
 
-    /// Drops the pending Appends, because this node leads or a snapshot has replaced its log.
+    /// Discards the received Appends that wait for an earlier Append or for request bodies. Called
+    /// when this node becomes the leader, or a snapshot has replaced its log.
     pub(super) fn drop_pending(&mut self) {
         self.pending.clear();
         self.forget_search();
     }
 
-    /// Lets the next search for missing bodies begin at the end of the log.
+    /// Forgets how far the buffered Appends have been searched for missing request bodies. The next
+    /// search starts again right after the last log entry.
     fn forget_search(&mut self) {
         (self.term.searched, self.term.searched_len) = (0, 0);
         self.term.searched_lens.clear();
@@ -234,13 +242,13 @@ impl Follower {
         if raft.verified() > 0 { self.pending.next_new_gap(last) } else { self.pending.next_overdue(last) }
     }
 
-    /// Finds the missing bodies of all buffered Appends that follow the log without a gap, so that
-    /// they are fetched together. Fetching them for one Append after the other would take a round
-    /// trip for each.
+    /// Finds the request bodies that this follower lacks for its buffered Appends, so that it can
+    /// fetch them all together. Fetching them Append by Append would take a round trip for each.
+    /// Only Appends that continue the log without a gap are searched.
     ///
-    /// Fetched bodies bypass the limits of the unordered set (the bodies outside the log). So the
-    /// search pauses when the Appends refer to a quarter of its bytes, and resumes when the log has
-    /// taken some of them.
+    /// Fetched bodies are exempt from the byte limit on bodies that are not in the log yet. So the
+    /// search pauses when the searched Appends refer to a quarter of that limit. It resumes when
+    /// some of those Appends have entered the log.
     fn search_pending(&mut self, bodies: &mut Bodies, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let mut searched = self.term.searched.max(raft.log().last());
@@ -278,11 +286,12 @@ impl Follower {
         self.term.appended_at.is_some_and(|at| now.since(at) < self.config.timing.tick)
     }
 
-    /// Returns the longest prefix of `append` whose bodies this node has, for Raft to append.
-    /// Buffers the rest, and records its missing bodies. `None` if the log can take nothing.
+    /// Returns the longest prefix of the entries in `append` for which this node has all request
+    /// bodies, so that Raft can append it. Buffers the remaining entries, and records which bodies
+    /// they lack. `None` if nothing can be appended now.
     ///
-    /// If the log or the disk `is_full`, only settings, memberships and the first entry of a term
-    /// are accepted.
+    /// `is_full` says that the log or the disk is full. Then only changes of settings or
+    /// membership, and the first entry of a term, are accepted.
     pub(super) fn prepare(
         &mut self,
         mut append: Append,
@@ -364,8 +373,8 @@ impl Follower {
         Some((prefix, prepared_append))
     }
 
-    /// Completes an Append after Raft has been given the prefix from [`Self::prepare`]. The longer
-    /// log may allow a higher commit index.
+    /// Finishes handling an Append from the leader, after Raft has been given the entries that
+    /// [`Self::prepare`] selected from it. The longer log may allow a higher commit index.
     pub(super) fn appended(
         &mut self,
         prepared_append: PreparedAppend,
@@ -400,11 +409,11 @@ impl Follower {
     }
 
     /// Whether the log is full and cannot be compacted, because a slow service has not executed the
-    /// committed entries. The leader retransmits refused Appends, and assigns no replies to such a
-    /// node (§5.3, §7.4).
+    /// committed entries. The node then refuses Appends, which the leader retransmits later. The
+    /// leader does not choose such a node to reply to clients (§5.3, §7.4).
     ///
-    /// Entries that are not known to be committed do not count. The leader's window limits them,
-    /// and the node needs further Appends to learn that they are committed.
+    /// Only entries known to be committed count towards the limit. The leader already limits the
+    /// others, and the node needs further Appends to learn that they are committed.
     pub(super) fn is_full(&self, raft: &Consensus, execution: &Execution) -> bool {
         let (log, limits) = (raft.log(), &self.config.limits);
         // Entries that a snapshot covers are never executed here.
@@ -415,11 +424,11 @@ impl Follower {
         behind >= entries_max || behind > 0 && log.bytes() >= bytes_max && log.first() > execution.applied()
     }
 
-    /// Buffers an Append until an earlier one or a body arrives. If too many wait, an Append is
-    /// dropped.
+    /// Buffers a received Append that cannot be accepted yet, because an earlier Append or a
+    /// request body is missing. If the buffer is full, an Append is dropped.
     ///
-    /// Also drops old buffered Appends that lack bodies. The leader retransmits old entries with
-    /// their bodies, so this node need not fetch those bodies too.
+    /// Also drops old buffered Appends that still lack request bodies. The leader retransmits old
+    /// entries with their bodies, so this node need not fetch those bodies too.
     fn hold(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
         if now >= self.term.sweep_at {
             self.term.sweep_at = now + SWEEP_EVERY;
@@ -431,8 +440,8 @@ impl Follower {
         }
     }
 
-    /// Returns the usage and the limits of the buffer of pending Appends: in Appends, entries and
-    /// bytes.
+    /// Returns the usage and the limits of the buffer for Appends that were received but cannot be
+    /// added to the log yet. The three items count Appends, entries and bytes.
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits.held;
         [
@@ -442,7 +451,9 @@ impl Follower {
         ]
     }
 
-    /// Checks that a leader has no pending Appends, and that unreported replies have a deadline.
+    /// Checks two invariants. If this node is the leader, it holds no received Appends that still
+    /// wait to enter its log. The time of the oldest client reply not yet reported to the leader is
+    /// set exactly when such a reply exists.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         invariant!(!raft.is_leader() || self.pending.is_empty(), "the leader has pending Appends");
         let InTerm { unreported, unreported_since, .. } = self.term;
@@ -494,8 +505,9 @@ impl Follower {
         }
     }
 
-    /// Records an announced commit index, and commits up to the highest one of this term, as far as
-    /// the log is verified. The rest is committed when the log has grown.
+    /// Records `commit`, a commit index that was announced without entries. Commits up to the
+    /// highest index announced in this term, but only as far as this log is known to match the
+    /// leader's. The rest is committed when the missing entries arrive.
     fn take_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
         self.term.notice = self.term.notice.max(commit);
         replica.commit_by_notice(self.term.notice);
@@ -504,9 +516,9 @@ impl Follower {
     /// In a group of three voters, commits the entries that both this follower and its leader have
     /// persisted (§5.6).
     ///
-    /// The follower counts its own copy as the leader would count its acknowledgement. So the
-    /// leader must have accepted the running process as this member: an earlier process of this
-    /// node may have voted in a later term.
+    /// The follower counts its own copy as the leader would count its acknowledgement. It therefore
+    /// does nothing until the leader has accepted this process as the member. Before a restart,
+    /// this node may have voted in a later term.
     pub(super) fn commit_early(&self, replica: &mut Replica, peers: &Peers, out: &mut Outbox) {
         let raft = replica.raft();
         if raft.is_leader() {
@@ -551,8 +563,10 @@ impl Follower {
         }
     }
 
-    /// Whether a majority has provably stored the index that an AggCommit announces, in the present
-    /// term.
+    /// Whether this follower can trust the commit index in `said`, a message from the aggregator
+    /// (which merges the followers' acknowledgements). Authentication tags must prove that a
+    /// majority has stored that index in the current term. No proof is needed if the cluster has no
+    /// encryption keys, or if the index is already committed.
     fn is_proved(&self, said: &AggCommit, raft: &Consensus, peers: &Peers) -> bool {
         if peers.trusts_aggregator() || said.commit <= raft.commit() {
             return true;
@@ -569,9 +583,10 @@ impl Follower {
     }
 }
 
-/// Acknowledgements and ForwardIds messages.
+/// Methods that send acknowledgements to the leader, and that report client requests which the
+/// leader may have missed (ForwardIds messages).
 impl Follower {
-    /// Makes an acknowledgement due with the next batch.
+    /// Notes that this follower must send the leader an acknowledgement at the next opportunity.
     pub(super) fn owe_ack(&mut self) {
         self.term.ack_due = true;
     }
@@ -583,10 +598,10 @@ impl Follower {
 
     /// Notes that this follower has sent `count` more replies to clients.
     ///
-    /// The leader limits each node's queue of unanswered requests, and learns of the replies from
-    /// the next acknowledgement. If none is due, one is sent at once when the unreported replies
-    /// reach a quarter of the smallest queue limit. Otherwise it is sent a little later, so that
-    /// reports do not double the traffic.
+    /// The leader limits the unanswered requests that it assigns to each node, and learns of
+    /// replies from the follower's acknowledgements. An acknowledgement becomes due at once when
+    /// the replies that the leader does not know of reach a quarter of the smallest such limit.
+    /// Fewer replies are reported a little later, so that these reports do not double the traffic.
     pub(super) fn note_replies(&mut self, now: Instant, count: usize) {
         let term = &mut self.term;
         term.unreported += count;
@@ -596,8 +611,9 @@ impl Follower {
         self.term.ack_due |= self.would_report(std::iter::empty());
     }
 
-    /// Whether this follower would have to report its progress to the leader at once if it sent
-    /// further replies to clients. Each item of `further` is a count of such replies.
+    /// Whether this follower would owe the leader an immediate progress report after sending more
+    /// replies to clients. A report is due once enough replies have been sent since the last
+    /// report. The items of `further` add up to the number of additional replies.
     pub(super) fn would_report(&self, further: impl Iterator<Item = usize>) -> bool {
         let enough = self.config.limits.replier_queue_max.min(QUEUE_MIN).div_ceil(4);
         self.term.unreported + further.take(enough).sum::<usize>() >= enough
@@ -677,7 +693,9 @@ impl Follower {
         gaps
     }
 
-    /// Makes an acknowledgement of the current state, which then counts as reported.
+    /// Builds an acknowledgement for the leader, with this follower's current match, commit and
+    /// applied indices. Afterwards no acknowledgement is due any more, so the caller must send this
+    /// one.
     pub(super) fn make_ack(
         &mut self,
         replica: &Replica,
@@ -715,9 +733,10 @@ impl Follower {
         }
     }
 
-    /// Sends an acknowledgement to the aggregator, the process that merges acknowledgements for the
-    /// leader. Does so only if the last Append asked for that and the leader has accepted this
-    /// follower's process. Returns whether it was sent.
+    /// Sends `ack` to the aggregator, the process that merges acknowledgements for the leader, and
+    /// returns whether it was sent. The last Append must have asked for this route, and the leader
+    /// must have accepted this process as a member. `is_direct` means that the leader also gets
+    /// `ack` directly; a repeated acknowledgement is then not sent to the aggregator.
     fn acknowledge_folded(&mut self, ack: &AppendAck, is_direct: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let arm = self.term.arm;
@@ -760,7 +779,8 @@ impl Follower {
         self.behind = Some(now);
     }
 
-    /// Whether requests have lately waited long in this node's socket, or its log was far behind.
+    /// Whether this node was recently lagging: requests waited long in its socket, or its log was
+    /// far behind the leader's.
     pub(super) fn was_just_behind(&self, now: Instant) -> bool {
         self.behind.is_some_and(|at| now < at + self.config.timing.forward_ids_after)
     }
@@ -775,8 +795,9 @@ impl Follower {
         }
     }
 
-    /// Handles the leader's message that its log begins after the entry `min`. Returns whether this
-    /// node needs a snapshot.
+    /// Handles the leader's notice that it no longer has the log entries up to index `min`. Returns
+    /// whether this follower needs a snapshot to catch up. The notice is ignored unless `from` and
+    /// `term` are the current leader and term.
     pub(super) fn handle_behind(
         &mut self,
         from: MemberId,
@@ -810,20 +831,20 @@ impl Follower {
         (index > 0 && index <= raft.persisted()).then(|| (leader.node(), Message::Installed(Installed { index, term })))
     }
 
-    /// Sends the leader a ForwardIds message with the identities of requests that have waited too
-    /// long to be ordered. The leader may not have received them.
+    /// Reports to the leader, in a ForwardIds message, the client requests that have waited too
+    /// long for a log entry. The leader may not have received them.
     ///
-    /// Requests that arrived late, or while this node was far behind, are left out. They may have
-    /// been ordered without its knowledge, and so long ago that the leader would not recognise
-    /// them. The same holds for bodies that it has fetched for entries which a snapshot has covered
-    /// since.
+    /// Requests that arrived late, or while this follower was far behind, are left out. They may
+    /// have got a log entry without this follower's knowledge, so long ago that the leader would
+    /// not recognise them. The same holds for request bodies that this follower fetched for entries
+    /// which a snapshot has since covered.
     ///
-    /// A leader that marks its entries as overloaded gets no ForwardIds messages. Afterwards, it
-    /// gets them for requests from that time only if their clients have retransmitted them.
+    /// Nothing is reported while the leader signals overload in its entries. Afterwards, requests
+    /// from that time are reported only if their clients have retransmitted them.
     ///
-    /// A request stays in this node's unordered set if the leader fetches it and then replies from
-    /// its cache, or refuses it. This node must still stop reporting the request, because each
-    /// report makes the leader fetch the whole body.
+    /// The leader may fetch a reported request and then refuse it, or reply from its cache. The
+    /// request then gets no log entry, and stays in this follower's buffer. The follower must still
+    /// stop reporting it, because each report makes the leader fetch the whole body.
     pub(super) fn send_forward_ids(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
         let now = cx.now;
         let after = self.config.timing.forward_ids_after;
@@ -866,10 +887,10 @@ fn end_of(log: &Log) -> (LogIndex, Term) {
 /// Returns the number of entries at the start of an Append that a follower accepts even if its log
 /// is full.
 ///
-/// After the service has panicked on an entry, execution may wait for a committed decision to skip
-/// that entry (§7.9). By then the leader has reached its limit on unapplied entries. So the
-/// decision needs only entries that are exempt from such limits: settings, memberships, and the
-/// first entry of a term. All of these are rare.
+/// After the service has panicked on an entry, execution may wait until a decision to skip that
+/// entry is committed (§7.9). By then the leader has reached its limit on unapplied entries.
+/// Committing the decision then takes only settings, memberships, and the first entry of a term.
+/// These entries are rare, and are exempt from such limits.
 fn taken_when_full(append: &Append, log: &Log) -> usize {
     let is_needed = |(item, index): &(&AppendEntry, LogIndex)| {
         let begins_term = *index == append.prev + 1 && append.prev_term != append.entries_term;

@@ -43,9 +43,9 @@ use crate::message::AppendAck;
 const PERIOD: Duration = Duration::from_millis(250);
 /// Number of recent periods whose evidence counts for the overload verdict.
 const PERIODS_KEPT: u32 = 8;
-/// Score that a measurement period adds towards declaring the group overloaded. It applies to a
-/// period in which requests were marked as delayed, were refused, or were held back by clients. A
-/// short burst touches two periods at most.
+/// Score that a measurement period adds to the evidence of an overload if requests met a standing
+/// queue, were refused, or were held back by clients. A short burst of load adds this score at most
+/// twice, because it spans at most two periods.
 const WEIGHT_OF_MARKS: u32 = 2;
 /// Weight that a measurement period adds to the evidence of an overload if clients report a
 /// congested link in it. A client repeats its report for a second, so a short burst touches five
@@ -58,8 +58,9 @@ const WEIGHT_MIN: u32 = 6;
 /// Minimum number of requests with a congestion mark, or of clients' congestion reports, in one
 /// measurement period. Fewer may be chance, and do not indicate overload.
 const REQUESTS_MIN: u64 = 4;
-/// Minimum percentage of marked or refused requests for a period to indicate overload. Clients
-/// drain the queue after the first congestion marks, so most requests of an overload have none.
+/// Minimum percentage of requests that must be refused or marked as congested for a measurement
+/// period to indicate overload. Clients slow down after the first congestion marks and the queue
+/// drains, so even under overload most requests are not marked.
 const SLOWED_PERCENT: u64 = 1;
 /// Minimum percentage of requests in which clients must report a congested link, or a wait before
 /// sending, for that to indicate overload. One client behind a narrow link of its own does not
@@ -78,7 +79,8 @@ const STALL: Duration = Duration::from_millis(125);
 /// Maximum number of past measurement periods that overload detection keeps, including those in
 /// which a disk stalled. A longer stall is a failure, not overload.
 const PERIODS_MAX: usize = 32;
-/// Number of datagrams over which the load that this node reports to clients is averaged.
+/// Number of received datagrams over which this node averages the queueing delay at its socket. It
+/// reports that moving average to clients as its load.
 const MARKS_OVER: u32 = 32;
 
 /// Measures how long requests and entries wait on this node, and decides from the last periods
@@ -87,7 +89,7 @@ const MARKS_OVER: u32 = 32;
 pub(super) struct Load {
     me: MemberId,
     period: Period,
-    /// Times entries from their arrival in the log until they are persisted.
+    /// Measures how long entries take from being appended to the log until they are persisted.
     disk: Stage,
     /// Measures how long entries take from being appended to the log until they are committed.
     commit: Stage,
@@ -95,11 +97,12 @@ pub(super) struct Load {
     service: Stage,
     /// Mean time for which entries wait for the applier; see [`Self::service_wait`].
     service_wait: Duration,
-    /// Moving average of the time that datagrams wait in this node's sockets. The unit is that of a
-    /// congestion mark (a six-bit code for a queueing delay), multiplied by [`MARKS_OVER`].
+    /// Moving average of the time that datagrams wait in this node's sockets. Each sample is a
+    /// six-bit code for the delay, not a duration. The field holds the average code multiplied by
+    /// [`MARKS_OVER`].
     marks: u32,
-    /// When the node last read a datagram that counts for `marks`, the moving average of the
-    /// waiting times in its sockets.
+    /// When this node last read a datagram and added its waiting time in the socket to the moving
+    /// average `marks`.
     read_at: Instant,
     /// Whether client requests were still waiting for a log entry after the leader had processed
     /// its last batch of inputs.
@@ -117,7 +120,8 @@ pub(super) struct Load {
     verdict: Option<Bottleneck>,
 }
 
-/// How far a node has come with its entries and requests.
+/// Input to the overload detection: how far a node has come in executing log entries, and how many
+/// requests still wait for an entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Progress {
     /// Highest index that the applier was given.
@@ -148,8 +152,8 @@ struct Period {
     socket: Mean,
     /// Number of datagrams that have waited in the socket for more than the target delay.
     late: u64,
-    /// Number of requests that got a congestion mark or were refused while the leader's ordering
-    /// was stalled for lack of room.
+    /// Number of requests that were refused or marked as congested while the leader had no room to
+    /// add requests to the log.
     slowed_by_stalls: u64,
 }
 
@@ -188,11 +192,11 @@ struct Evidence {
     /// for disks.
     stalls: u32,
     received: u64,
-    /// Number of requests that got a congestion mark or were refused; 0 if they are so few that
-    /// they may be chance.
+    /// Number of requests that were refused, or marked to signal congestion to their clients. It is
+    /// 0 if they are so few that they may be due to chance.
     slowed: u64,
-    /// Number of requests that got a congestion mark or were refused while the leader's ordering of
-    /// requests was stalled for lack of room; see [`Period::slowed_by_stalls`].
+    /// Number of requests that were refused or flagged as congested while the leader had no room to
+    /// append further requests to its log; see [`Period::slowed_by_stalls`].
     slowed_by_stalls: u64,
     /// Number of datagrams that waited too long in the socket; see [`Period::late`].
     late: u64,
@@ -206,8 +210,8 @@ struct Evidence {
     /// Time that requests wait in a follower's socket receive queue, for the follower with the
     /// longest such wait. Every follower matters, because each one sends replies to clients.
     any_socket: Duration,
-    /// The longer of two disk waits: that of this node, and that of the follower that completes a
-    /// quorum.
+    /// Time spent waiting for the disk, on this node or on the follower whose acknowledgement
+    /// completes a quorum, whichever is longer.
     disk: Duration,
     /// Time from the arrival of an entry in the log until it is committed.
     commit: Duration,
@@ -304,8 +308,9 @@ impl Load {
         }
     }
 
-    /// The load that this node reports to clients: the geometric mean of the recent waits in its
-    /// sockets. One long pause of the process hardly changes it.
+    /// Returns the load that this node reports to clients: the geometric mean of the times for
+    /// which datagrams have recently waited in its sockets. One long pause of the process hardly
+    /// changes this mean.
     pub(super) fn stated(&self) -> Mark {
         Mark::from_bits((self.marks / MARKS_OVER) as u8)
     }
@@ -459,8 +464,9 @@ impl Stage {
         }
     }
 
-    /// Notes that the log entries up to index `left` have finished the step that this value times:
-    /// persisting, committing or executing.
+    /// Notes that the log entries up to index `left` have passed this stage, which is persisting,
+    /// committing or executing. If the entry that is being timed is among them, records how long it
+    /// took.
     #[inline]
     fn leave(&mut self, now: Instant, left: LogIndex) {
         if let Some((_, since)) = self.timed.take_if(|(index, _)| *index <= left) {
@@ -468,7 +474,7 @@ impl Stage {
         }
     }
 
-    /// Returns the longest time that a timed log entry has spent in this stage (persisting,
+    /// Returns the longest time that a sampled log entry has spent in this stage (persisting,
     /// committing or executing) since the last [`take`](Self::take). An entry that is still in the
     /// stage counts too.
     fn longest(&self, now: Instant) -> Duration {
@@ -502,7 +508,7 @@ impl Mean {
         self.longest = self.longest.max(time);
     }
 
-    /// Returns the mean, or zero if there are no times.
+    /// Returns the mean of the recorded durations, or zero if none was recorded.
     fn get(self) -> Duration {
         Duration::from_nanos(self.sum_ns / self.count.max(1))
     }

@@ -58,11 +58,13 @@ impl LogReader {
         false
     }
 
-    /// Gives the log the records that were read from the index `first` on.
+    /// Puts the records that were read from the on-disk journal, starting at index `first`, into
+    /// the log's read cache. If the read has failed and this node has yet to execute the entry, the
+    /// node stops.
     ///
     /// # Errors
-    /// The damage, if the journal does not return an entry that it must have. If this node has yet
-    /// to execute the entry, it stops. Otherwise its followers get a snapshot instead.
+    /// The storage error, if the read has failed for an entry that this node no longer needs to
+    /// execute. Followers that need the entry then get a snapshot instead.
     pub(super) fn handle_read(
         &mut self,
         now: Instant,

@@ -161,8 +161,8 @@ pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, St
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, StatusReport};
 
-/// A request that has waited this long in a socket may already have been ordered and executed long
-/// ago.
+/// Wait in the socket's receive queue from which a client request counts as stale. Such a request
+/// may have been appended to the log and executed long before this node reads it.
 const STALE_AFTER: Duration = Duration::from_millis(20);
 
 /// One member of a group. The [module](self) describes how to drive it.
@@ -174,7 +174,8 @@ pub struct Node {
 /// The node's operating state: unreplicated, repairing its storage, or running normally. It decides
 /// which handlers get the node's inputs.
 enum State {
-    /// The node has no group and no log. This state never ends.
+    /// The node runs as a single server, without replication and without a log. It never leaves
+    /// this state.
     Unreplicated,
     /// The node found its storage damaged when it started. It changes to `Running` when its log is
     /// complete again.
@@ -193,18 +194,18 @@ impl Node {
 
     /// Creates a node that continues from its storage, whose records it reads from `journal`.
     ///
-    /// The applier must begin with an empty service. If there is a snapshot, the first work for it
-    /// is to install that ([`Work::Install`]). Then the applier executes the entries of the log
-    /// again: at once up to the last stored hash, and the others when the node learns that they are
-    /// committed. The node answers no client before the replay has given the stored hashes, and
-    /// otherwise stops with [`StopReason::ChangedReplies`].
+    /// The applier must begin with an empty service. If there is a snapshot, the applier first
+    /// installs it ([`Work::Install`]). Then it replays the log. Entries up to the last stored
+    /// state hash are replayed at once, later ones when the node learns that they are committed.
+    /// The node answers no client until the replay has reproduced the stored hashes. If a hash
+    /// differs, it stops with [`StopReason::ChangedReplies`].
     ///
-    /// If the program does not fit a version of the service in the snapshot or in the log, the
+    /// If the program is incompatible with a service version in the snapshot or in the log, the
     /// first output is [`Output::Stop`]. The node has then neither voted nor stored anything.
     ///
-    /// If the journal cannot be read, or the snapshot before it is missing, the node first asks the
-    /// other members for that ([`Self::damaged_at`]). If only its tables are lost, it runs, and
-    /// fetches them meanwhile ([`Self::tables_lost_at`]).
+    /// If the journal cannot be read, or the snapshot before it is missing, the node first fetches
+    /// the lost part from other members ([`Self::damaged_at`]). If only the service's on-disk
+    /// tables are lost, the node runs while it fetches them ([`Self::tables_lost_at`]).
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if no node can have written this storage, or if a part is lost and
@@ -272,9 +273,10 @@ impl Node {
         self.takes_routine_input(now)
     }
 
-    /// Records an input that may belong to an ordinary client operation. If the node is steady (no
-    /// change is under way), the input's handler decides whether further work follows. Returns
-    /// false if the node has stopped.
+    /// Advances the node's clock to `now` for an input that may belong to an ordinary client
+    /// operation. Also schedules the checks for rare work, such as membership changes, unless the
+    /// node is in a steady state. In a steady state, the input's handler decides whether they run.
+    /// Returns false if the node has stopped.
     fn takes_routine_input(&mut self, now: Instant) -> bool {
         self.parts.now = now;
         self.parts.is_unsettled |= self.parts.steady.is_none();
@@ -338,8 +340,9 @@ impl Node {
 
 /// Handling of received datagrams and of news about other processes.
 impl Node {
-    /// Handles a datagram that has `arrived` in a socket to which clients send requests. Without
-    /// that time the node cannot see the queue in its socket.
+    /// Handles a datagram from a socket to which clients send requests. `arrived` is the time at
+    /// which the datagram reached the socket; the node measures the socket's queueing delay from
+    /// it. `via` says whether the datagram came by unicast or to the group's address.
     pub fn handle_client_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
         if !self.takes_routine_input(now) {
             return;
@@ -419,12 +422,12 @@ impl Node {
         }
     }
 
-    /// Handles the end of another member's process, as reported by the operating system of its
-    /// machine. `boot_id` is that of the process. The driver must first hand in everything that it
-    /// has received from that process.
+    /// Handles a report that a process of `member` has ended, according to the operating system of
+    /// its machine. `boot_id` is the random id that the process puts in its messages. The caller
+    /// must first pass in all datagrams that it has received from that process.
     ///
-    /// The report is evidence against this one process only, and causes only a suspicion. If the
-    /// process is alive after all, this node will hear it again.
+    /// The report only makes this node suspect that one process. If the process is alive after all,
+    /// this node will hear from it again.
     pub fn handle_peer_gone(&mut self, now: Instant, member: MemberId, boot_id: u64) {
         let has_group = !self.is_stopped() && !matches!(self.state, State::Unreplicated);
         if has_group && self.parts.peers.accepts_exit(member, boot_id, &mut self.parts.out) && self.takes_input(now) {
@@ -443,11 +446,13 @@ impl Node {
         }
     }
 
-    /// Has a quorum confirm the state hash after all entries so far, and stores it. The next start
-    /// then also detects changed behaviour of the service in the last requests (protocol.md §7.13).
+    /// Before a shutdown, asks a quorum to confirm the hash of the state after all entries so far,
+    /// and stores that hash. The next start can then detect if the service executes even the last
+    /// requests differently (protocol.md §7.13).
     ///
-    /// Returns whether that is done, or impossible. A driver that stops this node repeats the call
-    /// for a short time, and drains the outputs after each. Then it calls [`Self::resign`].
+    /// Returns `true` if the hash is stored or cannot be stored, and `false` while the work is in
+    /// progress. The caller repeats the call for a short time, and drains the node's outputs after
+    /// each. Then it calls [`Self::resign`].
     pub fn store_last_hash(&mut self) -> bool {
         if !self.parts.config.durable || self.repair().is_some() || !self.takes_input(self.parts.now) {
             return true;
@@ -508,12 +513,12 @@ impl Node {
         }
     }
 
-    /// Whether the node waits for the applier to execute entries.
+    /// Whether the node is waiting for the applier to execute log entries.
     ///
-    /// If not, an applier on another thread need not wake the driver to report progress. The
-    /// exceptions are a new state hash, a panic of the service, and an apply report that [is
-    /// urgent](ApplyReport::is_urgent_after). The driver reports the progress before the next
-    /// input.
+    /// If not, an applier on another thread need not wake the node's I/O loop for ordinary
+    /// progress. The loop then passes the progress to the node before the next input. A wake-up is
+    /// still needed for a new state hash, a panic of the service, or an apply report that [is
+    /// urgent](ApplyReport::is_urgent_after).
     pub fn awaits_applied(&self) -> bool {
         self.parts.steady.is_none() || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
     }
@@ -642,12 +647,13 @@ impl Node {
         self.change(now, |changes| changes.hold_upgrade())
     }
 
-    /// Ends an operator's hold on upgrades. If `without` names nodes, changes the service's version
-    /// at once, although those nodes do not respond.
+    /// Allows upgrades of the service again after an operator has put them on hold. If `without` is
+    /// not empty, a pending upgrade takes place at once, without waiting for these unresponsive
+    /// nodes.
     ///
     /// # Errors
-    /// [`CommandError::CannotRelease`] if the version cannot change even without these nodes, or if
-    /// one of them responds while an upgrade is pending.
+    /// [`CommandError::CannotRelease`] if the service's version cannot change even without these
+    /// nodes, or if one of them responds while an upgrade is pending.
     pub fn release_upgrade(&mut self, now: Instant, without: &[NodeId]) -> Result<(), CommandError> {
         self.change(now, |changes| changes.release_upgrade(without))
     }
@@ -668,9 +674,9 @@ impl Node {
         _ = self.change(now, |_| Ok(Change::AcceptTime));
     }
 
-    /// Accepts the leader's state as correct when the replicas differ and no majority agrees
-    /// ([`StatusReport::disputed_at`]). Also allows a snapshot to replace a diverged state that
-    /// this node was keeping. Otherwise it has no effect.
+    /// Accepts the leader's state as correct when the replicas' state hashes differ and none has a
+    /// majority ([`StatusReport::disputed_at`]). If this node was preserving its own diverged
+    /// state, a snapshot may now replace that state. In all other cases the call has no effect.
     pub fn accept_state_of_leader(&mut self) {
         self.parts.execution.defer_to_leader();
     }
@@ -687,8 +693,8 @@ impl Node {
         self.repair().map_or_else(tables, Repair::lost_data)
     }
 
-    /// Returns a read-only view of the node, which decides whether to accept an operator's command
-    /// that has arrived at `now`.
+    /// Returns a helper with read-only access to the node. The helper decides whether to accept an
+    /// operator's command that has arrived at `now`.
     fn changes(&mut self, now: Instant) -> Changes<'_> {
         // Even a refused command may have asked for an entry from the journal.
         (self.parts.now, self.parts.is_unsettled) = (now, true);
@@ -842,8 +848,8 @@ impl Node {
         self.parts.out.is_stopped()
     }
 
-    /// The evidence that this node's data directory has returned to an earlier state, if there is
-    /// any. The driver keeps it for the next process
+    /// Returns the evidence, if any, that this node's data directory has been rolled back to an
+    /// earlier state. The caller keeps the evidence, and passes it to the node after a restart
     /// ([`NodeConfig::stale_store`](crate::NodeConfig::stale_store)).
     pub fn stale_store(&self) -> Option<StaleStore> {
         self.parts.peers.stale_store()
@@ -878,13 +884,15 @@ impl Node {
         self.parts.execution.divergence().disputed_at()
     }
 
-    /// The index at which this replica differs from a majority, until it has a fresh state.
+    /// The log index at which this replica's state hash differed from that of a quorum. `None` if
+    /// the state has not diverged, or has been replaced since.
     pub fn diverged_at(&self) -> Option<LogIndex> {
         self.parts.execution.divergence().differs_at()
     }
 
-    /// The index of the checkpoint whose tables this node has lost, until it has fetched tables
-    /// from another member. Meanwhile it votes and serves its log, but executes nothing.
+    /// If this node has lost the service's on-disk tables: the log index at which they were last
+    /// saved. `None` again once it has fetched the tables from another member. Until then the node
+    /// votes and serves its log, but executes nothing.
     pub fn tables_lost_at(&self) -> Option<LogIndex> {
         self.parts.execution.tables_lost_at()
     }
@@ -895,14 +903,16 @@ impl Node {
         self.parts.execution.trusted(self.parts.snapshots.kept())
     }
 
-    /// Whether the node is steady: it has found no change in progress, and has received only
-    /// ordinary client operations since. Its role, its members and its addresses are then
-    /// unchanged.
+    /// Whether the node's last check found no change in progress, and it has received only ordinary
+    /// client operations since. If so, its role, the membership and the addresses have not changed
+    /// since that check.
     pub fn is_steady(&self) -> bool {
         self.parts.steady.is_some()
     }
 
-    /// The load of this node, which the driver [stamps](r2p2::wire::stamp) on its replies.
+    /// The load of this node: the mean time that datagrams have recently waited in its sockets,
+    /// encoded in 6 bits. The code that does the node's I/O [writes](r2p2::wire::stamp) it into the
+    /// replies to clients.
     pub fn load(&self) -> Mark {
         self.parts.load.stated()
     }
@@ -941,10 +951,13 @@ impl Node {
     /// Returns the length and the limit of each queue of this node. The call is cheap, because all
     /// lengths are known already.
     ///
-    /// Three queues are left out, because their limits depend on the past. The log keeps unapplied
-    /// entries in addition to its limit. The unordered set accepts bodies that entries need, and
-    /// those that return from the log, regardless of its limits. The same is true of the leader's
-    /// queue of these requests.
+    /// Three queues are left out, because they may exceed their configured limits, depending on
+    /// earlier events:
+    ///
+    /// - The log keeps unapplied entries in addition to its limit.
+    /// - The set of requests without a log entry accepts two kinds of bodies regardless of its
+    ///   limits: those that entries need, and those that return from the log.
+    /// - The leader's queue of requests without a log entry does the same.
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
         self.parts.queues()
     }

@@ -72,8 +72,8 @@ pub(super) struct Parts {
 
 /// Creation of a node's components when the node starts.
 impl Parts {
-    /// Creates the components from the node's `stored` data, and from the log that was `restored`
-    /// from it. Unless `is_log_complete`, the applier gets no work before [`Self::resume`].
+    /// Creates a node's components from its `stored` data and the log restored from that data. If
+    /// `is_log_complete` is false, the node executes no entries until [`Self::resume`] is called.
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -120,7 +120,8 @@ impl Parts {
         parts
     }
 
-    /// Continues with the log that a repair has completed.
+    /// Resumes normal operation after this node has repaired its damaged storage. Reinitializes the
+    /// node's components from the restored log and from `stored`.
     pub(super) fn resume(&mut self, Restored { log, sessionless, written, .. }: Restored, stored: Stored) {
         self.execution = Execution::new(&self.config, Some(&log));
         self.bodies = Bodies::new(&self.config, sessionless);
@@ -170,8 +171,8 @@ impl Parts {
         self.replica.raft()
     }
 
-    /// Records an input that may cause work beyond an ordinary client operation, or set any timer.
-    /// The node then checks all components for work.
+    /// Makes the node check all its components for work, instead of taking the fast path for
+    /// ordinary client operations. Call it after an input that may cause other work or set a timer.
     pub(super) fn unsettle(&mut self) {
         (self.is_unsettled, self.steady) = (true, None);
     }
@@ -263,9 +264,8 @@ impl Parts {
         self.intake.set_acknowledging(self.acknowledges_handshakes());
     }
 
-    /// If this node leads, passes the index of the snapshot that each follower is receiving to the
-    /// leader's replication state. The leader then does not require that follower to fetch a newer
-    /// snapshot.
+    /// If this node leads, tells its log replication which snapshot each follower is currently
+    /// downloading. The leader then does not require such a follower to fetch a newer snapshot.
     pub(super) fn follow_holds(&mut self) {
         if let Some(leader) = &mut self.leader {
             let raft = self.replica.raft();
@@ -292,8 +292,9 @@ impl Parts {
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
     }
 
-    /// Reports the progress of entries to the overload detector. `pending` is the number of
-    /// requests that wait to be ordered; `None` on a node that neither leads nor is unreplicated.
+    /// Tells the overload detector how far the execution of log entries has come. `pending` is the
+    /// number of requests that wait for a log entry. It is `None` unless this node is the leader or
+    /// runs unreplicated.
     pub(super) fn observe_load(&mut self, pending: Option<usize>) {
         let at = Progress { dispatched: self.execution.dispatched(), applied: self.execution.applied(), pending };
         self.load.observe(self.now, at, self.replica.raft(), self.out.counters());

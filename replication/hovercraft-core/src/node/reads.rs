@@ -53,23 +53,24 @@ pub(super) struct Reads {
     fresh: Vec<Read>,
     /// Reads that wait for the leader's reply to a read index request.
     asked: VecDeque<Asked>,
-    /// Reads that have their read index, and wait until the applier is given that entry.
+    /// Reads whose read index is known. Each waits until the log entry at that index has been
+    /// passed on for execution.
     placed: Vec<Placed>,
-    /// Reads that the applier was given.
+    /// Reads that have been handed to the applier, the component that executes requests.
     dispatched: VecDeque<Dispatched>,
     /// Number of direct reads (reads without a log entry) that this node holds in any stage, by the
     /// key that authenticates their client.
     counts: Shares,
-    /// Bytes of the pending reads in all stages (fresh, asked, placed and dispatched), per client
-    /// key (a client's credential).
+    /// Bytes of the read requests that this node holds and has not answered yet, for each client
+    /// credential.
     bytes: Shares,
     /// Number of this node's last read index request.
     number: u64,
     /// On a leader: the last read index request of each follower, until an entry is proposed after
     /// it.
     questions: Vec<ReadIndex>,
-    /// On a leader: the read index requests that the next Append answers. The last entry of that
-    /// Append is their read index.
+    /// On a leader: the followers' requests for a read index that will be answered in the next
+    /// Append. They all get the index of that Append's last entry.
     answers: Vec<ReadIndex>,
     /// On a leader: index of the last empty entry in this term that was proposed only to serve as a
     /// read index.
@@ -92,7 +93,7 @@ pub(super) enum ReadIndexNeed {
     Ready,
 }
 
-/// A direct read that the applier was not given yet.
+/// A read that this node answers without a log entry, and has not passed on for execution yet.
 #[derive(Debug)]
 struct Read {
     request: RequestHead,
@@ -110,7 +111,8 @@ struct Asked {
     reads: Vec<Read>,
 }
 
-/// Reads to execute after the entry with this index and term, their read index.
+/// Reads that have been assigned a read index. They are executed once the log entry with this
+/// `index` and `term` has been applied.
 #[derive(Debug)]
 struct Placed {
     index: LogIndex,
@@ -147,8 +149,11 @@ impl Reads {
     }
 
     /// Queues the reads of a request that a client has sent to this node alone, to be answered
-    /// without a log entry. If too many reads already wait, the new ones are counted and dropped.
-    /// `capacity` is the number of reads that the node can execute in [`WORK_MAX`].
+    /// without a log entry. Each read keeps the request's congestion `mark`.
+    ///
+    /// If too many reads already wait, the new ones are counted and dropped. Reads that were
+    /// executed up to the index `applied` no longer count. `capacity` limits the queue of a busy
+    /// node: it is the number of reads that the node can execute in [`WORK_MAX`].
     pub(super) fn take(
         &mut self,
         ClientRequest { arrival, head, body }: ClientRequest,
@@ -209,9 +214,9 @@ impl Reads {
         !self.fresh.is_empty() || !self.questions.is_empty()
     }
 
-    /// Returns what the leader must do to give the waiting reads a read index: wait, use an
-    /// existing entry, or propose one. `before` was the last log index when the reads arrived, so a
-    /// later entry is needed.
+    /// Returns the leader's next step towards a read index for the waiting reads: wait, use an
+    /// existing log entry, or propose a new entry. The read index must be above `before`, the last
+    /// log index when the reads arrived.
     pub(super) fn need(&self, before: LogIndex, raft: &Consensus) -> ReadIndexNeed {
         if !self.need_entry() {
             ReadIndexNeed::Wait
@@ -241,14 +246,15 @@ impl Reads {
         }
     }
 
-    /// As the leader: takes the read index replies for the Append with the last entry of the log.
-    /// No later Append carries them, not even a retransmission.
+    /// Removes and returns the leader's pending replies to its followers' read index requests. The
+    /// caller attaches them to the Append that carries the log's last entry. They are sent only
+    /// once, even if that Append is retransmitted.
     pub(super) fn take_replies(&mut self) -> Vec<ReadIndex> {
         std::mem::take(&mut self.answers)
     }
 
-    /// As a follower: removes the read index replies from an Append. If one is for this process,
-    /// assigns that read index to the reads that requested it.
+    /// As a follower: removes from `append` the leader's replies to read index requests. If a reply
+    /// is addressed to this process, the reads that wait for it get their read index.
     #[inline]
     pub(super) fn handle_read_indexes(&mut self, append: &mut Append, out: &mut Outbox) {
         let (me, replies) = (self.config.me.node(), std::mem::take(&mut append.read_indexes));
@@ -300,8 +306,9 @@ impl Reads {
         }
     }
 
-    /// Resets the read index requests for a new term or leader. The former leader will not answer
-    /// them, so their reads need a request to the next leader.
+    /// Forgets all outstanding read index requests when the term or the leader changes, because the
+    /// former leader will not answer them. The reads that waited for an answer are queued for a
+    /// request to the next leader.
     pub(super) fn forget_questions(&mut self) {
         self.questions.clear();
         (self.proposed, self.given) = (0, 0);
@@ -314,9 +321,10 @@ impl Reads {
         !self.questions.is_empty() || !self.asked.is_empty() || self.proposed.max(self.given) > 0
     }
 
-    /// On the leader: whether a follower has reads whose read index is above `told`, the commit
-    /// index last announced, and at most `commit`. Only the last assigned read index is known here.
-    /// Reads with an earlier one in this range wait until the last one is committed too.
+    /// On the leader: whether announcing the commit index `commit` would let a follower answer
+    /// waiting reads. `told` is the commit index that was last announced. Only the read index that
+    /// the leader has handed out last is considered. Reads with an earlier read index above `told`
+    /// wait until that last one is committed too.
     pub(super) const fn others_wait(&self, told: LogIndex, commit: LogIndex) -> bool {
         told < self.given && self.given <= commit
     }
@@ -326,8 +334,9 @@ impl Reads {
         Queue::new("direct reads", self.counts.total(), self.config.limits.direct_reads_max)
     }
 
-    /// Checks that each read counts towards the limits once, and that only a leader holds
-    /// followers' read index requests.
+    /// Checks the invariants of the reads that bypass the log. The counters of pending reads and of
+    /// their bytes must match the reads that are actually held. Only a leader may hold read index
+    /// requests from followers, and no reply to such a request may be left unsent.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let asked = self.asked.iter().flat_map(|asked| &asked.reads);
         let waiting = self.fresh.iter().chain(asked).chain(self.placed.iter().flat_map(|placed| &placed.reads));
@@ -348,7 +357,8 @@ impl Reads {
             && self.dispatched.back().is_none_or(|last| last.behind <= applied)
     }
 
-    /// Adds a read. Returns false if there is no room.
+    /// Adds a read to those that wait on this node. Returns false if the limit on their number
+    /// (`count_max`) or on their bytes (`bytes_max`) leaves no room for this client's read.
     fn add(&mut self, read: Read, count_max: usize, bytes_max: usize) -> bool {
         let (key, bytes) = (read.request.key, read.body.len());
         if !self.counts.admits(key, 1, count_max) || !self.bytes.admits(key, bytes, bytes_max) {

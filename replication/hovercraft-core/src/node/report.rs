@@ -126,17 +126,18 @@ impl Report<'_> {
         }
     }
 
-    /// Reports the service that the latest settings in the log put in force, committed or not. The
-    /// committed settings would be no better, because the commit index begins far back after a
-    /// restart.
+    /// Reports the version of the service that the log has activated last, even if the activating
+    /// entry is not committed. Using only committed entries would be no more accurate, because
+    /// after a restart the commit index starts far behind.
     pub(super) fn service(&self) -> ServiceReport {
         let is_alone = self.config.mode == Mode::Unreplicated;
         let service = if is_alone { self.config.service.own() } else { &self.raft.settings().service };
         ServiceReport { in_force: (service.version() > 0).then(|| Arc::clone(service)) }
     }
 
-    /// The time until which the node counts as ready, unless something changes; `None` if it is not
-    /// ready.
+    /// Returns the time until which the node counts as ready, unless something changes; `None` if
+    /// it is not ready. A node is ready if it may vote and has executed the committed log, apart
+    /// from a small lag.
     pub(super) fn ready_until(&self) -> Option<Instant> {
         if self.config.mode == Mode::Unreplicated {
             return Some(Instant::FAR_FUTURE);

@@ -122,8 +122,8 @@ pub struct StatusReport {
     /// replica answers no client until it has a fresh state.
     #[prost(uint64, optional, tag = "70")]
     pub diverged_at: Option<u64>,
-    /// Index of the checkpoint whose tables this node has lost. Absent once it has fetched tables
-    /// from another member.
+    /// If this node has lost the service's on-disk tables: the log index at which they were last
+    /// saved. Absent once the node has fetched tables from another member.
     #[prost(uint64, optional, tag = "160")]
     pub tables_lost_at: Option<u64>,
     /// The disk space that this node lacks, if any, and the consequence.
@@ -147,21 +147,23 @@ pub struct StatusReport {
     /// started, even if it was repaired.
     #[prost(message, optional, tag = "73")]
     pub difference: Option<Difference>,
-    /// See [`NodeConfig::build`](crate::NodeConfig::build).
+    /// Number that distinguishes the node's executable from other builds with the same service
+    /// version. See [`NodeConfig::build`](crate::NodeConfig::build).
     #[prost(fixed64, tag = "74")]
     pub build: u64,
     /// Lag of this node's execution in microseconds: it has executed everything that was committed
     /// this long ago. Absent if it has not caught up since its start.
     #[prost(uint64, optional, tag = "40")]
     pub behind_us: Option<u64>,
-    /// Why the node does not count as a ready member, apart from its lag in execution
-    /// (`behind_us`). Absent if there is no such reason.
+    /// Why the node is not ready, that is, may not vote or lacks committed data. Absent if there is
+    /// no such reason. Lag in execution is not reported here, but in `behind_us`.
     #[prost(string, optional, tag = "41")]
     pub not_ready: Option<String>,
     /// Whether the log has a membership or settings that are not committed yet.
     #[prost(bool, tag = "42")]
     pub is_changing: bool,
-    /// Node ids of the [awaited nodes](crate::Membership::awaited).
+    /// Ids of the nodes that have lost their state and are [expected to
+    /// rejoin](crate::Membership::awaited) as new members.
     #[prost(uint32, repeated, tag = "43")]
     pub awaited: Vec<u32>,
     /// Seconds by which this node's clock has jumped, negative for a jump back. Present only while
@@ -169,7 +171,8 @@ pub struct StatusReport {
     #[prost(sint64, optional, tag = "110")]
     pub clock_jump_s: Option<i64>,
     /// Seconds by which the median of the members' clocks is ahead of the cluster's agreed time of
-    /// day; negative if it is behind. Present only on a leader that refuses to follow the median.
+    /// day; negative if it is behind. Present only on a leader that refuses to adjust the agreed
+    /// time to that median.
     #[prost(sint64, optional, tag = "111")]
     pub median_jump_s: Option<i64>,
     /// Seconds by which the cluster's agreed time of day, as of the entries that this node has
@@ -199,8 +202,9 @@ pub struct StatusReport {
     /// leader reports this.
     #[prost(string, optional, tag = "136")]
     pub upgrade_waits: Option<String>,
-    /// Describes a key-value pair in a table that the program of the service version in force could
-    /// not decode, and the reason. Absent if there is none.
+    /// Names a stored key-value pair that the cluster's active service version cannot decode, and
+    /// the reason. A newer program has written the pair before the upgrade was complete. Absent if
+    /// there is no such pair.
     #[prost(string, optional, tag = "162")]
     pub premature_pair: Option<String>,
     /// Number of the latest [format](crate::Format) that this node's program knows.
@@ -218,8 +222,8 @@ pub struct StatusReport {
     /// init` identifies the process by it.
     #[prost(fixed64, optional, tag = "150")]
     pub boot_id: Option<u64>,
-    /// Whether this node, which waits to become a member, currently receives messages from a node
-    /// that has data.
+    /// Whether this node, while it waits to become a member, currently gets replies from a node
+    /// that already stores the cluster's data.
     #[prost(bool, tag = "151")]
     pub hears_data: bool,
     /// Whether this process, which waits to become a member, has ever had a reply from a node that
@@ -338,8 +342,8 @@ pub struct Difference {
     /// the replicas differ.
     #[prost(uint64, tag = "1")]
     pub affected_from: u64,
-    /// If the replicas that differ run different programs: a sentence that names the programs, and
-    /// what is wrong with the upgrade.
+    /// A sentence for the operator, present if the replicas whose states differ also run different
+    /// programs. It names the programs, and says what is wrong with the upgrade.
     #[prost(string, optional, tag = "2")]
     pub upgrade: Option<String>,
 }
@@ -351,7 +355,9 @@ impl Difference {
         Self { affected_from, upgrade: None }
     }
 
-    /// A difference between two nodes with different programs.
+    /// Creates the report that the states of the nodes `one` and `two` have diverged, and that an
+    /// upgrade is the cause, because they run different programs. `affected_from` is the first log
+    /// index that may be affected.
     pub(super) fn by_upgrade(affected_from: LogIndex, one: (NodeId, Program), two: (NodeId, Program)) -> Self {
         let fault = if one.1.version == two.1.version {
             "without a higher `VERSION`"
@@ -365,8 +371,9 @@ impl Difference {
         Self { affected_from, upgrade: Some(upgrade) }
     }
 
-    /// Records that this replica's state differs from that of a majority which runs another
-    /// program. The node had already found this difference before its restart.
+    /// Creates the record that this replica's state differs from that of a majority of replicas,
+    /// which run a different program. The node had already found this difference before its
+    /// restart.
     pub(super) fn before_restart(affected_from: LogIndex) -> Self {
         let upgrade = "the replay has given the state that differed from a majority with another program";
         Self { affected_from, upgrade: Some(upgrade.to_owned()) }
@@ -382,7 +389,8 @@ impl Difference {
         }
     }
 
-    /// The cause, if it is known, and the entries that are affected.
+    /// Describes this difference between replicas' states: its cause, if known, and the first log
+    /// entry whose reply may be affected.
     pub fn summary(&self) -> String {
         match (&self.upgrade, self.affected_from) {
             (Some(upgrade), from) => format!("{upgrade}. Replies from entry {from} on may be affected"),
@@ -400,7 +408,8 @@ impl fmt::Display for Difference {
 /// The last change of leaders. All times are nanoseconds before the report.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ElectionStatus {
-    /// When this node last suspected its leader; absent if it never did.
+    /// Nanoseconds since this node last suspected that its leader had failed; absent if it never
+    /// did.
     #[prost(uint64, optional, tag = "1")]
     pub suspected_ns_ago: Option<u64>,
     /// Why this node last suspected that its leader had failed: `connection ended`, `silence` or

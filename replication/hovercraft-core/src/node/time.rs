@@ -42,14 +42,14 @@ use crate::service::{AgreedClock, SessionEnd, UnixTime};
 /// Time for which the leader collects session updates, so that many clients share one entry.
 const COLLECT_FOR: Duration = Duration::from_millis(10);
 
-/// Time after which waiting session updates, such as keep-alives, get a log entry even if every
-/// node has its maximum of requests to answer. It bounds how fast these entries use up the leader's
-/// limit on unapplied entries.
+/// Time after which the leader appends an entry for waiting session updates, such as keep-alives,
+/// even if every node's queue of requests to answer is full. The delay keeps such entries from
+/// quickly using up the leader's limit on unapplied entries.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
-/// Maximum number of clients' session updates (such as keep-alives) that a follower remembers, to
-/// recognise retransmissions and forward them to the leader. At this limit it forgets them all. It
-/// then mistakes one retransmission for a first copy, and forwards only the next.
+/// Maximum number of clients' session updates (such as keep-alives) that a follower remembers. The
+/// follower needs them to recognise retransmitted updates, which it forwards to the leader. At this
+/// limit it forgets them all, so an update may need one more retransmission before it is forwarded.
 const SEEN_MAX: usize = 4096;
 
 /// Time after an operator has confirmed the clocks during which the leader accepts any median of
@@ -59,24 +59,27 @@ const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 /// Time for which a leader waits for newer readings of the members' wall clocks, whose median sets
 /// the cluster's time of day.
 ///
-/// After it, a leader that refuses the median reports this. The leader of a new, restored or
-/// recovered cluster stops waiting, even if the clocks split into two equal halves that disagree.
+/// A leader that has rejected the median for this long reports the problem. The leader of a new,
+/// restored or recovered cluster waits at most this long if the clocks form two equal halves that
+/// disagree.
 const READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum time for which a durable cluster writes no entry, and so does not persist log time,
-/// while a timer is pending.
+/// Maximum time between two log entries of a durable cluster while a timer of the service is
+/// pending. Timers run on the timestamps of log entries, so elapsed time is persisted only when an
+/// entry is written.
 const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
 
-/// Maximum time for which a durable cluster writes no entry, and so does not persist log time,
-/// while a session is open. Sessions outlast most idle periods, and a late expiry costs little.
+/// Maximum time for which a durable cluster appends no log entry while a client session is open.
+/// Only entries persist the clock by which sessions expire, so a restart can delay an expiry by
+/// this much. Sessions outlast most idle periods, and a late expiry costs little.
 const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
 
 /// Interval at which the leader looks for clients that have not acknowledged messages from the
 /// service. It sends them a probe, so that they notice lost messages.
 const PROBE_EVERY: Duration = Duration::from_millis(20);
 
-/// A node's view of log time and of the time of day, and the work that waits for a tick entry (a
-/// log entry without a request).
+/// Tracks the clock that timestamps log entries, and the time of day. Also holds the work, such as
+/// session keep-alives, that waits for the leader to append an entry without a request.
 #[derive(Debug)]
 pub(super) struct Timekeeper {
     config: Arc<NodeConfig>,
@@ -84,7 +87,8 @@ pub(super) struct Timekeeper {
     /// Until this time, the leader accepts the median of the members' wall clocks as the cluster's
     /// time of day, even if it jumps. An operator has confirmed that the clocks are right.
     confirmed_until: Instant,
-    /// The term and the log time in the leader's last heartbeat, and the local time of its arrival.
+    /// The last heartbeat received from a leader: its term, its timestamp by the clock that stamps
+    /// log entries, and its local arrival time.
     heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
     apply_report: ApplyReport,
@@ -102,12 +106,12 @@ pub(super) struct Timekeeper {
     /// Whether the cluster's replicated wall clock has been checked against a real clock in this
     /// term. The replicated clock stands still while there is no leader.
     is_checked: bool,
-    /// Pending correction of the cluster's replicated wall clock, which the next tick entry (a log
-    /// entry without a request) will carry. It holds the time of day at log timestamp zero, and
+    /// Correction of the cluster's replicated wall clock that this leader has yet to put into the
+    /// log. It holds the wall-clock time that corresponds to an entry timestamp of zero, and
     /// whether the clock may go back.
     correction: Option<(UnixTime, bool)>,
-    /// When the leader began to refuse the median of the members' clocks as too far from the agreed
-    /// time.
+    /// Time since which the leader has refused to set the cluster's time of day to the median of
+    /// the members' clocks. It refuses if the two differ too much.
     refusing_since: Option<Instant>,
     /// Seconds by which the median of the members' clocks is ahead of the cluster's agreed time of
     /// day. It is set once the leader has refused for `READINGS_TIMEOUT` to adopt that median,
@@ -129,8 +133,8 @@ pub(super) struct Timekeeper {
     probe_all_after: Option<LogIndex>,
 }
 
-/// The contents of a request with sequence number 0, which maintains a session and is no operation
-/// of the service.
+/// The contents of a client request with sequence number 0. Such a request maintains the client's
+/// session, and does not carry an operation for the service.
 enum SessionRequest {
     /// A session update (keep-alive, acknowledgement or end), which gets a log entry and a reply.
     Update(SessionUpdate),
@@ -158,8 +162,8 @@ struct Waiting {
 
 impl Waiting {
     /// Queues a session's keep-alive or close for the log, or merges it with a queued update of the
-    /// same session. Returns false if it would exceed `count_max` queued updates, or the share of
-    /// them allowed for the client's authentication key.
+    /// same session. Returns false if the queue already has `count_max` updates, or if the client's
+    /// credential has used up its fair share of them.
     fn add(&mut self, now: Instant, update: SessionUpdate, count_max: usize) -> bool {
         if !self.updates.contains_key(&(update.client, update.key)) {
             if !self.shares.admits(update.key, 1, count_max) {
@@ -189,9 +193,11 @@ impl Waiting {
     }
 }
 
-/// Log time, and changes of the role.
+/// Methods that maintain the clock whose time leaders write into log entries, and that handle
+/// changes of this node's Raft role.
 impl Timekeeper {
-    /// Creates the state of a node that knows neither log time nor the time of day.
+    /// Creates the initial timekeeping state. The node knows neither the time of day nor the clock
+    /// with which leaders timestamp log entries yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -245,8 +251,9 @@ impl Timekeeper {
         (self.waiting, self.wake, self.refusing_since, self.refused_median_s) = Default::default();
     }
 
-    /// Notes that a node has failed that may have had to send messages to clients for the entries
-    /// up to `last`. The leader probes the clients once it has executed `last`.
+    /// Notes that a node has failed, so the service's messages to clients for the entries up to
+    /// `last` may never have been sent. Once the leader has executed `last`, it asks the clients
+    /// which messages they have received.
     pub(super) fn note_failure(&mut self, last: LogIndex) {
         self.probe_all_after = Some(last);
     }
@@ -256,8 +263,9 @@ impl Timekeeper {
         std::mem::replace(&mut self.apply_report, apply_report)
     }
 
-    /// Whether no tick entry and no probe of all clients is pending, so that there is nothing to do
-    /// before [`Self::wake_at`].
+    /// Returns whether the leader has no timekeeping work before [`Self::wake_at`]. Such work is
+    /// appending an entry that carries only the time and session updates, or asking all clients
+    /// which messages they have received.
     pub(super) fn is_steady(&self) -> bool {
         !self.is_overdue && self.correction.is_none() && self.probe_all_after.is_none() && self.waiting.since.is_none()
     }
@@ -274,8 +282,9 @@ impl Timekeeper {
         Queue::new("session updates", self.waiting.updates.len(), self.config.limits.session_updates_max)
     }
 
-    /// Checks that each waiting session update is in the fair queue once and has a deadline, and
-    /// that only a leader has waiting updates.
+    /// Checks the invariants of the session updates (such as keep-alives) that wait for a log
+    /// entry. Each must be queued exactly once, and the start of the wait must be recorded. Only a
+    /// leader may have such updates.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let Waiting { updates, turns, shares, since } = &self.waiting;
         let count = updates.len();
@@ -290,7 +299,8 @@ impl Timekeeper {
     }
 }
 
-/// The time of day.
+/// Methods that track wall-clock time: this machine's clock, and the time of day on which the
+/// cluster agrees.
 impl Timekeeper {
     /// Records `time`, the reading of this machine's wall clock. A jump of that clock relative to
     /// `uptime` is refused and logged.
@@ -327,7 +337,9 @@ impl Timekeeper {
         self.confirmed_until = now + CONFIRMED_FOR;
     }
 
-    /// This node's clock, encoded as its acknowledgements report it to the leader.
+    /// Returns this node's time of day in nanoseconds, as reported in acknowledgements to the
+    /// leader. The lowest bit is set if the system clock has jumped and the node refuses to follow
+    /// that jump.
     pub(super) fn stated_clock(&self, now: Instant) -> u64 {
         self.own.stated(now)
     }
@@ -354,8 +366,9 @@ impl Timekeeper {
         self.proposed.is_some() || self.is_checked
     }
 
-    /// As the leader, returns the log time and the time of day with which a new timeline (this
-    /// cluster's part of the log) begins. `None` while it must wait for more of the members'
+    /// As the leader, returns the two clock values with which a new, restored or recovered cluster
+    /// begins. They are the monotonic timestamp for log entries, and the median of the members'
+    /// wall clocks. Returns `None` while the leader must wait for more members to report their
     /// clocks.
     pub(super) fn time_of_founding(
         &self,
@@ -370,9 +383,11 @@ impl Timekeeper {
     }
 
     /// On the leader, compares the cluster's agreed time of day with the members' clocks, and
-    /// prepares a correction if needed. Fencing tokens start from the time of day, so they may have
-    /// to advance to a time that an operator has confirmed. In that case, returns the new cluster
-    /// settings to propose.
+    /// prepares a correction if needed. The correction waits until `applied`, the last executed
+    /// index, includes all earlier corrections.
+    ///
+    /// Returns new cluster settings to propose if fencing tokens must advance. Tokens start from
+    /// the time of day, so this can be necessary after an operator has confirmed the clocks.
     pub(super) fn check_time_of_day(
         &mut self,
         leader: &Leader,
@@ -415,9 +430,9 @@ impl Timekeeper {
         self.proposed.unwrap_or(self.apply_report.clock)
     }
 
-    /// Returns the current time of day on the clock that all replicas derive from the log. `None`
-    /// until an executed entry has set that clock, or while this node does not know the leader's
-    /// log time (the timestamp for entries).
+    /// Returns the current time of day on the clock that all replicas derive from the log. `leader`
+    /// is `Some` if this node leads. Returns `None` until an executed entry has set that clock, and
+    /// on a follower that has not yet received a timestamp from a leader.
     fn agreed_time(&self, now: Instant, leader: Option<&Leader>) -> Option<UnixTime> {
         let Self { heard, apply_report, .. } = self;
         let heard = heard.map(|(_, time, at)| time + now.since(at));
@@ -443,10 +458,12 @@ impl Timekeeper {
         Readings::new(membership.voters().filter_map(|id| self.reading(now, id, leader)), time).filter(|_| is_quorum)
     }
 
-    /// Prepares the correction of the cluster's agreed time of day that `verdict`, the result of
-    /// comparing the members' clocks, demands. The verdict may instead refuse to follow a clock
-    /// jump. Once that refusal has lasted for `READINGS_TIMEOUT`, returns the jump in seconds, once
-    /// per refusal.
+    /// Acts on `verdict`, the result of comparing the members' clocks. If it asks for a correction
+    /// of the cluster's agreed time of day, prepares that correction.
+    ///
+    /// The verdict may instead refuse to follow a jump of the clocks. When such a refusal has
+    /// lasted for `READINGS_TIMEOUT`, one call returns the size of the jump in seconds. All other
+    /// calls return `None`.
     fn obey(&mut self, now: Instant, verdict: Verdict) -> Option<i64> {
         self.correction = match verdict {
             Verdict::Correct(zero) => Some((zero, false)),
@@ -466,8 +483,9 @@ impl Timekeeper {
 /// Handling of timers, client sessions and the service's messages to clients. They are driven by
 /// tick entries: log entries that carry the time and session updates instead of a request.
 impl Timekeeper {
-    /// Parses a session update or a SACK (a request with sequence number 0). Returns its session id
-    /// and number, and its contents. For a malformed request, increments a counter and returns
+    /// Parses a request with sequence number 0: a session update, such as a keep-alive, or a
+    /// selective acknowledgement (SACK). Returns the session id, the serial number of the update or
+    /// SACK, and the parsed contents. For a malformed request, increments a counter and returns
     /// `None`.
     fn parse(now: Instant, head: &RequestHead, body: &[u8], out: &mut Outbox) -> Option<((u64, u32), SessionRequest)> {
         let RequestHead { client: address, rid, key, session: Some(session), .. } = *head else { return None };
@@ -493,9 +511,12 @@ impl Timekeeper {
         }
     }
 
-    /// Handles a client's session update or SACK. The leader queues an update for a tick entry, and
-    /// acts on a SACK at once. A follower forwards a retransmission or a unicast copy to the
-    /// leader, which may not receive the clients' multicast.
+    /// Handles a client's session update, such as a keep-alive, or its selective acknowledgement
+    /// (SACK) of messages that the service has pushed. The leader queues an update to be written to
+    /// the log, and acts on a SACK at once.
+    ///
+    /// A follower forwards the request to the leader if it is a retransmission or came by unicast.
+    /// The leader may not be receiving the clients' multicast.
     pub(super) fn take_update(&mut self, via: Via, head: RequestHead, body: Bytes, cx: &mut Context<'_>) {
         let Some((name, request)) = Self::parse(cx.now, &head, &body, cx.out) else { return };
         if !cx.raft.is_leader() {
@@ -542,8 +563,9 @@ impl Timekeeper {
         out.apply(Work::Probe { now, all });
     }
 
-    /// As the leader, decides whether a tick entry is due, and when to check again. Returns `None`
-    /// if none is due. Otherwise returns whether the entry causes replies or messages to clients.
+    /// As the leader, decides whether to propose a tick entry: a log entry that carries only the
+    /// time and session updates. Also records when to check again. Returns `None` if no such entry
+    /// is due. Otherwise returns whether the entry causes replies or messages to clients.
     fn tick_entry_due(
         &mut self,
         now: Instant,
@@ -597,7 +619,8 @@ impl Timekeeper {
         Some(AppendEntry { entry: Entry::tick(replier, body.len(), time), body: Some(body) })
     }
 
-    /// Takes the contents of the next tick entry, whose log time is `time`.
+    /// Removes the waiting session updates and any correction of the time of day, and returns them
+    /// as the contents of a log entry without a request. `time` is the timestamp of that entry.
     fn take(&mut self, now: Instant, time: Instant) -> TickEntry {
         let correction = self.correction.take();
         if let Some((zero, goes_back)) = correction {
@@ -609,8 +632,9 @@ impl Timekeeper {
         TickEntry { clock, goes_back, updates: self.waiting.take(now) }
     }
 
-    /// Returns the time until the leader must order a tick entry to store the log time, if the last
-    /// entry is `age` old. `None` if the cluster is not durable, or no timer or session can expire.
+    /// Returns how long until the leader must append an entry without a request, just to persist
+    /// the cluster's current time. `age` is the age of the last log entry. Returns `None` if the
+    /// cluster keeps no data on disk, or if no timer or session can expire.
     fn records_in(&self, age: Duration) -> Option<Duration> {
         let age_max = if self.apply_report.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
         (self.config.durable && self.apply_report.due != Instant::FAR_FUTURE).then(|| age_max.saturating_sub(age))
@@ -634,7 +658,8 @@ impl Timekeeper {
         self.wake = probes.into_iter().chain([due]).filter(|at| *at > now).min();
     }
 
-    /// Sets the time of day of the service, if this node's clock differs from it.
+    /// Corrects the time of day that the service sees, if it differs from this node's wall clock.
+    /// This is for the mode `unreplicated`, in which no other node has to agree.
     pub(super) fn set_time_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
         let own = Reading::new(self.own.stated(now), now);
         if own.confirms(self.agreed()) {
@@ -648,8 +673,9 @@ impl Timekeeper {
         }
     }
 
-    /// In mode `unreplicated`, executes a session update at once, or retransmits the messages that
-    /// a SACK lacks.
+    /// Handles a client's request about its session in mode `unreplicated`. An update, such as a
+    /// keep-alive, is executed at once. For a selective acknowledgement, the node retransmits the
+    /// service's messages that the client is missing.
     pub(super) fn update_alone(
         &self,
         now: Instant,

@@ -113,7 +113,8 @@ pub enum InitError {
     /// has not asked.
     #[error("{0} has no data, but hears a node that has, so nothing was changed; `hovercraft status` says more")]
     HearsData(NodeId),
-    /// These nodes have not answered, so they may have data.
+    /// These nodes have not answered, so `cluster init` cannot rule out that they already have
+    /// data.
     #[error(
         "these nodes do not answer, so nothing was changed: {}. Start them, and check addresses and key file. \
          `--without ID` begins without a node that has never run or is lost for good",
@@ -158,7 +159,7 @@ pub enum TransferError {
 /// Reason why a backup failed. The partial copy is discarded.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The node does not answer or refuses.
+    /// The node that should supply the backup does not answer, or it refuses the request.
     #[error(transparent)]
     Operator(#[from] OperatorError),
     /// The backup cannot be stored, for example because the disk is full.

@@ -71,7 +71,8 @@ const GRACE: Duration = Duration::from_millis(20);
 /// hear from all followers.
 const REFUSAL_LASTS: Duration = Duration::from_millis(500);
 
-/// The driver of an operator: a client endpoint that is connected to a network, and a clock.
+/// The network access and the clock with which administrative commands run. An implementation
+/// connects a client endpoint to the network.
 pub trait Transport {
     /// Returns the time by which the operator measures its pauses and time limits.
     fn now(&self) -> Instant;
@@ -103,7 +104,8 @@ enum Goal<'a> {
     /// The command has taken effect when this predicate accepts the newest report of the membership
     /// and its leader.
     Members(&'a mut dyn FnMut(&MembersReport) -> bool),
-    /// A test of the status of a leader that has committed all changes of its settings.
+    /// The command has taken effect when this predicate accepts the leader's status report. Reports
+    /// are ignored while the leader has an uncommitted change of membership or settings.
     Leader(&'a mut dyn FnMut(&StatusReport) -> bool),
 }
 
@@ -246,8 +248,8 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Asks these nodes once which version of the service the cluster runs. Returns the descriptor
-    /// of the newest version that one of them names within `timeout`.
+    /// Asks `nodes` once which version of the service the cluster runs. Returns the description of
+    /// the newest version that any of them reports within `timeout`; `None` if none reports one.
     ///
     /// # Errors
     /// [`OperatorError::Forbidden`] if the nodes refuse the operator's key.
@@ -391,8 +393,9 @@ impl<T: Transport> Operator<T> {
         self.insist(command, timeout, Goal::Members(&mut done)).await
     }
 
-    /// Sends a command to the leader and waits until `done` returns true for the status of the
-    /// leader, which has committed all changes of its settings.
+    /// Sends `command` to the leader, and waits until `done` returns true for the leader's status
+    /// report. A report counts only if the leader has committed all changes of the cluster
+    /// settings.
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
@@ -504,9 +507,9 @@ impl<T: Transport> Operator<T> {
         self.settle(&AdminCommand::Skip { index, position }, end.since(self.now()), is_done).await
     }
 
-    /// Ends the hold on upgrades. Returns when the service version has changed, or the leader
-    /// reports that the change waits for a member. If `without` names nodes, the version changes
-    /// although they are down.
+    /// Lets the cluster switch to a new service version again, after upgrades were put on hold.
+    /// Returns when the version has changed, or when the leader reports that the change waits for a
+    /// member. The version changes even if the nodes in `without` are down.
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
@@ -753,8 +756,8 @@ impl<T: Transport> Operator<T> {
     }
 }
 
-/// Time for which a node's view of the leader must stay unchanged before a recovery. Knowing no
-/// leader counts as a view.
+/// Time for which a node must keep reporting the same leader, or no leader, before an operator's
+/// command recovers the cluster from that node.
 const STEADY: Duration = Duration::from_secs(1);
 
 /// The asked addresses, with the replies that have arrived.
@@ -980,9 +983,9 @@ impl<T: Transport> Operator<T> {
     }
 }
 
-/// Maximum number of chunk requests that a backup has in flight. It is lower than the number of
-/// chunks that a node reads at once, so that other nodes can read too. An operator's endpoint must
-/// permit this many admin requests.
+/// Maximum number of requests for snapshot chunks that a backup has in flight. A node can serve
+/// more chunk requests at once, which leaves capacity for other nodes that fetch its snapshot. The
+/// client that runs the backup must allow this many outstanding admin requests.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 512;
 /// Time without a reply from the source node after which a backup chooses its source again.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -991,7 +994,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// cannot serve for this, because it has to be long enough to copy a large state.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
 
-/// A snapshot that was copied, and its origin.
+/// The result of a backup: which snapshot was copied, and from which node.
 #[derive(Clone, Debug)]
 pub struct Copied {
     /// Index and id of the copied snapshot.

@@ -43,11 +43,11 @@ impl Overview {
         self.statuses.iter().find(|status| status.node == u32::from(node.0))
     }
 
-    /// The report of the leader, if it confirms that it leads and that the membership is its latest
-    /// committed one.
+    /// Returns the leader's status report. The report must confirm that the node still leads, and
+    /// that this overview shows its latest committed membership.
     ///
     /// # Errors
-    /// Why the overview may be out of date.
+    /// A text that says why this overview of the cluster may be out of date.
     pub fn leader(&self) -> Result<&StatusReport, String> {
         let leader = self.members.leader.ok_or("there is no leader")?;
         let status = self.status(leader).ok_or_else(|| format!("{leader}, the last known leader, does not answer"))?;

@@ -11,15 +11,16 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Time that each byte of a reply adds to the pauses, which keeps polling near 400 kbit/s. A status
 /// has about 10 kB, and operators poll a node exactly when it needs its link to catch up.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(20);
-/// Burst allowance: replies may cost this much time before they lengthen the pauses, so that a
-/// short wait ends promptly.
+/// Burst allowance of the limit on the polling rate. Each reply incurs a delay in proportion to its
+/// size, and only accumulated delay beyond this allowance lengthens the pauses between polls. So a
+/// command that waits only briefly is not slowed down.
 const SAVED_MAX: Duration = Duration::from_secs(2);
 
 /// A rate limiter that lengthens the pauses between polls by the size of their replies.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// Pause that the replies so far still call for, as of the time `at`. Each reply adds to it in
-    /// proportion to its size, and elapsed time reduces it.
+    /// Level of the leaky bucket that limits polling, as of the time `at`. Each reply adds a delay
+    /// in proportion to its size, and the level drains as time passes.
     used: Duration,
     at: Instant,
 }

@@ -29,8 +29,8 @@ pub struct FetchLimits {
     /// Maximum number of missing bodies. Further ones are fetched when the leader retransmits their
     /// Append.
     pub wanted_max: usize,
-    /// Time before a body counts as missing. Its datagram may still be in a receive queue of this
-    /// host.
+    /// Time for which a node waits for the body of a client request before it asks other nodes for
+    /// it. Until then, the client's datagram may still be in a receive queue of this host.
     pub timeout: Duration,
     /// Minimum time to wait for a missing request body before another node is asked for it. The
     /// wait doubles with each attempt, up to `retry_max`.
@@ -60,21 +60,24 @@ impl Default for FetchLimits {
     }
 }
 
-/// Number of times that a node asks for a piece of a missing request body before it gives that body
-/// up. All nodes that had the body may have failed. Large groups allow more attempts. If the body
-/// is still needed, the leader retransmits the Append and the node asks again.
+/// Number of times that a node asks its peers for a piece of a missing request body before it stops
+/// trying. Large groups allow more attempts. There is a limit because all nodes that had the body
+/// may have failed. If the body is still needed, the leader retransmits the Append and the node
+/// asks again.
 const ROUNDS_MAX: usize = 8;
 
 /// Time for which a node that lacked a requested body is not asked first. It often lacks the next
 /// bodies too.
 const PASSED_OVER_FOR: Duration = Duration::from_millis(500);
 
-/// Length in bytes that the congestion window assumes for a body of unknown length, whose id a
-/// follower has forwarded in a ForwardIds message.
+/// Length in bytes that the congestion window assumes when a request body of unknown length is
+/// fetched. The length is unknown if a follower has reported only the request's id, in a ForwardIds
+/// message.
 const ASSUMED_LEN: usize = 1024;
 
-/// Returns the factor by which the timeouts for a body of `len` bytes exceed those for a short one.
-/// Its client may be retransmitting a few packets, and its pieces queue up on a slow link.
+/// Returns the factor by which timeouts are lengthened when a request body of `len` bytes is
+/// fetched from another node. A long body needs more time: the client may still be retransmitting
+/// some packets, and the fetched pieces queue up on a slow link.
 pub fn slowness(len: usize) -> u32 {
     len.div_ceil(PIECE_LEN).clamp(1, 16) as u32
 }
@@ -84,7 +87,7 @@ pub fn slowness(len: usize) -> u32 {
 #[derive(Clone, Copy, Debug)]
 pub struct Missing {
     identity: Digest,
-    /// Index of the log entry that names the body; 0 if there is none.
+    /// Index of the log entry whose request body is missing; 0 if the request has no log entry yet.
     index: LogIndex,
     /// Length of the body in bytes, if it is known.
     len: Option<usize>,
@@ -157,8 +160,9 @@ struct Wanted {
     /// Time at which this node first asks another node for the missing request body, and a counter
     /// value that breaks ties.
     due: (Instant, u64),
-    /// Length of the body in bytes. If only a ForwardIds message has named the body, it is `None`
-    /// until the first piece arrives.
+    /// Length of the missing request body in bytes. If this node knows of the request only from a
+    /// follower's list of request ids (ForwardIds), it is `None` until the body's first piece
+    /// arrives.
     len: Option<usize>,
     ask_first: Option<MemberId>,
     /// The node that has sent the latest piece of this request body, and so has the whole body, and
@@ -333,12 +337,12 @@ impl Fetcher {
         true
     }
 
-    /// Handles the reply that the node `from` does not have a body: the next node is asked without
-    /// waiting for the timeout.
+    /// Handles the reply of the node `from` that it lacks the body of the request `identity`.
+    /// Normally the next node is then asked without waiting for the timeout. Returns `true` if the
+    /// fetch is abandoned instead.
     ///
-    /// If `from` is the follower that forwarded the request's id, the body is given up instead. A
-    /// follower that still has the request sends another ForwardIds message. Returns whether the
-    /// body is given up.
+    /// That happens if `from` is the follower that reported the request to this leader in a
+    /// ForwardIds message. Any follower that still has the request will report it again.
     pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
         let Some(wanted) = self.wanted.get_mut(identity) else { return false };
         if wanted.ask_first == Some(from) {
@@ -392,7 +396,8 @@ impl Fetcher {
         again.into_iter().chain(new).min()
     }
 
-    /// Returns the requests to send now, each with the peer to ask.
+    /// Returns the Fetch messages that are due now for missing request bodies, each with the member
+    /// of `peers` to send it to.
     pub fn ask(&mut self, now: Instant, peers: &[MemberId]) -> Vec<(MemberId, Fetch)> {
         let mut requests: BTreeMap<MemberId, Vec<FetchItem>> = BTreeMap::new();
         if peers.is_empty() {
@@ -536,9 +541,10 @@ impl Wanted {
         self.len.unwrap_or(0).div_ceil(PIECE_LEN).max(1)
     }
 
-    /// Number of times that this node asks for a piece of this missing request body before it gives
-    /// the body up. It allows at least one attempt for each of the `peers`. It allows three each if
-    /// other pieces have arrived, because giving up would discard those pieces.
+    /// Returns how often this node asks for a piece of this missing request body before it gives
+    /// up. `peers` is the number of nodes that it can ask. The result allows at least one attempt
+    /// per peer. If other pieces have arrived, it allows at least three per peer, because giving up
+    /// would discard those pieces.
     fn rounds_max(&self, peers: usize) -> usize {
         ROUNDS_MAX.max(peers * if self.arrived.is_empty() { 1 } else { 3 })
     }

@@ -41,8 +41,8 @@ pub enum ReplierChoice {
     Random,
 }
 
-/// The leader's queues, one for each node, of the entries that the node must answer. They last for
-/// one term.
+/// The leader's record of which node must send the client's reply for which log entries, with one
+/// queue for each node. It lasts for one term.
 #[derive(Debug)]
 pub struct Repliers {
     choice: ReplierChoice,
@@ -69,13 +69,13 @@ struct Run {
     client: Address,
     node: NodeId,
     len: usize,
-    /// Time until which the client's next write may be assigned to the same node for the reply. A
-    /// later write may be assigned to another node.
+    /// Deadline for the client's next write to be assigned to the same replying node, `node`. For a
+    /// write after this time, the leader chooses the replying node afresh.
     until: Instant,
 }
 
-/// Maximum time between two writes of a client for the same node to keep replying to them. After a
-/// longer gap, the write may follow a timeout that this very node has caused.
+/// A client's consecutive writes are assigned to the same replying node only if they are at most
+/// this far apart. After a longer gap, the client may have timed out because of that very node.
 const RUN_GAP_MAX: Duration = Duration::from_millis(1);
 
 /// Maximum number of successive operations of one client that are assigned to the same node, so
@@ -93,8 +93,9 @@ struct Queue {
     /// as 1, and all writes of one entry together count as 1.
     weight: usize,
     applied: LogIndex,
-    /// Time until which the single log entry that this node must reply to counts as answered,
-    /// although the node has not reported that yet. See [`Repliers::acknowledged`].
+    /// Time until which the leader assumes that this node has already replied to the client of its
+    /// only assigned write. The node has acknowledged that log entry, but has not yet told the
+    /// leader that it has executed it. See [`Repliers::acknowledged`].
     answered_until: Instant,
     /// Logical time at which the leader last chose this node to answer a client, as a value of the
     /// counter `Repliers::chosen`. It lets the leader prefer the least recently chosen node.
@@ -111,8 +112,9 @@ struct Queue {
     commit_delay: PathDelay,
     /// Measured delays from the commit of an entry to the node's report that it is applied.
     report_delay: PathDelay,
-    /// Whether the last measured delay from an entry's commit to this node's report that it has
-    /// applied the entry exceeded [`WORK_MAX`].
+    /// Whether this node was slow to apply the last measured log entry. It was if more than
+    /// [`WORK_MAX`] passed between the entry's commit and the node's report that it has applied the
+    /// entry.
     is_late: bool,
 }
 
@@ -120,8 +122,9 @@ struct Queue {
 struct Owed {
     index: LogIndex,
     operations: u8,
-    /// How much this log entry counts towards [`QUEUE_MIN`], the minimum bound on the replies that
-    /// a node may owe. Each read counts 1, and all its writes together count 1.
+    /// How much this log entry counts towards [`QUEUE_MIN`], the number of unanswered operations
+    /// that a node may always be assigned. Each read in the entry counts 1, and all writes in the
+    /// entry together count 1.
     weight: u8,
     has_reads: bool,
 }
@@ -154,9 +157,9 @@ impl Queue {
         }
     }
 
-    /// Whether this node can be assigned another log entry to answer. `operations_max` is the hard
-    /// limit on its pending operations, which follows from `queue_max` and the speed of the
-    /// service.
+    /// Whether the leader may choose this node to send the client's reply for another log entry.
+    /// `operations_max` is the hard limit on the number of replies that the node may owe. The
+    /// caller derives it from `queue_max` and the speed of the service.
     fn has_room(&self, operations_max: usize) -> bool {
         let is_within_bound = self.operations < self.bound || self.weight < QUEUE_MIN;
         is_within_bound && self.operations < operations_max || mutated!(QueueUnbounded)
@@ -202,7 +205,9 @@ impl Queue {
 }
 
 impl Repliers {
-    /// Creates empty queues for `nodes`. At first the `leader` answers in an idle group.
+    /// Creates the state for choosing which of `nodes` replies to each request, by the policy
+    /// `choice`. Each node starts with an empty queue of at most `queue_max` unanswered operations.
+    /// Initially, `leader` replies while the cluster is idle. `seed` is for random choices.
     pub fn new(
         leader: NodeId,
         nodes: impl IntoIterator<Item = NodeId>,
@@ -246,16 +251,17 @@ impl Repliers {
         self.first = node;
     }
 
-    /// Chooses the replier of the next entry: the node with the shortest queue, among those that
-    /// `eligible` accepts and whose queue has room. `None` if there is no such node.
+    /// Chooses the node that will reply to the client for the next log entry. It is the node with
+    /// the shortest queue of outstanding replies, among those that `eligible` accepts and whose
+    /// queue has room. `None` if there is no such node.
     ///
-    /// Ties go to the [first](Self::first) node if the queues of all eligible nodes are empty,
-    /// otherwise to the least recently chosen node.
+    /// If the queues of all eligible nodes are empty, the node whose reply would reach the client
+    /// [first](Self::first) is chosen. Other ties go to the least recently chosen node.
     ///
     /// `writer` is the client's address for a write, and `None` for a read. Unless all queues are
     /// empty, successive writes of one client go to the same node. Their replies then pass through
     /// the kernels of both hosts as one buffer. This puts no extra load on that node, since all
-    /// nodes execute writes. Only the replier executes a read, so reads are spread one by one.
+    /// nodes execute writes. Only the chosen node executes a read, so reads are spread one by one.
     pub fn choose(
         &mut self,
         now: Instant,
@@ -294,15 +300,18 @@ impl Repliers {
         Some(node)
     }
 
-    /// Chooses the replier round-robin: the least recently chosen node, among those that `eligible`
-    /// accepts and whose queue has room. This is for a client that sees congestion in the network.
+    /// Chooses round-robin the node that replies to a request, for a client that sees network
+    /// congestion. Returns the least recently chosen node that `eligible` accepts and whose queue
+    /// of unanswered requests has room.
     ///
-    /// Queue lengths mislead in that case. A reply that waits for a full link no longer counts in
-    /// any queue, and the leader's queue is the shortest because it needs no report. By queue
-    /// length, the leader of five nodes would send a third of the replies.
+    /// Choosing the shortest queue would mislead under congestion. A reply that waits for a full
+    /// link no longer counts in any queue. The leader's queue also looks shortest, because only
+    /// followers must report their progress first. So the leader of five nodes would send a third
+    /// of the replies.
     ///
-    /// A node that reports late gets one entry at a time, while others have room. Otherwise a third
-    /// of all replies could wait in a standing queue of 130 ms on one follower's link.
+    /// A node that reports its progress late gets one entry at a time, as long as other nodes have
+    /// room. Otherwise a third of all replies could wait in a standing queue of 130 ms on one
+    /// follower's link.
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let able = self.queues.iter_mut().filter(|queue| queue.has_room(work_max) && eligible(queue.node));
@@ -312,10 +321,12 @@ impl Repliers {
         Some(picked.node)
     }
 
-    /// Adds the entry at `index` to the bounded queue of entries to which the node `replier` must
-    /// reply. The entry has `operations` operations, of which `reads` are reads; only the first
-    /// operation needs room in the queue. A new leader also adds the entries that it inherits, so
-    /// that they count against the bound.
+    /// Records that the node `replier` must send the reply for the log entry at `index`. The entry
+    /// has `operations` operations, of which `reads` are reads.
+    ///
+    /// Each node may owe only a limited number of replies, but only the entry's first operation has
+    /// to fit within that limit. A new leader also records the entries of earlier leaders, so that
+    /// they count against the limit.
     pub fn announce(&mut self, replier: NodeId, index: LogIndex, operations: u8, reads: u8) {
         if let Some(run) = &mut self.run {
             run.len += usize::from(operations - 1);
@@ -332,9 +343,11 @@ impl Repliers {
         }
     }
 
-    /// Adapts each node's limit on the unapplied entries that it is assigned to answer, based on
-    /// the latency of those entries. The leader calls this after each batch. `in_step` is the
-    /// number of followers to which it has sent all entries.
+    /// Adapts the limit on how many unapplied entries each node may be assigned to answer, based on
+    /// the latency of such entries. The leader calls this after each batch.
+    ///
+    /// `in_step` is the number of followers that have been sent all entries. When that number
+    /// changes, the measured delays are reset.
     pub fn measure(&mut self, now: Instant, commit: LogIndex, in_step: usize) {
         // Other followers form the majority now, and they may be further away.
         if std::mem::replace(&mut self.in_step, in_step) != in_step {
@@ -345,9 +358,9 @@ impl Repliers {
         self.queues.iter_mut().for_each(|queue| queue.measure(now, commit));
     }
 
-    /// Limits the entries to which each node has yet to reply to 50 ms of execution time, on top of
-    /// the commit latency. `capacity` returns how many requests the service executes in a given
-    /// time.
+    /// Limits the number of unanswered log entries that the leader assigns to each node for
+    /// replying. The limit is as many requests as the service executes in 50 ms plus the commit
+    /// latency. `capacity` converts that time into a number of requests.
     ///
     /// A request cannot be dropped once it is in the log. Without the limit, with 32 entries of 10
     /// ms for each of three nodes, every reply and every keep-alive would take a second.
@@ -357,7 +370,8 @@ impl Repliers {
         self.work_max = capacity(WORK_MAX + commit.unwrap_or_default());
     }
 
-    /// Removes the entries from `index` on, because their proposal was dropped.
+    /// Cancels the replies that nodes were assigned to send for the log entries from `index` on,
+    /// because the proposal of these entries was dropped.
     pub fn retract(&mut self, index: LogIndex) {
         for queue in &mut self.queues {
             while let Some(&owed) = queue.owed.back().filter(|owed| owed.index >= index) {
@@ -369,12 +383,13 @@ impl Repliers {
     }
 
     /// Records that `node` has acknowledged the log up to `matched`. This affects which node the
-    /// leader chooses to reply to the next request.
+    /// leader chooses to answer the next request.
     ///
-    /// A follower that commits by itself executes an entry right after acknowledging it, but
-    /// reports that only with its next acknowledgement. So a single write assigned to it counts as
-    /// answered until that report is `due`. Otherwise the reply to a lone client's next write would
-    /// always be assigned to another node.
+    /// Some followers can commit an entry without waiting for the leader. They execute it right
+    /// after acknowledging it, but report that only in their next acknowledgement, which is
+    /// expected by `due`. If such a follower has only one write to answer, that write counts as
+    /// answered until `due`. Otherwise a lone client's next write would always be assigned to
+    /// another node.
     pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
         let is_first = node == self.first;
         if let Some(queue) = self.queue(node).filter(|queue| is_first && queue.owed.len() == 1)
@@ -403,8 +418,8 @@ impl Repliers {
         self.queues.iter().find(|queue| queue.node == node).map_or(0, |queue| queue.operations)
     }
 
-    /// Whether a node other than `me` has yet to answer an entry with an index above `told` and up
-    /// to `commit`.
+    /// Whether a node other than `me` still has to reply to a client for a log entry after index
+    /// `told`, up to and including `commit`.
     pub fn others_owe(&self, me: NodeId, told: LogIndex, commit: LogIndex) -> bool {
         let owes = |queue: &Queue| {
             let first = queue.owed.partition_point(|owed| owed.index <= told);

@@ -16,8 +16,9 @@ use r2p2::{Address, Digest, Instant};
 use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::log::entry::Entry;
 
-/// Time for which a follower expects the client's own datagram of a read, after the read's log
-/// entry has arrived first.
+/// Time for which a follower remembers a read whose log entry has arrived before the client's own
+/// datagram. If the datagram arrives within this time, it counts as a duplicate and not as a new
+/// request.
 const OVERTAKEN_FOR: Duration = Duration::from_millis(100);
 /// Maximum number of remembered reads whose log entry arrived before the client's datagram. Beyond
 /// it the oldest is forgotten, and that read may be executed again.
@@ -26,13 +27,14 @@ const OVERTAKEN_MAX: usize = 4096;
 /// Limits on how long, and how many, writes without a session are remembered for deduplication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionlessDedupLimits {
-    /// Number of newer requests from the same IP address after which a write is forgotten (R in the
-    /// protocol). It is less than 65 536, after which the client's RPC id may name a new request
-    /// with the same body. Reads and all ports count, because the C client has one counter for all
-    /// of them.
+    /// Number of newer requests from the same IP address after which deduplication forgets a write
+    /// (R in the protocol). It is less than 65 536, because the client's 16-bit request id then
+    /// wraps around. Reads and requests from other ports count too, because the C client uses one
+    /// counter for all of them.
     pub newer_max: u64,
-    /// Time after which a write is forgotten (T in the protocol). It is longer than a node keeps
-    /// the body of an unordered request, so that a late duplicate among those bodies is recognised.
+    /// Time after which deduplication forgets a write (T in the protocol). It exceeds the time for
+    /// which a node keeps a received request that has no log entry. So a late duplicate among those
+    /// requests is still recognised.
     pub age_max: Duration,
     /// Maximum number of writes remembered in total.
     pub count_max: usize,
@@ -44,7 +46,8 @@ impl Default for SessionlessDedupLimits {
     }
 }
 
-/// The sessionless writes that were ordered recently.
+/// Filter for duplicate writes from clients without a session. It remembers such writes that have
+/// recently got a log entry.
 #[derive(Debug)]
 pub struct SessionlessDedup {
     limits: SessionlessDedupLimits,
@@ -100,7 +103,8 @@ impl SessionlessDedup {
         self.forget(now);
     }
 
-    /// Whether this request is a write that is known to have been ordered.
+    /// Whether the request with the hash `identity` is a duplicate of a recent write by `client`
+    /// that already has a log entry.
     pub fn knows(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
         self.forget(now);
         !mutated!(PlainCopyOrdered) && self.known.get(identity).is_some_and(|number| self.is_recent(client, *number))
@@ -126,13 +130,15 @@ impl SessionlessDedup {
         self.overtaken.remove(identity).is_some_and(|at| now.since(at) < OVERTAKEN_FOR)
     }
 
-    /// Forgets a request, because another leader has replaced its entry. It counts as not ordered.
+    /// Forgets a request whose log entry another leader has overwritten, so that a retransmission
+    /// is no longer treated as a duplicate.
     pub fn withdraw(&mut self, identity: &Digest) {
         self.known.remove(identity);
     }
 
-    /// Returns client, identity and age of the newest remembered writes: at most `count`, oldest
-    /// first.
+    /// Iterates over at most `count` of the newest writes that are remembered for deduplication,
+    /// oldest first. Each item is the client's address, the hash that identifies the request, and
+    /// the write's age at `now`.
     pub fn newest(&self, now: Instant, count: usize) -> impl Iterator<Item = (Address, Digest, Duration)> {
         let skipped = self.oldest_first.len().saturating_sub(count);
         let newest = self.oldest_first.iter().skip(skipped);

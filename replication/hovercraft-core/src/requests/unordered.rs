@@ -10,24 +10,26 @@ use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::Term;
 use crate::log::entry::RequestHead;
 
-/// Number of times that a follower sends a request body to one leader before it stops forwarding
-/// the request's id (§7.1). The second time makes up for a lost datagram, so that the client need
-/// not wait for its timeout.
+/// Maximum number of times that a follower sends the same leader the body of a request that the
+/// leader has missed (§7.1). After that, the follower stops reporting the request to that leader.
+/// The second copy makes up for a lost datagram, so that the client need not wait for its timeout.
 const SENT_MAX: u8 = 2;
 
-/// Time for which a node keeps a request without a log entry after its client has given up. The
-/// entry may still be in flight, or a follower's report of the request to the leader (ForwardIds).
+/// Time for which a node still keeps a request that has no log entry, after the client has given up
+/// on it. The log entry may still be in flight. So may a follower's message (ForwardIds) that tells
+/// the leader of the request.
 const GIVEN_UP_KEPT: Duration = Duration::from_millis(100);
 
-/// Limits of an [`UnorderedSet`].
+/// Limits of an [`UnorderedSet`], which holds the client requests that a node has received and that
+/// have no log entry yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnorderedLimits {
     /// Maximum number of requests.
     pub count_max: usize,
     /// Maximum total size in bytes of the bodies of the requests that have no log entry yet.
     pub bytes_max: usize,
-    /// Maximum age of a request. It is longer than a leader may queue a request plus two
-    /// retransmission timeouts (§7.1).
+    /// Maximum time for which a node keeps a request that has no log entry. It exceeds the sum of
+    /// the longest wait in the leader's queue and two retransmission timeouts (§7.1).
     pub age_max: Duration,
 }
 
@@ -65,20 +67,20 @@ pub struct Waiting {
     pub head: RequestHead,
     /// The request's body.
     pub body: Bytes,
-    /// Time at which the request entered the set.
+    /// Time at which this node stored the request among those that wait for a log entry.
     pub at: Instant,
     /// The arrival times and the deadline of the request's first copy.
     pub arrival: Arrival,
-    /// Serial number of this insertion into the unordered set. A request that is removed and
-    /// inserted again gets a new number.
+    /// Serial number that the request got when it entered the set of requests without a log entry.
+    /// A request that is removed and inserted again gets a new number.
     pub stay: u64,
-    /// Whether a leader has already ordered the request: this node has fetched the body for an
-    /// entry.
+    /// Whether a leader has already assigned the request a log entry, and this node has fetched the
+    /// request's body in order to append that entry.
     pub is_ordered: bool,
     /// Whether a retransmission of the request has arrived.
     pub is_retransmitted: bool,
-    /// Whether an Append that this node has yet to accept names the request. The request is then
-    /// executed even if its client has given up.
+    /// Whether this node has received, but not yet accepted, an Append with a log entry for this
+    /// request. The request is then executed even if its client has given up.
     is_named: bool,
     /// Number of times that this node has forwarded the request's body to the leader since it last
     /// received the request from the client.
@@ -97,7 +99,8 @@ impl Waiting {
     }
 }
 
-/// The requests without a log entry.
+/// The client requests that this node has received and that the leader has not ordered yet, so that
+/// no log entry refers to them.
 #[derive(Debug)]
 pub struct UnorderedSet {
     limits: UnorderedLimits,
@@ -145,11 +148,12 @@ impl UnorderedSet {
         Ok(self.stays)
     }
 
-    /// Puts a request back into the set with its original age, because another leader has replaced
-    /// its log entry (§7.3).
+    /// Returns a request to this set of requests without a log entry, because another leader has
+    /// overwritten its entry (§7.3). `at` is its original arrival time, so it is older than most
+    /// others in the set.
     ///
-    /// It is older than most others in the set. The set's limits do not apply: the leader's window
-    /// of unapplied entries bounds the number of these requests.
+    /// The set's size limits do not apply. The leader's limit on unapplied entries already bounds
+    /// the number of such requests.
     pub fn put_back(&mut self, at: Instant, head: RequestHead, body: Bytes) {
         if !self.contains(&head.identity) {
             let waiting = self.begin_stay(at, Arrival::at(at), &head, body);
@@ -157,8 +161,9 @@ impl UnorderedSet {
         }
     }
 
-    /// Adds a request whose log entry has already arrived and waits for the body. The set's limits
-    /// do not apply: the reorder buffer bounds the number of these requests.
+    /// Adds a request for which a received Append is already waiting in the follower's reorder
+    /// buffer. This set's size limits do not apply, because that buffer already bounds the number
+    /// of such requests.
     pub fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
         if !self.contains(&head.identity) {
             let waiting = Waiting { is_ordered: true, ..self.begin_stay(now, Arrival::at(now), &head, body) };
@@ -202,8 +207,8 @@ impl UnorderedSet {
         }
     }
 
-    /// Marks the waiting request with the hash `identity` as referenced by an Append that this node
-    /// has not accepted yet. Does nothing if this set does not hold the request.
+    /// Notes that a received Append, which is not in this node's log yet, refers to the stored
+    /// request with the hash `identity`. Does nothing if no such request is stored.
     pub fn note_named(&mut self, identity: &Digest) {
         self.get_mut(identity).into_iter().for_each(|waiting| waiting.is_named = true);
     }
@@ -241,12 +246,14 @@ impl UnorderedSet {
         Some(self.waiting.remove(handle))
     }
 
-    /// Handles a request that has got a log entry under another identity hash, as can happen behind
-    /// NAT. Returns its previous state in this set (protocol.md §7.16).
+    /// Records that the request stored under the hash `identity` has been ordered in the log under
+    /// a different hash, as can happen behind NAT. Returns the request as it was stored before this
+    /// call (protocol.md §7.16).
     ///
-    /// A request with an empty body is removed. Any other stays and is marked as ordered, because a
-    /// later entry may name it too. It also keeps its position in a leader's queue; otherwise the
-    /// leader would ignore all its retransmissions without ever ordering it.
+    /// A request with an empty body is removed. Any other request stays and is marked as ordered,
+    /// because a later entry may refer to it by `identity`. It also stays in the leader's queue of
+    /// requests to order. Otherwise the leader would ignore all its retransmissions without ever
+    /// ordering it.
     pub fn settle(&mut self, identity: &Digest) -> Option<Waiting> {
         let waiting = self.get_mut(identity)?;
         if waiting.body.is_empty() {
@@ -262,9 +269,11 @@ impl UnorderedSet {
         self.expire_older(now, self.limits.age_max)
     }
 
-    /// Removes requests from the oldest on, as long as they are older than `age_max` or their
-    /// clients have given up. Returns how many. Otherwise a burst of abandoned requests would fill
-    /// the set, and followers would fetch every body for 3 s.
+    /// Removes waiting requests, oldest first, while they are older than `age_max` or their clients
+    /// have given up. Returns the number removed.
+    ///
+    /// Without this, a burst of abandoned requests would fill the set of requests that wait for a
+    /// log entry. Followers would then have to fetch every request body for 3 s.
     pub fn expire_older(&mut self, now: Instant, age_max: Duration) -> usize {
         let mut expired = 0;
         while let Some(oldest) = self.oldest() {

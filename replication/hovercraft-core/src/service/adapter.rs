@@ -47,8 +47,9 @@ enum InForce {
     /// The cluster runs an older version of the service, which this program's version extends
     /// compatibly.
     Older(Arc<Older>),
-    /// A version from before the service's migration. The previous service in this variant holds
-    /// the state and the idempotency keys.
+    /// The cluster still runs the service that this program's service will replace by migrating its
+    /// state. The field is that previous service, which holds the state and the idempotency keys
+    /// until then.
     Previous(Box<dyn Machine>),
 }
 
@@ -122,7 +123,8 @@ impl<S: Service> Typed<S> {
         }
     }
 
-    /// Turns the state of the previous service into that of this one.
+    /// Performs the upgrade from an earlier service implementation: converts the state of
+    /// `previous` with the migration that `S` defines, and makes the result this service's state.
     fn migrate(&mut self, mut previous: Box<dyn Machine>, name: &str) -> Result<(), String> {
         let migration = S::migration().ok_or("`migration` has returned a migration before, and none now")?;
         let versions = previous.versions(name)?;
@@ -189,8 +191,9 @@ impl Older {
 impl<S: Service> StateMachine for Typed<S> {
     const VERSION: u32 = S::VERSION;
 
-    /// A request that cannot be decoded counts as a write. So every replica refuses it, and its
-    /// session keeps that refusal: a later copy is not executed, even if a later version knows it.
+    /// Classifies an encoded request as a read or a write. A request that cannot be decoded counts
+    /// as a write, so that every replica refuses it and caches the refusal in the session. A
+    /// retransmission is then not executed, even if a later version of the service can decode it.
     fn classify(request: &[u8]) -> Class {
         decode_request(request).map_or(Class::Write, |(request, _)| S::classify(&request))
     }
@@ -373,11 +376,11 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     ));
 }
 
-/// Executes a request that was ordered as a read. If this program classifies it as a write, replies
-/// with an error instead.
+/// Executes a request that the leader has classified as a read. If this node's program classifies
+/// it as a write, replies with an error instead.
 ///
-/// That error is not a refusal, because a refusal promises that the request is never executed.
-/// Another leader may still order a retransmission as a write.
+/// That error is not marked as a refusal, which would promise the client that the request is never
+/// executed. Another leader may still order a retransmission as a write.
 #[inline]
 pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &QueryContext, reply: &mut Reply) {
     match S::classify(&request) {

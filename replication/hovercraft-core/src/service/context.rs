@@ -41,7 +41,8 @@ pub(crate) struct Caller {
     pub(crate) is_operator: bool,
 }
 
-/// The source of [`QueryContext::seed`]. Most calls never ask for it.
+/// The value from which [`QueryContext::seed`] computes the random seed of a service call. The seed
+/// is computed on demand, because most calls never ask for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Seed {
     Fixed(u64),
@@ -94,7 +95,8 @@ impl QueryContext {
         Self { caller: Caller { key: number, ..self.caller }, ..self }
     }
 
-    /// Replaces the log time that [`now`](Self::now) returns.
+    /// Returns this context with another value for [`now`](Self::now), the monotonic time that the
+    /// leader stamps on log entries.
     #[must_use]
     pub const fn with_time(self, now: Instant) -> Self {
         Self { now, ..self }
@@ -175,7 +177,8 @@ impl QueryContext {
         self.clock.at(self.now)
     }
 
-    /// The agreed time of day as a function of log time.
+    /// Returns the mapping from the timestamps of log entries to the time of day on which the
+    /// cluster has agreed.
     pub const fn clock(&self) -> AgreedClock {
         self.clock
     }
@@ -200,28 +203,31 @@ impl QueryContext {
         self.caller.client
     }
 
-    /// The number of the key with which the request was sent, as `hovercraft key client` has
-    /// printed it. Use it for rights and audits: the sender has proved that it has this key.
+    /// Returns the id of the credential (client key) with which the sender has authenticated this
+    /// request. It is the number that `hovercraft key client` printed when it created the key. Use
+    /// it for access control and audits.
     ///
-    /// A client's name keeps its number until the secret of the clients is rotated. A front end
-    /// sends with its own key. The result is `None` for timers and callbacks, and in a cluster
-    /// without keys.
+    /// Keys issued for the same client name have the same id, until the secret from which client
+    /// keys derive is rotated. A request that came through a proxy, such as the Redis front end,
+    /// has the id of the proxy's key. The result is `None` in timers and callbacks, and in a
+    /// cluster without keys.
     pub const fn client_key(&self) -> Option<u32> {
         if self.caller.key == 0 { None } else { Some(self.caller.key) }
     }
 
-    /// Whether the request came with a key that may operate the cluster: the cluster's own, or one
-    /// from `hovercraft key client --operate`. In a cluster without keys, every session may.
+    /// Whether the client has authenticated with an operator's rights. That takes the cluster's own
+    /// key, or a key from `hovercraft key client --operate`. In a cluster without authentication,
+    /// every client session has these rights.
     pub const fn is_operator(&self) -> bool {
         self.caller.is_operator
     }
 }
 
-/// Everything that a write, a timer or a session callback may know and do beside changing the state
-/// and replying. All values are the same on every node.
+/// The information and actions available to the service while it handles a write, a timer or a
+/// session callback. All values are the same on every node.
 ///
-/// `E` is the type of messages to clients ([`Service::Event`](super::Service::Event)). It offers
-/// all that a [`QueryContext`] does.
+/// The context offers all that a [`QueryContext`] does. `E` is the type of messages to clients
+/// ([`Service::Event`](super::Service::Event)).
 ///
 /// # Side effects
 /// Every node executes every write, and executes the newest ones again after a restart. So a
@@ -237,8 +243,8 @@ pub struct Context<'a, E = ()> {
     event: PhantomData<fn(E)>,
 }
 
-/// The effects of a service through its [`Context`]: its pending timers, and the messages of
-/// the present call.
+/// What a service has asked for through its [`Context`]: the timers that are pending, and the
+/// messages to clients from the current call of the service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Effects {
     /// The pending timers.
@@ -307,7 +313,8 @@ impl<'a, E> Context<'a, E> {
         result
     }
 
-    /// The effects of the service so far, for code that observes a service.
+    /// The service's pending timers, and the messages to clients that the current call has sent so
+    /// far. This is for code that observes a service.
     pub const fn effects(&self) -> &Effects {
         self.effects
     }
@@ -316,15 +323,16 @@ impl<'a, E> Context<'a, E> {
         &mut self.effects.timers
     }
 
-    /// Sets a timer: every node calls the service's `timer` with this id when log time has reached
-    /// `at`, never earlier. If a timer with this id is pending, it gets the new time.
+    /// Sets a timer. Every node calls the service's `timer` with this id once the time that the
+    /// leader writes into log entries has reached `at`, never earlier. If a timer with this id is
+    /// pending, it is moved to `at`.
     ///
-    /// A timer whose time has passed fires once, before the next log entry. That is never within
-    /// the present call or among the timers that fire now.
+    /// If `at` has already passed, the timer fires once, before the next log entry. It never fires
+    /// during the current call, nor together with the timers that are firing now.
     ///
     /// # Errors
-    /// [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending, and for the one id
-    /// [`MIGRATION_TIMER`].
+    /// [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending, or if `id`
+    /// is the reserved [`MIGRATION_TIMER`].
     pub fn set_timer(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
         if id == MIGRATION_TIMER { Err(TooManyTimers) } else { self.set_any_timer(id, at) }
     }
@@ -344,12 +352,13 @@ impl<'a, E> Context<'a, E> {
         self.saved_timers.iter_mut().for_each(|saved| saved.push(self.effects.timers.save(id)));
     }
 
-    /// Sends a message to a client without encoding it, as a [`StateMachine`](super::StateMachine)
-    /// needs.
+    /// Sends a message that is already encoded to a client. This is the method for a
+    /// [`StateMachine`](super::StateMachine), which works on bytes.
     ///
     /// The client receives the messages of its session once and in order, or learns how many it has
-    /// missed. It misses the oldest ones if it has too many unacknowledged messages, and a message
-    /// that is longer than `limits.reply_max`. A message to a session that has ended has no effect.
+    /// missed. If it has too many unacknowledged messages, it misses the oldest ones. It also
+    /// misses any message that is longer than `limits.reply_max`. A message to a session that has
+    /// ended has no effect.
     pub fn send_bytes(&mut self, client: ClientId, message: impl Into<Bytes>) {
         self.effects.messages.push((client, message.into()));
     }
@@ -378,10 +387,12 @@ impl<E> Deref for Context<'_, E> {
 pub enum SessionEnd {
     /// The client has ended it.
     Closed,
-    /// Nothing has arrived from the client for the session's expiry time, or its front end has lost
-    /// contact with it. The client may still be running, and rely on its leases.
+    /// Nothing has arrived from the client for the session's expiry time, or a proxy that holds the
+    /// session for the client has lost contact with it. The client may still be running, and may
+    /// still rely on its leases.
     Expired,
-    /// There were too many sessions, an operator has revoked the client's key, or the session
-    /// belongs to an earlier [`Timeline`].
+    /// The cluster has ended the session. Either there were too many sessions, or an operator has
+    /// revoked the client's authentication key. Or the session dates from an earlier [`Timeline`],
+    /// such as before a restore or recovery of the cluster.
     Evicted,
 }

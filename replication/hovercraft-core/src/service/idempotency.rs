@@ -19,15 +19,17 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::codec::encode;
 use super::{QueryContext, Reply};
 
-/// Log time for which the group remembers an idempotency key.
+/// Time for which the cluster remembers an idempotency key, measured by the timestamps of log
+/// entries.
 pub const KEY_EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Maximum number of remembered idempotency keys. Beyond it, the client key that has used the most
-/// loses its oldest one.
+/// Maximum number of remembered idempotency keys. Beyond it, the oldest idempotency key of the
+/// client credential that has the most of them is forgotten.
 pub const KEYS_MAX: usize = 65_536;
 
-/// Maximum size of all remembered idempotency keys and their replies in bytes. Beyond it, the
-/// client key that uses the most bytes loses its oldest ones.
+/// Maximum size of all remembered idempotency keys and their replies in bytes. Usage is counted per
+/// client credential. Beyond the limit, the credential that uses the most bytes loses its oldest
+/// idempotency keys.
 pub const KEY_BYTES_MAX: usize = 64 << 20;
 
 /// Error message for a write whose idempotency key was used with another request before.
@@ -145,8 +147,8 @@ impl IdempotencyTable {
     }
 
     /// Replaces every remembered reply by the error `why`, after an upgrade has changed the
-    /// encoding. A retried request may have other bytes now, so every request with a remembered key
-    /// gets that error.
+    /// service's encoding. A retried request may now be encoded differently, so any request with a
+    /// remembered idempotency key gets that error, whatever its bytes.
     pub(super) fn drop_replies(&mut self, why: &str) {
         let executed = std::mem::take(self).executed.into_values();
         *self = Self::from(Vec::from_iter(executed.map(|of| Executed {
@@ -167,8 +169,9 @@ impl IdempotencyTable {
         self.executed.insert(number, executed);
     }
 
-    /// Forgets the oldest write of the client key whose share is largest by `size`. Among equal
-    /// shares, the one with the oldest write is chosen.
+    /// Frees space in the table: finds the client credential whose remembered writes take the most
+    /// space, as `size` measures it, and forgets its oldest write. On a tie, the credential with
+    /// the oldest write is chosen.
     fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
         let largest = self.owners.iter().max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
         if let Some((&owner, _)) = largest {
@@ -188,9 +191,9 @@ impl IdempotencyTable {
     }
 }
 
-/// Returns the owner of a request's idempotency key: the id of the caller's authentication key,
-/// without the bits that change in a key rotation. So users of the cluster's key file keep their
-/// idempotency keys when its secrets are replaced.
+/// Returns the id of the caller that owns a request's idempotency key. This is the id of the
+/// caller's credential, without the bits that change when secrets are rotated. So callers that use
+/// the cluster's key file still own their idempotency keys after a rotation.
 fn owner(at: &QueryContext) -> u32 {
     ClientKey::number(0, at.caller.key)
 }

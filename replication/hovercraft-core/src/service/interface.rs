@@ -17,15 +17,15 @@ pub trait Interface: 'static {
     type Request: ?Sized;
     /// Type of the replies.
     type Reply;
-    /// Type of the messages that the service sends by itself.
+    /// Type of the messages that the service pushes to clients, as opposed to replies.
     type Event;
 
-    /// Returns the description of this interface that a client sends to the nodes. They refuse its
-    /// requests if they run another service. The default states nothing, and a [`Service`] states
-    /// its types.
+    /// Returns the description of this interface that a client sends to the nodes. Nodes that run a
+    /// different service refuse the client's requests. The default description is empty, while that
+    /// of a [`Service`] lists the service's message types.
     ///
     /// # Errors
-    /// A sentence that names a type which the encoding cannot carry.
+    /// A text that names a message type which cannot be encoded.
     #[doc(hidden)]
     fn client_hello() -> Result<ClientHello, String> {
         Ok(ClientHello::default())

@@ -27,8 +27,8 @@ pub trait Machine: Any + Send {
     /// # Errors
     /// Why no node can run the service, such as a type that the encoding cannot carry.
     fn versions(&self, name: &str) -> Result<Versions, String>;
-    /// Tells the machine the service version of its initial state, or of the snapshot that it
-    /// restores next; see [`StateMachine::follow`].
+    /// Tells the state machine which service version its initial state has, or the snapshot that it
+    /// restores next. `in_force` describes that version; see [`StateMachine::follow`].
     ///
     /// # Panics
     /// May panic for a version that fails [`Versions::check`].
@@ -38,8 +38,8 @@ pub trait Machine: Any + Send {
     /// # Errors
     /// As for [`StateMachine::upgrade`].
     fn upgrade(&mut self, to: &Descriptor) -> Result<(), String>;
-    /// Returns the function that [classifies](StateMachine::classify) a request, given the version
-    /// in force.
+    /// Returns the function that [classifies](StateMachine::classify) a request as a read or a
+    /// write. Its arguments are the service version that the cluster runs, and the request.
     fn classifier(&self) -> fn(u32, &[u8]) -> Class;
     /// Executes a write; see [`StateMachine::apply`].
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);

@@ -265,12 +265,13 @@ pub trait StateMachine: Send + 'static {
         self.restore(&snapshot)
     }
 
-    /// Tells the machine which service version its next state has: the initial state before the
-    /// first request, or a snapshot before it is [restored](Self::restore). Version 0 stands for
-    /// the program's own version.
+    /// Tells the state machine which version of the service the state that it gets next belongs to.
+    /// That state is either the initial one, before the first request, or a snapshot about to be
+    /// [restored](Self::restore). Version 0 stands for the version of this executable.
     ///
-    /// A machine whose snapshot format has changed remembers the version, and writes the old format
-    /// until [`upgrade`](Self::upgrade). Each node can then go back to the old program.
+    /// If the snapshot format has changed between versions, remember the version, and write the old
+    /// format until [`upgrade`](Self::upgrade) is called. Until then, each node can be rolled back
+    /// to the old executable.
     fn follow(&mut self, in_force: &Descriptor) {
         let _ = in_force;
     }
@@ -295,19 +296,19 @@ pub trait StateMachine: Send + 'static {
         String::new()
     }
 
-    /// Describes the versions that this program has. Only a wrapper around another machine
-    /// overrides this method, to pass the call on.
+    /// Describes the versions of the service `name` that this program can run. Only a wrapper
+    /// around another state machine overrides this method, to pass the call on.
     ///
     /// # Errors
-    /// Why no node can run the service.
+    /// A text that explains why no node can run the service.
     #[doc(hidden)]
     fn versions(name: &str) -> Result<Versions, String> {
         Ok(Versions::bytewise(name, Self::VERSION))
     }
 
-    /// Returns a summary, with a hash, of those key-value tables of a [`Service`] that exist in the
-    /// cluster's active service version. Returns `None` if the service hashes its state itself,
-    /// unless `is_needed`.
+    /// Returns a summary, with a hash, of the key-value tables of a [`Service`]. It covers only the
+    /// tables that exist in the service version that the cluster runs. Returns `None` if the
+    /// service computes its own state hash and `is_needed` is false.
     #[doc(hidden)]
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let _ = is_needed;

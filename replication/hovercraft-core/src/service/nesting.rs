@@ -12,8 +12,8 @@ use serde::de::{
 };
 use serde::ser::{self, Serialize, Serializer};
 
-/// Maximum number of enums, options, sequences and maps within each other in a request, a reply or
-/// an event. It is a part of the format, so all nodes and clients have the same.
+/// Maximum nesting depth of enums, options, sequences and maps in a request, a reply or an event.
+/// The limit is part of the wire format, so it is the same on all nodes and clients.
 pub const NESTING_MAX: usize = 128;
 
 /// The error for a value with too many levels. Postcard itself never returns it.

@@ -15,19 +15,20 @@ const LEAD_MARGIN: u64 = 1_000_000;
 /// The part of a log that one cluster has written.
 ///
 /// A timeline begins when a cluster starts empty, is restored from a backup, or is recovered from
-/// one node. The state may then lack the end of an earlier timeline, whose clients still have
-/// tokens and rely on leases. A cluster cannot know that it is the first one, so every timeline
-/// assumes that there was an earlier one.
+/// one node. The state may then lack the last writes of an earlier timeline, whose clients still
+/// hold fencing tokens and rely on leases. A cluster cannot know whether it had a predecessor, so
+/// every timeline assumes that there was an earlier one.
 ///
-/// The default is a timeline without a known beginning, for tests of a service. Its tokens are the
-/// indices of the log, and no lease has to wait.
+/// The default is a timeline without a known beginning, for tests of a service. Its fencing tokens
+/// are the log indices, and no lease has to wait for earlier leases to expire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
     /// Log index of the first entry of this timeline (the part of the log that one cluster has
     /// written); 0 if unknown.
     first_index: u64,
     first_token: u64,
-    /// Log time of the first entry.
+    /// Timestamp that the leader wrote into the first entry of this timeline, the part of the log
+    /// that one cluster has written.
     began: Instant,
     /// Microseconds by which fencing tokens may be ahead of the time of day. Tokens start from the
     /// time of day when a cluster is initialised, restored or recovered. So they are ahead if the
@@ -40,12 +41,12 @@ pub struct Timeline {
 
 impl Timeline {
     /// Returns the next timeline: the section of history that begins when a cluster is initialised,
-    /// restored or recovered. It begins with the entry at `index`, at the log time `now` and the
-    /// time of day `date`.
+    /// restored or recovered. It begins with the log entry at `index`. `now` is the time that the
+    /// leader wrote into that entry, and `date` is the time of day.
     ///
-    /// Its first fencing token is the time of day in microseconds. Tokens grow by one for each
-    /// operation, which on average is slower than that clock. So the first token is greater than
-    /// all tokens issued in lost history.
+    /// The timeline's first fencing token is at least the time of day in microseconds. Tokens grow
+    /// by one for each operation, which on average is slower than that clock. So the first token
+    /// exceeds all tokens that were issued in any history that was lost.
     #[must_use]
     #[doc(hidden)]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {
@@ -75,10 +76,12 @@ impl Timeline {
         self.first_token
     }
 
-    /// Returns the log time at which all leases of earlier timelines are over, if none of them was
-    /// longer than `lease` or than the setting `timing.lease_wait_s`.
+    /// Returns the time by which all leases granted before this cluster was initialized, restored
+    /// or recovered have expired. The time is on the clock of the log entries' timestamps. It
+    /// assumes that no such lease was longer than `lease` or the setting `timing.lease_wait_s`,
+    /// whichever is greater.
     ///
-    /// The state may not know of such leases. So grant no lease before this time.
+    /// The service's state may have no record of these leases. So grant no lease before this time.
     pub fn earlier_leases_end(&self, lease: Duration) -> Instant {
         if self.first_index == 0 || mutated!(EarlierLeasesForgotten) {
             return Instant::ZERO;
@@ -105,28 +108,32 @@ impl Timeline {
         Self { first_index, first_token, ..self }
     }
 
-    /// Returns the fencing token of the log entry at `index`: this timeline's first token plus the
-    /// entry's distance from the timeline's first entry.
+    /// Returns the fencing token of the log entry at `index`. Tokens increase by one per entry,
+    /// starting with the first token of this timeline (the part of the log that one cluster has
+    /// written).
     pub(crate) const fn token(&self, index: u64) -> u64 {
         self.first_token.saturating_add(index.saturating_sub(self.first_index))
     }
 
-    /// Returns a copy with a larger `lead`, if the fencing token at log index `index` is further
-    /// ahead of the time of day `date` than recorded. `None` if the recorded lead suffices.
+    /// Checks whether `lead`, the recorded amount by which fencing tokens may be ahead of the time
+    /// of day, is still large enough. Compares the token at log index `index` with the time of day
+    /// `date`. Returns `None` if `lead` suffices, and otherwise a copy with a larger `lead`.
     ///
-    /// Tokens start from the time of day. With the lead, the tokens after a restore or recovery
-    /// begin above those of this cluster.
+    /// After a restore or recovery, tokens start again from the time of day. Adding `lead` keeps
+    /// them above all tokens of this cluster.
     pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
         (lead > self.lead).then_some(Self { lead: lead.saturating_add(LEAD_MARGIN), ..self })
     }
 
-    /// The fields as numbers, in the order in which the settings of a cluster store them.
+    /// Returns the five fields of this struct as integers, in the order in which the cluster's
+    /// replicated settings store them.
     pub(crate) const fn to_numbers(self) -> [u64; 5] {
         [self.first_index, self.first_token, self.began.as_nanos(), self.lead, self.lease_wait_s]
     }
 
-    /// The inverse of [`to_numbers`](Self::to_numbers).
+    /// Rebuilds the value from its five fields, in the order in which
+    /// [`to_numbers`](Self::to_numbers) returns them for storage in the cluster's settings.
     pub(crate) const fn from_numbers([first_index, first_token, began, lead, lease_wait_s]: [u64; 5]) -> Self {
         Self { first_index, first_token, began: Instant::from_nanos(began), lead, lease_wait_s }
     }

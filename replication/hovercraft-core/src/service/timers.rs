@@ -29,8 +29,9 @@ pub struct TooManyTimers;
 /// is the same on all replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Timers {
-    /// The pending timers; `None` if there are none. They are boxed because a partition swaps its
-    /// timers into the context of each call, which must be cheap.
+    /// The timers that have not fired yet; `None` if there are none. They are boxed so that moving
+    /// them is cheap. A service with partitioned state moves a partition's timers into the context
+    /// of every call.
     pending: Option<Box<Pending>>,
     /// The share of the timer limit [`TIMERS_MAX`] that is reserved for the other partitions of the
     /// service's state.
@@ -48,8 +49,9 @@ struct Pending {
     sum: u64,
 }
 
-/// The saved state of a timer, to undo a change: its id, and if it was pending, its time and the
-/// bit set of any partitions that it declared.
+/// A timer's id and previous state, saved so that a change can be undone. The state is `None` if
+/// the timer was not set. Otherwise it is the due time and, if the timer needs several shards of
+/// the service's state, their bit mask.
 pub(super) type SavedTimer = (u64, Option<(Instant, Option<u64>)>);
 
 static NO_TIMERS: Pending =
@@ -62,8 +64,9 @@ impl Timers {
         Self { reserved: TIMERS_MAX - TIMERS_MAX / partitions, ..Self::default() }
     }
 
-    /// Sets the timer whose id is the number of a partition to `next`, the time of that partition's
-    /// next timer. Cancels it if the partition has no timer.
+    /// Records `next` as the earliest due time among the timers of `partition`, a shard of the
+    /// service's state. It does so by setting a timer whose id is `partition`, or cancelling that
+    /// timer if `next` is `None`.
     pub(crate) fn follow(&mut self, partition: u64, next: Option<Instant>) {
         match next {
             Some(at) => self.set(partition, at).expect("there are fewer partitions than timers"),
@@ -132,7 +135,8 @@ impl Timers {
         self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Time of the next timer that needs several partitions.
+    /// Time at which the next timer fires, among the timers that need several partitions of the
+    /// service's state.
     pub(crate) fn next_across(&self) -> Option<Instant> {
         self.pending().across.first_key_value().map(|((at, _), _)| *at)
     }

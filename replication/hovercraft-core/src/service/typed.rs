@@ -49,7 +49,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// (docs/upgrading.md).
     const VERSION: u32 = 1;
 
-    /// Number of partitions. Only [`Parallel`](super::Parallel) has any.
+    /// Number of partitions into which the service's state is split for parallel execution. It is 0
+    /// for every service except [`Parallel`](super::Parallel).
     #[doc(hidden)]
     const PARTITION_COUNT: usize = 0;
 
@@ -90,8 +91,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         let _ = request;
     }
 
-    /// Handles a timer that the service has set with [`Context::set_timer`] and that is due. Every
-    /// node calls this in the same order, before it executes the next write.
+    /// Called when the timer `id`, which the service has set with [`Context::set_timer`], is due.
+    /// All nodes fire due timers in the same order, before they execute the next write.
     fn timer(&mut self, id: u64, context: &mut Context<'_, Self::Event>) {
         let _ = (id, context);
     }

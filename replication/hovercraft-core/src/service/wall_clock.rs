@@ -64,20 +64,24 @@ impl fmt::Debug for UnixTime {
     }
 }
 
-/// The agreed time of day as a function of log time.
+/// Converts the monotonic timestamps of log entries to the time of day on which the group has
+/// agreed.
 ///
-/// It runs like log time, and log entries correct it. If an entry sets it back, it stands still
-/// until log time has caught up. Only an operator can make it go back.
+/// This clock advances with those timestamps, and log entries can correct it. After a backward
+/// correction, the clock stands still until the corrected time has caught up. Only an operator can
+/// make the clock go back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AgreedClock {
-    /// Time of day at log time 0.
+    /// The wall-clock time that corresponds to zero on the monotonic clock that timestamps log
+    /// entries.
     pub zero: UnixTime,
     /// Lower bound on this clock's readings: its time of day when a log entry last corrected it.
     pub floor: UnixTime,
 }
 
 impl AgreedClock {
-    /// The time of day at this log time.
+    /// Returns the cluster's agreed wall-clock time at `now`, a time on the monotonic clock that
+    /// timestamps log entries.
     pub fn at(&self, now: Instant) -> UnixTime {
         self.floor.max(self.zero + now.since(Instant::ZERO))
     }
@@ -87,8 +91,10 @@ impl AgreedClock {
         self.zero > UnixTime::EPOCH
     }
 
-    /// Corrects the clock at the log time `now`. `zero` is the new time of day at log time 0. A
-    /// clock that is set back stands still until it has caught up, unless `goes_back` is set.
+    /// Corrects the cluster's agreed time of day, which is an offset from the monotonic timestamps
+    /// of log entries. `now` is the current timestamp, and `zero` is the new time of day at
+    /// timestamp 0. A clock that is set back stands still until it has caught up, unless
+    /// `goes_back` is set.
     pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, goes_back: bool) {
         let floor = if goes_back || mutated!(TimeOfDayGoesBack) { UnixTime::EPOCH } else { self.at(now) };
         *self = Self { zero, floor: if self.is_set() { floor } else { UnixTime::EPOCH } };

@@ -5,7 +5,8 @@ use r2p2::wire::ReplyStatus;
 
 use crate::id::LogIndex;
 
-/// Decision about the request of a log entry.
+/// The session table's decision on the request in a log entry: execute it, answer it again as a
+/// duplicate, or refuse it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
     /// Execute the request. A write counts as executed from now on, and

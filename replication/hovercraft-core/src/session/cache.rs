@@ -24,12 +24,13 @@ const HEAD_LEN: usize = 7;
 /// some of its replies copies the others.
 const RUN_BYTES_MAX: usize = 2048;
 
-/// The cached replies of all sessions in log order, and the memory that each client key uses.
+/// The replies that all sessions keep for answering retransmissions, in log order. It also tracks
+/// how much memory the replies for each client credential use.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyCache {
     runs: OrderedSlab<Run>,
-    /// The newest run of replies, while more replies can be added to it. Its bytes are in `buffer`
-    /// until it is closed.
+    /// The newest run (the cached replies of one log entry), as long as more replies can be added
+    /// to it. Until the run is complete, its bytes are in `buffer`.
     open: Option<Handle>,
     buffer: Vec<u8>,
     len: usize,
@@ -43,8 +44,9 @@ pub(super) struct ReplyCache {
 /// short replies, such as "OK".
 #[derive(Clone, Debug, Default)]
 struct BodyHasher {
-    /// The latest short reply body, packed into a number after a leading 1 byte, and its hash. It
-    /// saves hashing the same body again. The number is 0 before the first body.
+    /// A cache of one item, which saves hashing the same short reply body again: (packed body, hash
+    /// of the body). The packed body is a byte 1 followed by the body's bytes, as an integer. It is
+    /// 0 before the first body.
     latest: (u64, u64),
 }
 
@@ -90,7 +92,7 @@ struct Run {
     base: u64,
     /// Sum of the hashes of the replies.
     sum: u64,
-    /// Number of the client key that owns the session.
+    /// Id of the authentication key of the client whose session these replies belong to.
     owner: u32,
     /// Sequence number of the last reply in this buffer, as an offset from `base`.
     last: u16,
@@ -185,8 +187,9 @@ impl ReplyCache {
         first
     }
 
-    /// Subtracts `count` removed replies from the cache's count, size and hash. They took `len`
-    /// bytes in their shared buffer, and `sum` is the sum of their hashes.
+    /// Updates the cache's totals after `count` replies were removed. The replies took `len` bytes
+    /// in their shared buffer, and `sum` is the sum of their hashes. `owner` is the client
+    /// credential to which their memory was charged.
     fn forget(&mut self, owner: u32, (count, len): (u16, usize), sum: u64) {
         self.bytes.remove(owner, len + usize::from(count) * (REPLY_COST - HEAD_LEN));
         (self.sum, self.len) = (self.sum.wrapping_sub(sum), self.len - usize::from(count));
@@ -221,8 +224,8 @@ impl ReplyCache {
         if self.open == Some(handle) { &self.buffer } else { &self.runs.get(handle).replies }
     }
 
-    /// Returns the id of the client's authentication key for the run `handle` (the cached replies
-    /// of one log entry).
+    /// Returns the id of the authentication key whose client owns the cached replies at `handle`. A
+    /// handle refers to the replies of one log entry.
     pub(super) fn owner_of(&self, handle: Handle) -> u32 {
         self.runs.get(handle).owner
     }
@@ -231,12 +234,14 @@ impl ReplyCache {
         self.runs.front()
     }
 
-    /// Chooses the run whose first reply is evicted to make room for a new reply of the client key
-    /// `owner`, so that no key displaces another (protocol.md §3.5).
+    /// Chooses a cached reply to evict, to make room for a new reply to a client with the
+    /// credential `owner`. Returns the buffer (run) that begins with the chosen reply. The choice
+    /// keeps one credential from displacing another (protocol.md §3.5).
     ///
-    /// A key is *heavy* if it uses at least the average amount of memory. The victim is the first
-    /// reply of a heavy key among the oldest replies. If there is none, it is the oldest reply of
-    /// all, unless `owner` is heavy itself. The result is then `None`: the new reply is not cached.
+    /// A credential is *heavy* if its replies use at least the average amount of memory. Among the
+    /// oldest replies, the first that belongs to a heavy credential is chosen. If there is none,
+    /// the oldest reply of all is chosen, unless `owner` is heavy itself. The result is then
+    /// `None`: the new reply is not cached.
     pub(super) fn victim(&self, owner: u32) -> Option<Handle> {
         let mut seen = 0;
         let mut oldest = self.runs.handles().take_while(|handle| {

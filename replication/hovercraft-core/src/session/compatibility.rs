@@ -32,19 +32,20 @@ enum Verdict {
     /// that this version lacks. The service refuses only the requests that use them.
     Ahead,
     /// The client's message types are incompatible with the active service version, but were
-    /// compatible with an earlier one. The service has therefore been told about its session.
+    /// compatible with an earlier version. The service therefore knows of the client's session.
     Outdated,
     /// The client has never been compatible with the service's name or message types, so the
     /// service was never told about its session.
     Foreign,
 }
 
-/// The relation between the types of two consecutive versions, as clients see them.
+/// How the types of requests, replies and events differ between two consecutive versions of the
+/// service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     /// Both service versions have the same types for requests, replies and events.
     Same,
-    /// The new version has appended variants.
+    /// The new service version has appended variants to an enum in its requests, replies or events.
     Extended,
     /// An enum in the service's requests, replies or events has lost its last variants in the new
     /// version.
@@ -70,8 +71,10 @@ impl Change {
 }
 
 impl Compatibility {
-    /// Checks the `client_hello` of a request that opens a session against the service version
-    /// `in_force`. For an incompatible client, also returns a text that states the difference.
+    /// Checks whether a client that opens a session is compatible with `in_force`, the version of
+    /// the service that the cluster runs. `client_hello` is the client's encoded description of the
+    /// service that it expects. For an incompatible client, also returns a text that states the
+    /// difference.
     pub(crate) fn of(client_hello: &[u8], in_force: &Descriptor) -> (Self, Option<String>) {
         if client_hello.is_empty() || mutated!(ClientHelloIgnored) {
             return (Self::default(), None);
@@ -126,7 +129,8 @@ impl Compatibility {
         self.verdict == Verdict::Foreign
     }
 
-    /// Contribution of the session `client` to the hash of its table.
+    /// Hashes this compatibility status together with the session id `client`. The result goes into
+    /// the hash of the session table. It is 0 for the default status.
     pub(super) fn hash(self, client: u64) -> u64 {
         if self == Self::default() { 0 } else { mix(&[7, client, self.verdict as u64, self.fingerprint]) }
     }

@@ -95,13 +95,14 @@ struct SessionState {
     client: u64,
     /// Index of the last entry that used the session.
     used_index: LogIndex,
-    /// Log time of the last entry that used the session.
+    /// Timestamp that the leader has written into the last log entry that used the session.
     used_time: Instant,
-    /// Number of the key of the client that has opened the session, or 0 without one.
+    /// Id of the credential (client key) with which the client has opened the session, or 0 if it
+    /// used none.
     owner: u32,
     /// Address from which the client has sent its last request.
     address: Address,
-    /// Log time at which the session was opened.
+    /// Time at which the session was opened, on the clock of the log entries' timestamps.
     opened: Instant,
     /// Expiry time that the client has chosen; zero for that of the cluster.
     own_expiry: Duration,
@@ -110,14 +111,14 @@ struct SessionState {
     /// a refusal may be evicted from the reply cache, and the client must not then mistake it for
     /// an executed write. Most sessions never need this field.
     refused: Option<Box<Window>>,
-    /// The session's runs (buffers of cached replies), each with its first seq and ordered by that
-    /// seq. The seqs of two runs may interleave.
+    /// The buffers that hold this session's cached replies, as (first sequence number in the
+    /// buffer, handle), sorted by that number. The sequence numbers in two buffers may interleave.
     runs: VecDeque<(u64, Handle)>,
     /// Hash of this session's state. It leaves out the executed sequence numbers, the cached
     /// replies and the field `compatibility`.
     hash: u64,
-    /// Whether the client is compatible with the service version in force. It is hashed separately
-    /// from `hash`, so that each request need not hash it again.
+    /// Whether the client is compatible with the service version that the cluster runs. The field
+    /// `hash` leaves this value out, so that it need not be hashed again for each request.
     compatibility: Compatibility,
 }
 
@@ -145,11 +146,12 @@ impl SessionTable {
         }
     }
 
-    /// Advances log time to the time of an entry, and ends the sessions that have expired by then.
-    /// Returns log time, which never decreases, whatever time the entry has.
+    /// Advances the session table's clock to `time`, the timestamp of a log entry, and ends the
+    /// sessions that have expired by then. Returns the clock's new value. The clock never goes
+    /// back, even if `time` is earlier.
     ///
-    /// [`open`](Self::open) and [`admit`](Self::admit) do this too. Entries without a session need
-    /// this call.
+    /// [`open`](Self::open) and [`admit`](Self::admit) do this too, so only entries without a
+    /// session need this call.
     #[inline]
     pub fn advance(&mut self, time: Instant) -> Instant {
         // The entries of a batch have the same time.
@@ -242,9 +244,9 @@ impl SessionTable {
             .map_or_else(Compatibility::default, |handle| self.sessions.get(*handle).compatibility)
     }
 
-    /// Checks the compatibility of all sessions again, because the service version `new` replaces
-    /// `former`. Ends the sessions for which it cannot be determined. Returns the sessions that are
-    /// compatible for the first time, the oldest first.
+    /// Checks each client's message types against the service version `new`, which replaces
+    /// `former`. Ends a session if its client's compatibility cannot be determined. Returns the ids
+    /// of the sessions whose clients are compatible for the first time, the oldest first.
     pub(crate) fn change_version(&mut self, former: &Descriptor, new: &Descriptor) -> Vec<u64> {
         let (change, mut fit_at_last) = (Change::between(former, new), Vec::new());
         // Many clients run the same program, and comparing a fingerprint takes time.
@@ -271,11 +273,12 @@ impl SessionTable {
         self.own_expiries.prune(self.sessions.len(), |client| own_end(&self.by_client, &self.sessions, client));
     }
 
-    /// Chooses the session to evict when the table is full and the client key `owner` opens
-    /// another.
+    /// Chooses the session to evict when the table is full and a client with the credential `owner`
+    /// opens a new session.
     ///
-    /// It is the least recently used session of the keys with the most sessions. So no client can
-    /// end the sessions of another key by opening its own (protocol.md §3.5).
+    /// The victim is the least recently used session of the credentials that have the most
+    /// sessions. So a client cannot push out the sessions of a credential with fewer sessions by
+    /// opening its own (protocol.md §3.5).
     fn victim(&self, owner: u32) -> Option<Handle> {
         let (most, oldest) = self.owners.most()?;
         if self.owners.count(owner) >= most {
@@ -289,15 +292,16 @@ impl SessionTable {
         self.by_client.get(&found.map_or(oldest, |session| session.client)).copied()
     }
 
-    /// Decides whether to execute the request of the entry at `index`, and updates the session.
-    /// `sender` is the client's address and the number of its key. A session of another key counts
-    /// as unknown.
+    /// Decides whether to execute the request in the log entry at `index`, whose timestamp is
+    /// `time`, and updates the client's session. `sender` is the client's address and the id of its
+    /// credential. A session that was opened with another credential counts as unknown.
     ///
-    /// The session counts as used, and everything below its first unacknowledged seq is dropped. A
-    /// write that is to be executed counts as executed.
+    /// The session is kept alive, and forgets all operations below the client's first
+    /// unacknowledged sequence number. An admitted write is recorded as executed at once.
     ///
-    /// A read is executed each time it is ordered, until its seq is acknowledged. It has no effect
-    /// that could occur twice, and an old reply would not match the state at its new index.
+    /// A read (`read_only`) is executed each time it appears in the log, until the client
+    /// acknowledges its sequence number. A read has no effect that could occur twice, and an old
+    /// reply would not match the state at the new index.
     pub fn admit(
         &mut self,
         request: Session,
@@ -326,9 +330,10 @@ impl SessionTable {
         self.find(request.client, owner).inspect(|handle| self.touch(*handle, index, request.first_unacked, address))
     }
 
-    /// Decides whether to execute the operation with the sequence number `seq` in the log entry
-    /// being applied, or to treat it as a duplicate or refuse it. `handle` is the client's session,
-    /// as `enter` has returned it for that entry.
+    /// Decides whether an operation in the log entry being applied is executed, treated as a
+    /// duplicate, or refused. `seq` is its sequence number, and `handle` is the client's session as
+    /// returned by `enter` for that entry. An executed operation is recorded for duplicate
+    /// detection unless it is `read_only`.
     #[inline(always)]
     pub(crate) fn admit_in(&mut self, handle: Handle, seq: u64, read_only: bool) -> Admission {
         let session = self.sessions.get_mut(handle);
@@ -348,14 +353,15 @@ impl SessionTable {
         }
     }
 
-    /// Caches the reply to the write that was admitted at `index`. If there is no room, client keys
-    /// that use a large share of the cache lose their oldest replies.
+    /// Caches the reply (`status` and `body`) to the write `seq` of session `client`, which was
+    /// executed at log index `index`. If the cache is full, it evicts the oldest replies of the
+    /// client credentials that occupy a large share of it.
     ///
-    /// If the reply is cached, this returns a hash of it and its index, so that the caller need not
-    /// hash the body again.
+    /// Returns a hash of the reply and `index`, so that the caller need not hash the body again.
+    /// Returns `None` if the reply was not cached.
     ///
     /// # Panics
-    /// If the write was not admitted last.
+    /// If this write is not the last operation that the table has admitted for execution.
     pub fn record(
         &mut self,
         client: u64,
@@ -395,7 +401,8 @@ impl SessionTable {
         Some(self.keep_reply((handle, owner), Written { client, seq, index, status }, body))
     }
 
-    /// Evicts cached replies until a new reply of `cost` bytes of the client key `owner` fits.
+    /// Evicts cached replies until a new reply of `cost` bytes fits. `owner` identifies the
+    /// credential of the client that gets the new reply, and influences which replies are evicted.
     /// Returns `None` if the new reply must not be cached.
     #[cold]
     fn make_room(&mut self, owner: u32, cost: usize) -> Option<()> {
@@ -406,8 +413,9 @@ impl SessionTable {
         Some(())
     }
 
-    /// Caches the reply to a write for answering retransmissions, and returns the reply's hash. It
-    /// must be newer than every cached reply of any session.
+    /// Caches `body`, the reply to `write`, for answering retransmissions. Returns the hash of the
+    /// reply. The write must come later in the log than all writes with cached replies, in any
+    /// session.
     #[inline(always)]
     fn keep_reply(&mut self, (session, owner): (Handle, u32), write: Written, body: &[u8]) -> u64 {
         let (hash, new) = self.cache.push(write, owner, body);
@@ -426,7 +434,9 @@ impl SessionTable {
         session.trim(place, seq, &mut self.cache);
     }
 
-    /// The reply to a write that the session has executed.
+    /// Looks up the cached reply to the write `seq`, which the session `handle` has already
+    /// processed. Without a cached reply, the result says whether the write was refused or its
+    /// reply is gone.
     #[cold]
     fn remembered(&self, handle: Handle, seq: u64) -> Remembered {
         let session = self.sessions.get(handle);
@@ -459,7 +469,8 @@ impl SessionTable {
         }
     }
 
-    /// Ends all sessions of a client key, in the order in which they were opened.
+    /// Ends all sessions of the clients that authenticated with the key whose id is `owner`, oldest
+    /// session first.
     pub fn revoke(&mut self, owner: u32) {
         while let Some(client) = self.owners.first(owner) {
             self.end(self.by_client[&client], SessionEnd::Evicted);
@@ -483,7 +494,8 @@ impl SessionTable {
         Some((session.address, session.owner))
     }
 
-    /// Log time at which the next session expires, if none is used before.
+    /// Returns the earliest time at which a session expires unless its client uses it again. The
+    /// time is on the clock that timestamps log entries.
     pub fn next_expiry(&mut self) -> Option<Instant> {
         let own = self.own_expiries.next(|client| own_end(&self.by_client, &self.sessions, client));
         let oldest =
@@ -491,8 +503,9 @@ impl SessionTable {
         own.into_iter().chain(oldest).min()
     }
 
-    /// Returns the state of an operation of a client with the key `owner` at this point of the log,
-    /// without changing anything.
+    /// Looks up whether the operation `seq` of the session `client` has been executed so far,
+    /// without changing anything. `owner` is the id of the credential with which the client has
+    /// authenticated.
     #[must_use]
     pub fn lookup(&self, client: u64, owner: u32, seq: u64) -> Lookup {
         let Some(handle) = self.find(client, owner) else { return Lookup::NoSession };
@@ -524,12 +537,13 @@ impl SessionTable {
         Caller { client: client.map(ClientId), key: request.key, is_operator }
     }
 
-    /// Whether a direct read (a read without a log entry) may be executed. It bypasses `admit`, so
-    /// its session is checked here. The service may grant access by client id, and only the session
-    /// shows that the bytes are meant for this service.
+    /// Whether the session of `request` allows it to be executed as a read without a log entry.
+    /// Such a read bypasses `admit`, so the session is checked here. It must be open, because the
+    /// service may grant access by client id. Its client's types must also be compatible with this
+    /// service.
     ///
-    /// The session may also hold a refusal of this operation, from a service version with which its
-    /// client was incompatible. That refusal remains the reply.
+    /// The result is also false if the session has already recorded this operation. An earlier
+    /// service version may have refused it as incompatible, and that refusal remains the reply.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
         let Some(Session { client, seq, .. }) = request.session else { return true };
         self.find(client, request.key)
@@ -544,9 +558,9 @@ impl SessionTable {
         self.anonymous.contains(&client) && !mutated!(AnonymousSessionShown)
     }
 
-    /// Whether the replicated service is not told about the open session `client`. Either the
-    /// client has asked for that, or its message types have never been compatible with the active
-    /// service version.
+    /// Returns whether the open session `client` is hidden from the replicated service. It is
+    /// hidden if the client has asked for that, or if the client's message types have never been
+    /// compatible with the active service version.
     pub(crate) fn is_hidden(&self, client: u64) -> bool {
         self.is_anonymous(client) || self.compatibility(client).is_hidden()
     }
@@ -587,7 +601,8 @@ impl SessionTable {
         self.cache.bytes()
     }
 
-    /// Log time: the latest time of all entries so far.
+    /// Returns the highest timestamp of all log entries applied so far. Sessions expire by this
+    /// clock.
     #[must_use]
     pub fn time(&self) -> Instant {
         self.time
@@ -834,7 +849,9 @@ impl SessionTable {
         Ok(index)
     }
 
-    /// Checks the limits, the indices and the hash against the contents of the table.
+    /// Checks the invariants of the session table. The sessions and their cached replies must be
+    /// within the limits. The lookup structures and the incrementally updated hash must match the
+    /// stored sessions.
     ///
     /// # Errors
     /// The first violated invariant.
@@ -880,7 +897,8 @@ impl SessionTable {
         Ok(())
     }
 
-    /// Computes `sum` from the contents of the table.
+    /// Recomputes the field `sum`, the sum of the hashes of all sessions and executed operations,
+    /// from the contents of the session table.
     fn sum_from_scratch(&self) -> u64 {
         let sessions = self.sessions.iter().map(|session| {
             session
@@ -894,7 +912,10 @@ impl SessionTable {
 }
 
 impl SessionState {
-    /// Creates a session without replies, with the expiry time of the cluster.
+    /// Creates the state of a new session, which has no cached replies and uses the cluster's
+    /// default expiry time. `client` is the session's id, and `owner` identifies the credential
+    /// that opened it. `used_index` and `used_time` describe the last log entry that used the
+    /// session.
     fn new(
         (client, owner): (u64, u32),
         (used_index, used_time): (LogIndex, Instant),
@@ -936,7 +957,8 @@ impl SessionState {
         self.refused.iter().flat_map(|refused| refused.iter())
     }
 
-    /// Sum of the hashes of the executed and the refused seqs.
+    /// Returns the sum of one hash for each sequence number that this session records as executed
+    /// or refused.
     fn hash_of_seqs(&self) -> u64 {
         let executed = self.window.iter().map(|seq| executed_hash(self.client, seq));
         executed.chain(self.refused().map(|seq| refused_hash(self.client, seq))).fold(0, u64::wrapping_add)
@@ -987,15 +1009,17 @@ impl SessionState {
     }
 }
 
-/// Log time at which a session ends unless it is used. `None` if the session has ended, or has the
-/// expiry time of the cluster.
+/// Returns when the session `client` expires unless it is used again, on the clock with which the
+/// leader timestamps log entries. `None` if the session has ended, or uses the cluster's default
+/// timeout instead of its own.
 fn own_end(by_client: &BTreeMap<u64, Handle>, sessions: &OrderedSlab<SessionState>, client: u64) -> Option<Instant> {
     let session = sessions.get(*by_client.get(&client)?);
     (!session.own_expiry.is_zero()).then(|| session.used_time + session.own_expiry)
 }
 
-/// Whether admitting the request `earlier` can keep `later` from being executed: both are of one
-/// session, and `earlier` has the same seq or acknowledges the seq of `later`.
+/// Whether executing the request `earlier` can prevent the execution of `later`. Both must belong
+/// to one session. In addition, `earlier` must have the same sequence number as `later`, or
+/// acknowledge the sequence number of `later` as finished.
 #[inline]
 pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
     earlier.client == later.client && (earlier.seq == later.seq || earlier.first_unacked > later.seq)

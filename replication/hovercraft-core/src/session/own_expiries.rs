@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use r2p2::Instant;
 
-/// Tracks the sessions whose client has chosen its own expiry time, by a lower bound on the time at
-/// which each expires.
+/// Finds the expired sessions among those whose client has chosen a custom expiry time. For each
+/// such session it stores a lower bound on the time of expiry.
 ///
-/// All other sessions expire in the order of their last use, in which the table keeps them anyway.
-/// A request does not update the bound of its session, so it costs nothing here. When a bound has
-/// passed, the actual expiry time replaces it. The methods get actual times from `end_of(session
-/// id)`, which returns `None` for a session that has ended.
+/// All other sessions expire in the order of their last use, and the session table already keeps
+/// them in that order. Requests do not update the bounds, and so cost nothing here. When a bound
+/// has passed, it is replaced by the session's actual expiry time. The methods get that time from
+/// the callback `end_of`, which returns `None` for a session that has ended.
 ///
-/// The bounds depend on when a replica last checked them, so they never decide anything. All
-/// sessions that have expired by some time end together, ordered by their actual expiry times.
+/// The bounds may differ between replicas, so they never affect the result. All sessions that have
+/// expired by a given time end together, ordered by their actual expiry times.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnExpiries {
     bounds: BTreeSet<(Instant, u64)>,
@@ -57,9 +57,9 @@ impl OwnExpiries {
         expired.into_iter().map(|(_, client)| client).collect()
     }
 
-    /// Checks that each session in `ends` has a stored lower bound on its expiry time, which is not
-    /// after the actual time. `ends` has the ids and actual expiry times of open sessions. Returns
-    /// the violated invariant.
+    /// Checks that no session's expiry can be noticed too late. `ends` has the ids and actual
+    /// expiry times of open sessions. For each, this index must store a time that is not later than
+    /// the actual one. The error describes the violated invariant.
     pub(super) fn check(&self, mut ends: impl Iterator<Item = (u64, Instant)>) -> Result<(), String> {
         let bounds: BTreeMap<u64, Instant> = self.bounds.iter().map(|(bound, client)| (*client, *bound)).collect();
         let are_bounded = ends.all(|(client, end)| bounds.get(&client).is_some_and(|bound| *bound <= end));
@@ -67,9 +67,9 @@ impl OwnExpiries {
         Ok(())
     }
 
-    /// Returns the earliest expiry among the sessions whose client has chosen its own expiry time.
-    /// `end_of` gives a session's actual expiry, by which outdated stored times are corrected
-    /// during the search.
+    /// Returns the earliest expiry among the sessions whose clients have chosen their own timeouts.
+    /// The stored times may be outdated, so the search corrects them with `end_of`, which returns a
+    /// session's actual expiry.
     pub(super) fn next(&mut self, end_of: impl Fn(u64) -> Option<Instant>) -> Option<Instant> {
         loop {
             let &(bound, client) = self.bounds.first()?;

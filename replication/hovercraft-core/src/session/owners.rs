@@ -47,7 +47,8 @@ impl Owners {
         Ok(())
     }
 
-    /// The id of the oldest open session of the client key `owner`.
+    /// Returns the id of the oldest open session whose client authenticated with the key that has
+    /// the id `owner`.
     pub(super) fn first(&self, owner: u32) -> Option<u64> {
         self.sessions.get(&owner)?.first().copied()
     }

@@ -121,7 +121,8 @@ pub enum Refusal {
     Checksum,
 }
 
-/// Result of [`SnapshotStore::seal`].
+/// Result of [`SnapshotStore::seal`], which tries to complete a snapshot from the chunks received
+/// so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sealed {
     /// The snapshot is complete and in the snapshot store.
@@ -198,8 +199,8 @@ pub trait SnapshotStore: Send {
     /// Number of the first missing chunk, starting from `from`.
     fn missing(&self, from: u64) -> Option<u64>;
 
-    /// Checks the received snapshot, and adds it to the snapshot store if it is complete and the
-    /// announced one.
+    /// Finishes receiving a snapshot. Adds it to the store if all chunks have arrived and their
+    /// contents match the snapshot that the sender announced.
     ///
     /// # Errors
     /// See the trait.

@@ -80,8 +80,8 @@ struct Cutter<'a> {
     number: u64,
     identity: SnapshotHasher,
     keep: &'a mut dyn FnMut(Chunk) -> Result<(), StorageError>,
-    /// The first error that `keep` has returned. It is kept because the service may return it in
-    /// another form, or not at all.
+    /// The first error from `keep`, the callback that stores each chunk. It is saved here because
+    /// the service that writes the snapshot may wrap or swallow the error.
     error: Option<StorageError>,
 }
 

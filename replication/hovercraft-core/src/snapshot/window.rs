@@ -13,12 +13,13 @@ use crate::flow::{Flow, Queueing};
 /// as lost. A quarter of the round trip is added.
 const REORDERING: Duration = Duration::from_millis(1);
 
-/// Room in the congestion window, in snapshot chunks, at which more chunks are always requested.
-/// With a small window, a quarter of its size suffices.
+/// Number of snapshot chunks that must fit into the free part of the congestion window before more
+/// are requested. If a quarter of the window is less than this, that quarter suffices.
 const GROUP: usize = 16;
 
-/// Window size in chunks below which rare losses do not shrink the window. If 1 % of the datagrams
-/// are lost, so is one of the first 17 chunks, and the window would stop doubling far too early.
+/// Size of the congestion window, in snapshot chunks, below which rare losses do not shrink it. At
+/// 1 % datagram loss, one of the first 17 chunks is typically lost, which would end slow start far
+/// too early.
 const TOLERANT_BELOW: usize = 64;
 
 /// Number of snapshot chunks that must arrive per lost chunk for the loss to count as rare. Rare
@@ -148,8 +149,9 @@ impl ChunkWindow {
         round_trip
     }
 
-    /// Removes a chunk from the window without measuring it. An earlier source has sent it, so it
-    /// says nothing about the current path.
+    /// Stops counting the snapshot chunk `number` as in flight, without taking a round-trip sample.
+    /// The chunk came from a node that was asked earlier, so it says nothing about the path to the
+    /// current source.
     pub fn forget(&mut self, number: u64) {
         if let Some(asked) = self.asked.remove(&number) {
             self.order.remove(&asked.turn);
@@ -170,7 +172,8 @@ impl ChunkWindow {
     }
 
     /// Resets the congestion window, because the snapshot now comes from another node over another
-    /// network path. Returns the numbers of the chunks that were in flight.
+    /// network path. The new window grows to at most `chunks_max` chunks. Returns the numbers of
+    /// the chunks that were in flight.
     pub fn change_source(&mut self, chunks_max: usize) -> Vec<u64> {
         std::mem::replace(self, Self::new(chunks_max)).asked.into_keys().collect()
     }

@@ -72,15 +72,18 @@ pub enum SnapshotStoreWork {
         /// Number of the first snapshot chunk to check for damage.
         first: u64,
     },
-    /// Take the next step in exporting the newest checkpoint as a snapshot that others can read.
-    /// Results in [`SnapshotStoreEvent::Taking`], or after the last step in
-    /// [`SnapshotStoreEvent::Taken`].
+    /// Take the next step in converting the newest checkpoint (the incrementally saved state on
+    /// disk) into a snapshot that other nodes and backups can read. Results in
+    /// [`SnapshotStoreEvent::Taking`], or after the last step in [`SnapshotStoreEvent::Taken`].
     Export,
     /// Cancel the running conversion of a checkpoint (the incrementally saved state on disk) into a
     /// snapshot, and drop its progress. No event reports a result.
     CancelExport,
-    /// Remove the tables to make room for newer ones. Intact tables are only set aside, and the
-    /// node stops with an error; after its restart they count as damaged. Has no result.
+    /// Remove the service's on-disk tables, to make room for a newer copy from another member. No
+    /// event reports a result.
+    ///
+    /// If the tables are intact, they are only set aside, and the node stops with an error. After
+    /// the node's restart they count as damaged.
     DiscardTables,
     /// Check the next part of the service's on-disk tables for damage. Results in
     /// [`SnapshotStoreEvent::TablesScrubbed`].
@@ -103,20 +106,22 @@ pub enum SnapshotStoreWork {
 pub enum SnapshotStoreEvent {
     /// A snapshot was taken, and is stored as durably as the node's policy demands.
     Taken(SnapshotInfo),
-    /// The snapshot that is being taken has this many bytes so far. A driver may omit this event,
-    /// except for an export.
+    /// Progress report: the snapshot that is being taken has this many bytes so far. The event is
+    /// optional, unless the snapshot is made from the service's on-disk tables.
     Taking(u64),
     /// A checkpoint was written and synced: the changes to the service's key-value tables, and the
     /// rest of the replicated state.
     Saved {
         /// Identifies the state that was saved to disk, including its log index and term.
         info: SnapshotInfo,
-        /// Bytes of changes to the tables, from the start of this node up to the checkpoint; see
+        /// Total bytes of changes to the service's tables between the start of this node and the
+        /// state that was just saved; see
         /// [`table_growth`](crate::applier::ApplyReport::table_growth).
         growth: u64,
     },
-    /// No checkpoint was written. The value is the error, or `None` if a snapshot has replaced the
-    /// state meanwhile.
+    /// The requested checkpoint (a save of the service's tables and the other replicated state) was
+    /// not written. Holds the storage error, or `None` if the reason is that a snapshot has
+    /// replaced the state meanwhile.
     NotSaved(Option<StorageError>),
     /// The applier has ignored the request for a snapshot or checkpoint of this index, because the
     /// service had panicked. The node core cannot infer that from the report of the panic: the

@@ -28,9 +28,9 @@ use crate::message::{Envelope, MembersQuery, Message};
 use crate::node::{AdminRequest, StatusReport};
 use crate::operator::Transport;
 
-/// The transport of the admin client (`Operator`) that a starting node uses to join its cluster. It
-/// serves the node's own sockets whenever that client waits, and interrupts it when the node has an
-/// identity or must stop.
+/// The transport of the admin client (`Operator`) with which a starting node joins its cluster.
+/// While that client waits, the transport answers requests on the node's own sockets. It interrupts
+/// the client once the node has got its identity as a member, or must stop.
 #[derive(Debug)]
 pub(super) struct Listener<'a, H> {
     config: &'a StartConfig,
@@ -41,7 +41,8 @@ pub(super) struct Listener<'a, H> {
     unusable_data: Option<String>,
     /// Why the node waits, and what to do; `None` until the first attempt has failed.
     reason: Option<String>,
-    /// Whether a node with data has ever answered this process.
+    /// Whether this starting process has ever had a reply from a node that already stores the
+    /// cluster's data.
     has_heard_data: bool,
     /// Whether a node that has the cluster's data has answered this node's current or previous
     /// attempt to join.
@@ -97,7 +98,8 @@ impl<'a, H: Host> Listener<'a, H> {
         self.initial_identity.take()
     }
 
-    /// Takes the members' `requests` addresses that another node has reported since the last call.
+    /// Returns and clears the addresses of cluster members that another node has reported since the
+    /// last call. They are the addresses at which the members receive client and admin requests.
     pub(super) fn take_members(&mut self) -> Vec<Address> {
         std::mem::take(&mut self.members)
     }
@@ -134,7 +136,8 @@ impl<'a, H: Host> Listener<'a, H> {
         self.reason.clone().unwrap_or_else(|| format!("{}, and looks for its cluster", self.state()))
     }
 
-    /// Answers a datagram at the socket for requests, if it completes the request of an operator.
+    /// Handles a datagram from the socket for client requests. If it completes an operator's admin
+    /// request, sends the reply. Ordinary client requests get no reply.
     fn handle_request(&mut self, from: Address, packet: &[u8]) {
         let now = self.host.now();
         self.server.handle_timeout(now);
@@ -215,8 +218,9 @@ impl<'a, H: Host> Listener<'a, H> {
         Ok(())
     }
 
-    /// Handles a message from another node: learns the membership if the message has one, and
-    /// otherwise may ask the sender for it.
+    /// Handles a message from another node of this group. If the message is a membership that lists
+    /// this node at its own address, records the members' addresses. For other kinds of messages,
+    /// this node may ask the sender for the membership.
     fn handle_message(&mut self, from: Address, packet: &Bytes) {
         let Some((sender, message)) = parse(packet).filter(|(sender, _)| sender.group == self.config.group) else {
             return;

@@ -119,15 +119,16 @@ pub struct StartConfig {
     pub learner: bool,
     /// The versions of the service that the program can execute.
     pub versions: Arc<Versions>,
-    /// Random number that this process has drawn. If the node becomes a new member, this is its
-    /// boot id, which identifies its copy of the state. It is not
+    /// Random number that this process has drawn. If the node joins as a new member, this number
+    /// permanently identifies its copy of the replicated state. It never equals the reserved value
     /// [`UNCLAIMED`](crate::membership::UNCLAIMED).
     pub boot_id: u64,
     /// The fields of the node's status that only the driver knows, such as mode and durability.
     pub status: StatusReport,
 }
 
-/// The member as which a node runs. It never changes, and a durable node stores it with its data.
+/// Identifies the group member that a node is. The identity never changes, and a durable node
+/// stores it with its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// Id of the replication group to which the node belongs.
@@ -136,8 +137,8 @@ pub struct Identity {
     pub member: MemberId,
     /// Random number that tells this copy of the member's state from any other (protocol.md §7.5).
     pub boot_id: u64,
-    /// The id of the cluster, as far as it was known when the node became this member. A node
-    /// restored from a backup has the id in its snapshot instead.
+    /// Id of the cluster, or `ClusterId::UNKNOWN` if the node did not know it when it became a
+    /// member. A node that was restored from a backup has the id in its snapshot instead.
     pub cluster: ClusterId,
     /// The membership with which the node's log begins. Later edits of the configuration must not
     /// change which nodes vote.
@@ -150,10 +151,10 @@ pub struct Identity {
 pub struct Found {
     /// What the node has found in its data directory at startup.
     pub data: Data,
-    /// The marker in the data directory that says that its data must be replaced, if there is one.
-    /// It has the last incarnation (generation of this node's storage) that owned the data. It also
-    /// has the proof that the directory has reverted to an earlier state; without a proof, the data
-    /// is damaged.
+    /// The contents of the marker that says that the data in this directory must be replaced;
+    /// `None` without a marker. The first value is the generation number of the storage that last
+    /// owned the data. The second is the proof that the directory has reverted to an earlier state,
+    /// or `None` if the data is damaged instead.
     pub mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
@@ -180,8 +181,8 @@ pub enum Data {
 /// A change of the files of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// Mark the node's data of this incarnation and of all earlier ones as damaged. A node gets a
-    /// new incarnation number each time it loses its storage.
+    /// Mark the node's stored data as damaged if its incarnation number is this one or lower. That
+    /// number increases each time the node loses its storage.
     Mark(Incarnation),
     /// Move the data of this incarnation (one generation of the node's storage) out of the data
     /// directory. The marker which says that the node's data must be replaced stays.
@@ -206,11 +207,12 @@ pub struct Startup {
 }
 
 impl StartConfig {
-    /// Returns the result of a start with `identity`. If its membership is still the initial one,
-    /// the addresses are updated from the configuration.
+    /// Returns the result of starting the node as `identity`. `is_stored` says whether that
+    /// identity was loaded from disk.
     ///
-    /// A cluster may move to other addresses as long as its membership has not changed. After the
-    /// first change, the log defines the addresses.
+    /// As long as the cluster has its initial membership, the members' addresses are taken from the
+    /// configuration, so the cluster may move. After the first membership change, the log defines
+    /// the addresses.
     fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {
         if identity.membership.epoch == self.first.epoch {
             for (id, member) in &mut identity.membership.members {
@@ -317,11 +319,11 @@ impl<'a, H: Host> Start<'a, H> {
         }
     }
 
-    /// Asks the group to add the node as a new incarnation after `old`, whose store is an outdated
-    /// copy.
+    /// Handles a data directory that has turned out to be an outdated copy. Asks the group to add
+    /// this node again as a new member, in place of its earlier membership `old`.
     ///
-    /// If the group does not, the node runs with the copy, but without a vote. Its data may be the
-    /// newest that exists, and only a running node can recover the cluster alone.
+    /// If the group does not add it, the node runs with the outdated copy, but without a vote. That
+    /// data may be the newest that exists, and only a running node can recover the cluster alone.
     async fn replace_stale_store(&mut self, copy: Identity, old: Incarnation, proof: StaleStore) -> Decision<H> {
         self.listener().set_unusable_data("its store is stale".to_owned());
         match self.attempt(Some(old)).await {
@@ -334,12 +336,13 @@ impl<'a, H: Host> Start<'a, H> {
         }
     }
 
-    /// Lets the group add the node as an incarnation after `last`, because its data cannot be
-    /// loaded.
+    /// Waits until the group adds this node again as a new member, because its data cannot be
+    /// loaded. The new member's incarnation (the generation number of the node's storage) is higher
+    /// than `last`. `what` describes the damage.
     ///
-    /// Only a leader adds a node, and the other voters have elected it without this one. So the
-    /// damaged node counts as a crashed one, however many nodes are damaged. Until it is added, its
-    /// files stay where they are.
+    /// Only a leader adds a node, and the other voters have elected that leader without this node.
+    /// So a damaged node counts as crashed, however many nodes are damaged. Its files stay in place
+    /// until it is added.
     async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision<H> {
         self.listener().set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
         let identity = self.wait(last).await?;
@@ -352,8 +355,9 @@ impl<'a, H: Host> Start<'a, H> {
         self.replace_marked(old, identity).await
     }
 
-    /// Replaces the data of the incarnation `old`, which is marked for replacement, by an empty
-    /// store for `identity`.
+    /// Sets aside this node's stored data, which has been marked for replacement, and creates an
+    /// empty store for `identity`. `old` is the generation number (incarnation) of the data that is
+    /// set aside.
     async fn replace_marked(&mut self, old: Incarnation, identity: Identity) -> Decision<H> {
         // The mark goes last. Without it, the next process would take the remaining files for
         // complete data.
@@ -363,7 +367,8 @@ impl<'a, H: Host> Start<'a, H> {
         Ok(self.config.startup(identity, false))
     }
 
-    /// Waits until a membership names this process. `last` is the incarnation in the node's data.
+    /// Waits until this process is a member of the cluster, and returns its identity. `last` is the
+    /// generation number (incarnation) of the node's storage, if the node has data.
     async fn wait(&mut self, last: Option<Incarnation>) -> Result<Identity, Refusal<H::Error>> {
         loop {
             let attempt = self.attempt(last).await;
@@ -406,8 +411,9 @@ impl<'a, H: Host> Start<'a, H> {
         Ok(identity)
     }
 
-    /// Builds this process's request to be added to the group, in place of any earlier incarnation
-    /// that `membership` lists. `last` is the incarnation in the node's data.
+    /// Builds this process's request to join the group. The request replaces any earlier member
+    /// with this node id that `membership` lists. `last` is the incarnation (generation number of
+    /// the node's storage) found in the node's data directory.
     fn apply(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
         let StartConfig { node, boot_id, join, .. } = *self.config;
         let listed = membership.of_node(node);

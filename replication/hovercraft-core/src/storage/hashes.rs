@@ -7,9 +7,9 @@ use crate::id::{LogIndex, Program};
 /// restart. For each of them, the restart has to hash the state once.
 pub const HASHES_MAX: usize = 256;
 
-/// Hashes of the replicated state after an entry, which replicas compare (§7.13). In a message,
-/// index 0 means that the sender has no hash yet. The message's envelope then still reports how
-/// much the sender has stored.
+/// Hashes of the replicated state after a log entry, which replicas compare to detect divergence
+/// (§7.13). In a message, `index` 0 means that the sender has no hash yet. The header of such a
+/// message still reports how much the sender has stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StateHash {
     /// Index of the entry.
@@ -18,10 +18,12 @@ pub struct StateHash {
     /// sessions, timers and settings. See
     /// [`StateDigest::replies`](crate::applier::StateDigest::replies).
     pub replies: u64,
-    /// The hash of the service's state, or `None` if it has none. While another service version
-    /// than that of `program` is in force, only a hash of the tables is available.
+    /// Hash of the service's state, or `None` if there is no such hash. If the cluster's active
+    /// service version differs from the version in `program`, the hash covers only the service's
+    /// key-value tables.
     pub state: Option<u64>,
-    /// Whether `state` is the hash of the tables, and not one that the service computes.
+    /// Whether `state` is the library's hash of the key-value tables in which the service stores
+    /// its data. If false, the service has computed `state` itself.
     pub is_of_tables: bool,
     /// Service version and build of the executable that has computed these state hashes.
     pub program: Program,
@@ -41,13 +43,14 @@ impl StateHash {
     }
 }
 
-/// State hashes that a quorum has confirmed, in the order of the log.
+/// Hashes of the replicated state that a quorum has confirmed, in log order.
 ///
-/// A hash covers all replies up to its entry, so the newest one suffices to find a difference. The
-/// older ones only tell where it begins. At [`HASHES_MAX`], every second one is dropped.
+/// Each hash covers all replies up to its log entry, so the newest hash suffices to detect that a
+/// replica has diverged. Older hashes only show where the divergence began. When the list reaches
+/// [`HASHES_MAX`], every other hash is dropped.
 ///
-/// A replica that keeps its state although the quorum differs also stores its own [differing
-/// hash](Outcome::Held).
+/// If a replica keeps its state although a quorum disagrees, the list also holds that replica's own
+/// [differing hash](Outcome::Held).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfirmedHashes(Vec<(StateHash, Outcome)>);
 
@@ -57,13 +60,15 @@ pub struct ConfirmedHashes(Vec<(StateHash, Outcome)>);
 pub enum Outcome {
     /// A quorum of replicas has computed the same state hash at this log index.
     Confirmed,
-    /// The quorum has another hash and runs another program, so this replica has kept its state
-    /// instead of repairing it. A replay that gives this hash again has reached that same state.
+    /// A quorum has computed a different state hash, but runs a different program, so this replica
+    /// has kept its state instead of repairing it. If a log replay after a restart gives the stored
+    /// hash, it has reproduced that kept state.
     Held,
 }
 
 impl ConfirmedHashes {
-    /// Adds a hash. It replaces all stored hashes at its index or later.
+    /// Stores a hash of this replica's state, with the `outcome` of comparing it with a quorum's
+    /// hash. First removes all stored hashes whose log index is `hash.index` or higher.
     pub fn push(&mut self, hash: StateHash, outcome: Outcome) {
         self.remove_from(hash.index);
         if self.0.len() == HASHES_MAX {

@@ -92,7 +92,8 @@ pub struct Persist {
     pub number: u64,
     /// Term and vote, if they have changed.
     pub hard_state: Option<HardState>,
-    /// Boot ids of members from which the node has received its first message (§7.5).
+    /// The members that this node has heard from for the first time, each with the random id that
+    /// identifies that member's stored data (§7.5).
     pub boot_ids: Vec<(MemberId, u64)>,
     /// Progress of other members' storage. It replaces older values of the same members.
     pub peers: Vec<PeerStorage>,
@@ -110,13 +111,13 @@ pub struct Persist {
     /// earlier ones. Once their records are compacted, a restart reads nothing of the earlier
     /// batches. The flag itself is not stored.
     pub starts_afresh: bool,
-    /// Whether a checkpoint was saved since the last batch, so that a restart needs few of the
-    /// earlier records. The storage may then note where they are, so that a restart need not read
-    /// them. The flag is not stored.
+    /// Whether the node has saved its replicated state to disk (a checkpoint) since the previous
+    /// batch. A restart then needs few of the earlier log records. The storage may note where those
+    /// records are, so that it need not read them at a restart. This flag itself is not stored.
     pub follows_checkpoint: bool,
-    /// Whether the records replace records that the storage has lost. A repair changes no term and
-    /// removes no record. The exception is a repair without records, which truncates the log before
-    /// `first`.
+    /// Whether this batch is a repair, which writes log records again that the storage has lost. A
+    /// repair changes no term. It also removes no record, except that a repair without records
+    /// truncates the log so that it ends before the index `first`.
     pub is_repair: bool,
     /// Index of the first record. Except in a repair, the records replace everything stored from there on.
     pub first: LogIndex,
@@ -126,8 +127,8 @@ pub struct Persist {
 }
 
 impl Persist {
-    /// Whether the batch discards the entries from [`Self::first`] on, as a repair without records
-    /// does.
+    /// Whether this batch truncates the log, discarding the entries from [`Self::first`] on. Such a
+    /// batch has `is_repair` set and contains no records.
     pub fn is_truncation(&self) -> bool {
         self.is_repair && self.records.is_empty()
     }
@@ -136,22 +137,25 @@ impl Persist {
 /// The durable state of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Stored {
-    /// Number of the last complete batch; 0 if there is none.
+    /// Sequence number of the last batch of changes that was completely written to storage; 0 if
+    /// there is none.
     pub number: u64,
     /// Term and vote.
     pub hard_state: HardState,
     /// Boot id of each member, as received in its first message. It is a random number that a node
     /// draws when it starts without data.
     pub boot_ids: Vec<(MemberId, u64)>,
-    /// Progress of the other members' storage.
+    /// For each other member, the last write to its write-ahead log that this node knows to be
+    /// persisted.
     pub peers: Vec<PeerStorage>,
-    /// The latest process starts of this node, which tell which process has written each batch.
+    /// Records of the most recent starts of this node's process. They show which process has
+    /// written each batch of the write-ahead log.
     pub starts: Starts,
     /// Hashes of the replicated state that a quorum has confirmed. After a restart, the replay of
     /// the log is checked against them.
     pub hashes: ConfirmedHashes,
-    /// The terms of the stored entries. A snapshot contains the state up to the last compacted
-    /// entry, their base.
+    /// The Raft terms of the stored log entries. They begin after the last compacted entry; a
+    /// snapshot contains the state up to that entry.
     pub log: Terms,
     /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver fills
     /// it in ([`crate::table::load_newest`]).

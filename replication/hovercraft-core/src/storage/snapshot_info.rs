@@ -8,7 +8,8 @@ pub const CHUNK_LEN: usize = 8 << 10;
 /// Identifies a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotInfo {
-    /// Hash over the whole snapshot. It is 0 only for a [checkpoint](crate::table).
+    /// Hash over the whole snapshot. It is 0 only for a [checkpoint](crate::table), which is an
+    /// incremental save of the state to the node's own disk.
     pub id: u64,
     /// Index of the last entry in the snapshot.
     pub index: LogIndex,

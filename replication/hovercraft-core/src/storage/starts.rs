@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
-/// Maximum number of process starts that a node remembers. A Members query with all of them fits
-/// into the smallest datagram that a configuration permits.
+/// Maximum number of its own process starts that a node remembers. A query for the membership that
+/// lists all of them still fits into the smallest datagram that a configuration permits.
 pub const STARTS_MAX: usize = 24;
 
 /// The start of one process of a durable node.

@@ -15,8 +15,9 @@ use crate::storage::StorageError;
 /// Bytes of key-value pairs that an import buffers in memory before it commits them to the file.
 const BATCH_BYTES: usize = 8 << 20;
 
-/// The import of a snapshot's tables into a new file. Until the file has its checkpoint, a restart
-/// ignores it, and dropping this value removes it.
+/// Writes a snapshot's key-value tables into a new file. The file is complete once the rest of the
+/// replicated state is committed to it (a checkpoint). Until then, a restart ignores the file, and
+/// dropping this value removes it.
 pub(super) struct Import {
     file: Arc<TableFile>,
     /// The received bytes that are not parsed yet. After the last table, the rest of the snapshot
@@ -27,8 +28,8 @@ pub(super) struct Import {
     tables_left: Option<u32>,
     /// The id of each table so far, with the count, size and hash of its pairs that have arrived.
     tables: Vec<(TableId, Totals)>,
-    /// Number of pairs that the current table still lacks, and its latest key, to check their
-    /// order.
+    /// Number of key-value pairs that are still to be read for the current table, and the last key
+    /// read. That key serves to check that the keys ascend.
     pairs_left: (u64, Option<Bytes>),
     batch: Vec<(TableId, Bytes, Bytes)>,
     batch_bytes: usize,
@@ -40,11 +41,11 @@ impl Import {
         Self { file, buffer, tables_left: None, tables, pairs_left: (0, None), batch, batch_bytes: 0 }
     }
 
-    /// Parses and stores the next bytes of a snapshot's state that [has
-    /// tables](stream::has_tables). The bytes need not be trusted.
+    /// Parses the next bytes of a snapshot, and writes the key-value pairs to disk. The snapshot's
+    /// state must be one that [has tables](stream::has_tables). Untrusted bytes are safe to pass.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if they are malformed, or the error of the disk.
+    /// [`StorageError::Damaged`] if the bytes are malformed, or the error of the disk.
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.buffer.extend_from_slice(bytes);
         while self.parse_item()? {

@@ -22,8 +22,9 @@ use crate::storage::StorageError;
 /// Id of the internal table in which a checkpoint stores its own description, and the replicated
 /// state outside the service's tables, such as sessions and timers.
 const TABLE: TableId = 0;
-/// Key under which a checkpoint's record is stored in table 0. The other keys there, for pieces of
-/// the state outside the service's tables, are longer.
+/// Key in the internal table 0 under which the metadata of the last saved state (checkpoint) is
+/// stored. The other keys of that table are longer. They hold the state outside the service's
+/// tables, such as sessions and timers.
 const KEY: &[u8] = b"checkpoint";
 /// Format version of the metadata record that is saved with the tables in each checkpoint. It is
 /// the record's first field.
@@ -36,8 +37,9 @@ const PIECE_LEN: std::ops::Range<usize> = 4 << 10..48 << 10;
 /// chunking. A checkpoint cuts the state outside its tables into pieces at these boundaries.
 const BOUNDARY_BITS: u32 = 13;
 
-/// The description of a checkpoint: its index, its metadata, its tables, and the hashes of the
-/// pieces that hold the rest of the state. See the [module](self).
+/// The description of a checkpoint, which is the replicated state as saved on disk. It has the log
+/// index, the metadata and the list of key-value tables. The state outside the tables is stored in
+/// pieces, whose hashes it also lists. See the [module](self).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     format: u16,
@@ -183,9 +185,10 @@ impl Label {
         encode(&Self { format, owner, index, term, len: record.info().len, meta: record.meta.clone() })
     }
 
-    /// Decodes a label, the summary of a checkpoint that is stored outside the tables. Returns the
-    /// checkpoint's description and metadata. `None` if the label is invalid, or was written for a
-    /// journal with another boot id (random id of a node's storage) than `owner`.
+    /// Decodes the summary of a checkpoint (the state last saved to disk), and returns the
+    /// checkpoint's log position, length and metadata. The summary is stored outside the service's
+    /// tables. `None` if `bytes` are invalid, or were written for a storage whose random id is not
+    /// `owner`.
     pub(super) fn parse(bytes: &[u8], owner: u64) -> Option<(SnapshotInfo, Bytes)> {
         let label = decode::<Self>(bytes).ok().filter(|label| (label.format, label.owner) == (FORMAT, owner))?;
         Some((SnapshotInfo { id: 0, index: label.index, term: label.term, len: label.len }, label.meta.into()))

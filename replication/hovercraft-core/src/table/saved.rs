@@ -8,17 +8,18 @@ use crate::service::table::file::{Base, TableFile};
 use crate::service::table::layers::Layers;
 use crate::storage::StorageError;
 
-/// A checkpoint (the replicated state, saved together with the service's tables) and its file. It
-/// holds no `Version` of the file, because that would keep compactions from freeing the disk space
-/// of replaced data.
+/// A checkpoint (the replicated state, saved together with the service's tables) and the file that
+/// stores it. It holds no `Version`, the storage engine's read snapshot of the file. That would
+/// keep compactions from freeing the disk space of replaced data.
 pub(super) struct Saved {
     record: Record,
     file: Arc<TableFile>,
 }
 
 impl Saved {
-    /// Creates the handle of the checkpoint that the last commit of `file` has written. The file is
-    /// no longer removed when it is closed.
+    /// Creates a handle for the checkpoint (a saved replicated state) that the last transaction on
+    /// `file` has written, and that `record` describes. From now on, closing the file does not
+    /// delete it.
     pub(super) fn new(file: Arc<TableFile>, record: Record) -> Arc<Self> {
         file.set_obsolete(false);
         Arc::new(Self { record, file })
@@ -32,9 +33,9 @@ impl Saved {
         &self.file
     }
 
-    /// Returns the key-value tables that this checkpoint has saved, and the encoded rest of the
-    /// replicated state. The tables read the newest contents of the file, so the file must have no
-    /// later checkpoint.
+    /// Returns the key-value tables that this checkpoint has saved, and the rest of the replicated
+    /// state as encoded bytes. The returned tables always read the file's newest contents, so this
+    /// checkpoint must be the latest in the file.
     pub(super) fn read(&self) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
         let rest = self.record.state(&*self.file.engine().version()).map_err(|error| self.file.fail(&error))?;
         let table = |&(id, totals): &(_, _)| ByteTable::of(Layers::stored(Base::new(&self.file, id), totals));

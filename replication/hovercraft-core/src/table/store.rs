@@ -39,12 +39,13 @@ pub struct Store {
     /// Lock that is held while the tables are committed to disk, so that the replica's state is not
     /// replaced meanwhile.
     committing: Mutex<()>,
-    /// The checkpoints (states saved with the on-disk tables) that can be read as snapshots,
-    /// because they were exported or received. Also the export in progress. The threads that
-    /// execute the log need this lock only to install such a snapshot.
+    /// The saved states of the on-disk tables that can be read as snapshots, and the conversion to
+    /// a snapshot that is in progress, if any. A saved state is listed once it has been converted,
+    /// or if it was received as a snapshot. The threads that execute the log need this lock only to
+    /// install such a snapshot.
     views: Mutex<(Vec<View>, Option<Box<Export>>)>,
-    /// Index of the checkpoint whose label (a summary stored outside the tables) is on the disk.
-    /// The lock is held while a label is written.
+    /// Log index of the saved state whose summary (label) is currently on the disk, beside the
+    /// files of the tables. The lock is held while a summary is written.
     labelled: Mutex<LogIndex>,
 }
 
@@ -55,10 +56,11 @@ struct State {
     /// The file to which the next checkpoint is written; `None` if that checkpoint must create a
     /// new file.
     live: Option<Arc<TableFile>>,
-    /// The service's key-value tables that are stored in the current checkpoint file (`live`), each
-    /// with a weak handle to the table in memory.
+    /// The service's key-value tables that are stored in the file `live`, to which the node saves
+    /// its state. Each table id maps to a weak handle of the table in memory.
     tables: BTreeMap<TableId, WeakTable>,
-    /// Counts how often the applier's state was replaced.
+    /// Number of times that the node's whole replicated state has been replaced, for example by a
+    /// snapshot.
     generation: u64,
     /// Highest number of a file so far.
     last_number: u64,
@@ -112,18 +114,20 @@ impl Store {
         self.state().saved.as_ref().map(|saved| (saved.record().info(), saved.record().wanted().meta))
     }
 
-    /// Returns the description and metadata of the last saved state of the tables, like
-    /// [`checkpoint`](Self::checkpoint). It reads them from the label, a summary stored outside the
-    /// tables, so it works even if the tables are lost.
+    /// Returns the log position, length and metadata of the state last saved to disk, like
+    /// [`checkpoint`](Self::checkpoint). This method reads a summary that is stored outside the
+    /// service's tables, so it works even if the tables are lost.
     pub fn labelled_checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
         Label::parse(&self.directory.files.label()?, self.owner)
     }
 
-    /// Checks that no read has failed. A driver calls it before it sends the applier's replies or
-    /// reports a panic, because a failed read ends a call of the service as a panic does.
+    /// Checks that no read of the service's on-disk tables has failed. Call it before sending the
+    /// service's replies or reporting a panic of the service. A failed read unwinds through the
+    /// service, and so looks like a panic.
     ///
     /// # Errors
-    /// The node must stop. Its next start fetches the state from another member.
+    /// The error of the failed read. The node must stop, and its next start fetches the state from
+    /// another member.
     #[inline]
     pub fn check(&self) -> Result<(), StorageError> {
         self.directory.failure.get().map_or(Ok(()), |error| Err(error.clone()))
@@ -224,9 +228,12 @@ impl Store {
             .for_each(|old| old.file().set_obsolete(true));
     }
 
-    /// Writes the label of a checkpoint (a summary stored outside the tables), unless a later one
-    /// is written. If the disk is full the old label stays, which only keeps a node with damaged
-    /// tables from voting.
+    /// Stores the label of the checkpoint (saved state) that `record` describes, unless a later
+    /// checkpoint's label is already stored. A label is a summary that is kept outside the tables'
+    /// file.
+    ///
+    /// If the disk is full, the old label stays and no error is returned. The only consequence is
+    /// that the node cannot vote if its tables get damaged.
     fn put_label(&self, record: &Record) -> Result<(), StorageError> {
         let mut labelled = lock(&self.labelled);
         if record.info().index > *labelled {
@@ -317,11 +324,11 @@ impl Store {
     }
 
     /// Discards this node's on-disk tables, to free space for a copy from another member. Intact
-    /// tables are first only set aside, which survives a crash. After the restart they count as
-    /// damaged, and a second call removes them.
+    /// tables take two calls. The first only sets them aside, in a way that survives a crash. After
+    /// a restart they count as damaged, and the second call removes them.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if there were intact tables. The node must start again.
+    /// [`StorageError::Damaged`] if intact tables were set aside. The node must then restart.
     pub(crate) fn discard(&self) -> Result<(), StorageError> {
         let saved = self.state().saved.clone();
         saved.map_or_else(|| self.remove_leftovers(), |saved| Err(saved.file().give_up()))
@@ -332,10 +339,11 @@ impl Store {
     }
 }
 
-/// Views, which present checkpoints as snapshots to other nodes and to backups.
+/// Methods that let other nodes and backups read the state saved on disk as if it were a snapshot.
 impl Store {
-    /// Takes the next step in exporting the newest checkpoint as a snapshot. Returns
-    /// [`SnapshotStoreEvent::Taking`], or after the last step [`SnapshotStoreEvent::Taken`].
+    /// Performs the next step of turning the newest checkpoint (the state last saved to disk) into
+    /// a snapshot for other nodes and backups. Returns [`SnapshotStoreEvent::Taking`], or after the
+    /// last step [`SnapshotStoreEvent::Taken`].
     ///
     /// # Errors
     /// As for [`check`](Self::check).
@@ -388,8 +396,8 @@ impl Store {
             .for_each(|file| file.set_obsolete(true));
     }
 
-    /// Creates a new file for the tables of a snapshot. The applier keeps its state and continues
-    /// to take checkpoints meanwhile.
+    /// Creates a new file into which the tables of a snapshot are imported. During the import, the
+    /// node keeps its current state and continues to save it to disk.
     pub(super) fn begin_import(&self) -> Result<Import, StorageError> {
         // Files without a checkpoint would otherwise pile up while the node fails to catch up.
         if self.state().saved.is_some() {
@@ -409,9 +417,10 @@ impl Store {
         self.put_label(saved.record()).and_then(|()| self.remove_leftovers())
     }
 
-    /// Writes the `state` of a backup to disk as the checkpoint (saved state) described by
-    /// `wanted`, from which the node's next start continues. The state must [have
-    /// tables](super::has_tables), and its reader must report damage before its end.
+    /// Writes the `state` of a backup to disk, so that the node's next start continues from it.
+    /// `wanted` describes the snapshot that the state represents. The state must [have
+    /// tables](super::has_tables). If the backup is damaged, reading `state` must fail before it
+    /// reaches the end.
     ///
     /// # Errors
     /// The backup is damaged, or the disk fails. No partly restored data is left.

@@ -20,7 +20,8 @@ use crate::session::SnapshotError;
 /// rest of the state follows in the format without tables.
 pub(crate) const VERSION: u16 = 8;
 
-/// Whether the state of a snapshot that begins with these bytes has tables.
+/// Whether a snapshot contains key-value tables. `state` is the first bytes of the snapshot's
+/// serialized state.
 pub fn has_tables(state: &[u8]) -> bool {
     state.starts_with(&VERSION.to_be_bytes())
 }
@@ -76,7 +77,8 @@ impl Image {
     }
 }
 
-/// Writes tables. Unwinds if their file cannot be read.
+/// Writes the key-value pairs of `tables` to `to`, in the snapshot format. Unwinds like a panic if
+/// the file that stores the tables cannot be read.
 pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
     to.write_all(&head(tables.len()))?;
     for Image { copy, .. } in tables {
@@ -119,8 +121,9 @@ pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec
     Ok(tables)
 }
 
-/// Returns a function that recomputes the count, size and hash of `tables` from the pairs that they
-/// really hold. It does so only for `Destination::Nowhere`, which has dropped most pairs.
+/// Returns a function that recomputes the count, size and hash of `tables` from the key-value pairs
+/// that they really hold. The function does nothing unless `destination` is `Destination::Nowhere`,
+/// a trial load that discards most pairs.
 pub(crate) fn recounter(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
     let counted = tables.iter().filter(|_| matches!(destination, Destination::Nowhere));
     let counted = Vec::from_iter(counted.map(ByteTable::downgrade));

@@ -16,8 +16,9 @@ use crate::snapshot::stream::SnapshotHasher;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, chunk_checksum};
 use crate::storage::StorageError;
 
-/// Maximum number of chunks in a block, the unit in which a view generates its stream: 1 MiB. A
-/// shorter stream is divided into about 64 blocks, or into blocks of one chunk.
+/// Maximum number of snapshot chunks in a block, which makes 1 MiB. When a snapshot is served from
+/// the on-disk tables, its bytes are generated one block at a time. A small snapshot is divided
+/// into about 64 shorter blocks, each of at least one chunk.
 const BLOCK_CHUNKS_MAX: u64 = 128;
 /// Number of generated blocks of a snapshot's byte stream that stay in memory, for retransmissions
 /// and for several readers.
@@ -25,8 +26,8 @@ const BLOCKS_KEPT: usize = 6;
 /// Maximum number of positions that a view (a checkpoint read as a snapshot) remembers in the
 /// snapshot's byte stream. Table scans start from these positions.
 const PLACES_MAX: u64 = 4096;
-/// Number of blocks that one step of an [`Export`] reads. Chunk reads for other nodes wait during a
-/// step.
+/// Number of blocks read in one step of an [`Export`], which presents the saved on-disk tables as a
+/// snapshot. Reads of snapshot chunks for other nodes wait during a step.
 const STEP_BLOCKS: usize = 4;
 
 /// A position in a snapshot's stream at which an item begins: a header, a key-value pair or a piece
@@ -112,8 +113,9 @@ impl View {
         (self.info.chunks() / 64).clamp(1, BLOCK_CHUNKS_MAX)
     }
 
-    /// Generates the block `number` of the stream, and caches it. `see` is called for each pair
-    /// that begins in the block, with the position of its table.
+    /// Generates the block `number` of the snapshot's byte stream from the on-disk tables, and
+    /// caches it. Calls `see` for each key-value pair that begins in the block, with the index of
+    /// the pair's table, the key and the value.
     fn make_block(&mut self, number: u64, mut see: impl FnMut(usize, &[u8], &[u8])) -> Result<Bytes, StorageError> {
         let block_len = self.block_chunks() * CHUNK_LEN as u64;
         let wanted = number * block_len..self.info.len.min((number + 1) * block_len);
@@ -154,8 +156,8 @@ impl View {
     }
 }
 
-/// Returns the bytes with which the checkpoint `saved` begins when it is read as a snapshot: the
-/// metadata and the header before the first table.
+/// Returns the first bytes of the snapshot that is generated from `saved`, a state saved in the
+/// on-disk tables. They are the snapshot's metadata, and the header before the first table.
 fn head(saved: &Saved) -> Vec<u8> {
     let (meta, tables) = (saved.record().wanted().meta, saved.record().tables().len());
     [&(meta.len() as u32).to_be_bytes()[..], &meta, &stream::head(tables)].concat()
@@ -189,34 +191,38 @@ fn walk((saved, version): (&Saved, &dyn Version), from: &Place, each: &mut Visit
     Ok(())
 }
 
-/// The export of a checkpoint as a snapshot. It reads the checkpoint once, in steps, to compute the
-/// snapshot's id. It also checks the pairs against the hashes of their tables.
+/// A running conversion of a checkpoint (the state saved in the service's on-disk tables) into a
+/// snapshot. It reads the checkpoint once, in steps, to compute the snapshot's id. It also checks
+/// the key-value pairs against the hashes of their tables.
 pub(super) struct Export {
     view: View,
     hasher: SnapshotHasher,
-    /// For each table, the count, size and hash of the key-value pairs that this export has read so
-    /// far.
+    /// For each table, the count, size and hash of the key-value pairs read so far while the saved
+    /// tables are exported as a snapshot.
     totals: Vec<Totals>,
     next_chunk: u64,
 }
 
-/// The result of a step of an [`Export`].
+/// The result of one step of an [`Export`], the incremental job that makes a saved state of the
+/// on-disk tables readable as a snapshot.
 pub(super) enum Step {
-    /// The export, which makes a checkpoint of the on-disk tables readable as a snapshot, is not
-    /// complete. Holds the export to continue, and the number of bytes read so far.
+    /// More steps are needed before the saved on-disk tables can be read as a snapshot. Holds the
+    /// state with which to continue, and the number of bytes read so far.
     Partial(Box<Export>, u64),
     Complete(View),
 }
 
 impl Export {
-    /// Begins to export a checkpoint; see [`View::new`].
+    /// Begins to turn `saved`, the state that was saved in the table file, into a snapshot that
+    /// other nodes can read; see [`View::new`].
     pub(super) fn new(saved: Arc<Saved>) -> Box<Self> {
         let totals = vec![Totals::default(); saved.record().tables().len()];
         let view = View::new(saved, 0);
         Box::new(Self { hasher: SnapshotHasher::new(view.info.index, view.info.term), view, totals, next_chunk: 0 })
     }
 
-    /// Reads the next blocks.
+    /// Reads and hashes the next few blocks of the saved state that is being turned into a
+    /// snapshot. The result says whether the snapshot is complete.
     ///
     /// # Errors
     /// As for [`View::chunk`].

@@ -55,11 +55,12 @@ pub fn carry_out(
 }
 
 /// Finds the newest intact saved state, and records it and any newer damaged snapshots in `stored`.
-/// It is either a snapshot or the checkpoint, the state committed in place to the on-disk tables in
-/// `store`. The checkpoint supersedes all snapshots up to its index.
+/// That state is either a snapshot or the checkpoint, the state last committed to the on-disk
+/// tables in `store`. The checkpoint supersedes all snapshots up to its index.
 ///
-/// If none of them reaches the beginning of the journal, it tries the label of a checkpoint whose
-/// tables are lost. The label is a summary stored outside the tables.
+/// If no saved state reaches the beginning of the journal, the checkpoint's tables may have been
+/// lost. The function then tries the checkpoint's label, a summary that is stored outside the
+/// tables.
 ///
 /// # Errors
 /// [`StorageError::Version`] if another version has written a snapshot.

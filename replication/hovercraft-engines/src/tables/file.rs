@@ -30,8 +30,8 @@ const LONG_KEY: usize = 1024;
 /// Bytes that an entry takes beside its key and its value, roughly.
 pub(super) const ENTRY_OVERHEAD: u64 = 16;
 
-/// Key of the padding entry that begins each file, and exclusive upper bound on the padding's
-/// length in bytes. The key sorts before all other keys.
+/// Key of the padding entry that begins each file. It sorts before all other keys. The padding is
+/// shorter than `PADDING_MAX` bytes.
 const PADDING_KEY: &[u8] = &[0];
 const PADDING_MAX: u64 = 4096;
 
@@ -269,7 +269,8 @@ fn encode((key, value): Entry, seqno: SeqNo) -> InternalValue {
     InternalValue::from_components(joined(start, &seqno.to_be_bytes()), stored, seqno, ValueType::Value)
 }
 
-/// Writes a new file. Until a manifest names it, the file is [obsolete](SortedFile::set_obsolete).
+/// Writes a new file of sorted entries for the LSM tree. The file counts as
+/// [obsolete](SortedFile::set_obsolete) until the tree's manifest lists it.
 pub(super) struct FileWriter {
     writer: Writer,
     file: SortedFile,

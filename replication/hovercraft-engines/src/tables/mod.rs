@@ -50,9 +50,9 @@ const FILES_PER_DATA: u64 = 256;
 /// Pause of the compaction after it has run out of disk space, or has used up its write budget (its
 /// credit).
 const PAUSE: Duration = Duration::from_secs(1);
-/// Bytes that the LSM compaction may write for each byte committed to the tables, while reads wait
-/// for the disk. This write budget (*credit*) also gains `CREDIT_PER_PAUSE` bytes each time the
-/// compaction pauses. Without it, a large merge would occupy the disk for minutes.
+/// Bytes that LSM compaction may write for each byte committed to the tables. This write budget
+/// applies while reads are waiting for the disk. It also gains `CREDIT_PER_PAUSE` bytes each time
+/// the compaction pauses. Without the budget, a large merge would occupy the disk for minutes.
 const CREDIT_PER_BYTE: i64 = 4;
 const CREDIT_PER_PAUSE: i64 = 1 << 20;
 
@@ -105,7 +105,8 @@ struct Progress {
 }
 
 impl Lsm {
-    /// Opens the tree in a directory, or creates an empty one. A tree that `is_read_only` stays as it is.
+    /// Opens the LSM tree in the directory `path`, or creates an empty one. With `is_read_only`, no
+    /// file is changed. `file_bytes` bounds the size at which the tree cuts its sorted files.
     pub(super) fn open(
         path: &Path,
         activity: &Arc<Activity>,

@@ -12,10 +12,11 @@ const SLOTS: usize = 2048;
 /// only in the block cache.
 const VALUE_LEN_MAX: usize = 2048;
 
-/// The recent lookups in one version of the tree, which may still be under way.
+/// Recent key lookups, finished or still running, in one version of the LSM tree.
 ///
-/// The thread that needs a key takes the result of the thread that reads ahead, or waits for it. So the
-/// runs are searched once, and no two threads ask the disk for the same block.
+/// A thread that needs a key takes the result from the prefetching thread, or waits for that
+/// result. So each key is searched for only once, and no two threads ask the disk for the same
+/// block.
 #[derive(Default)]
 pub(super) struct Prefetched(OnceLock<Box<[Slot]>>);
 

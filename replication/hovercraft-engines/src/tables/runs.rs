@@ -80,7 +80,8 @@ pub(super) struct Runs {
     directory: Arc<Directory>,
     /// The sorted runs, newest first.
     pub(super) runs: Vec<Run>,
-    /// The tables that are still in use, and their size. `None` until a commit has listed them.
+    /// Ids of the service's tables that are still in use, and their approximate total size in
+    /// bytes. `None` until a commit to this LSM tree has supplied that list.
     pub(super) live: Option<Live>,
     prefetched: Prefetched,
 }
@@ -149,8 +150,9 @@ impl Runs {
         Some(self.prefetched.insert(key, hash))
     }
 
-    /// Runs a prefetch lookup, or waits for the thread that runs it, and returns the value. The
-    /// outer `None` means that the read has failed, or that the value is too long to keep.
+    /// Returns the value of a key that was queued for prefetching. Reads it now, or waits if
+    /// another thread is already reading it. `Some(None)` means that the key has no value. `None`
+    /// means that the read has failed, or that the value is too long to keep.
     pub(super) fn look_up(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
         lookup.run(|key, hash| self.timed_find(key, hash))
     }

@@ -39,12 +39,13 @@ pub struct Connection {
     datapath: Protected<Box<dyn Datapath>>,
     clock: Clock,
     network_changes: NetworkChanges,
-    /// The client's key file. `None` if nothing is authenticated, or if the packet protector is not
-    /// that of a client.
+    /// The key file with which this client authenticates. `None` if authentication is off, or if
+    /// the connection authenticates with something other than a client's key.
     key: Option<ClientKey>,
-    /// Time at which the core needs its next timeout.
+    /// Time at which the client's protocol state machine must next be called to handle its timers.
     timeout: Instant,
-    /// Whether the only operation in flight is not sent yet. No reply can be in the socket then.
+    /// Whether the client has just one outstanding operation, whose request has not been sent yet.
+    /// The socket cannot hold a reply to it, so reading the socket can be skipped.
     expects_nothing: bool,
     received: ReceiveBatch,
     transmit: TransmitBatch,
@@ -113,7 +114,8 @@ impl Connection {
         self.core.submit_admin(self.clock.now(), node, body)
     }
 
-    /// Gives up an operation, and returns whether it was in flight. It still has a completion.
+    /// Gives up the operation `ticket`, and returns whether it was still outstanding. The caller
+    /// still receives a result (completion) for the cancelled operation.
     pub(super) fn cancel(&mut self, ticket: Ticket) -> bool {
         self.core.cancel(self.clock.now(), ticket)
     }
@@ -177,8 +179,8 @@ impl Connection {
         self.core.poll_event()
     }
 
-    /// Begins to end the session. The group has confirmed the end once the client core has no
-    /// session update in flight.
+    /// Starts to close the client's session, without waiting. The cluster has confirmed the close
+    /// once the client has no session update (a keep-alive or close request) in flight.
     pub fn begin_close(&mut self) {
         self.core.close(self.clock.now());
     }
@@ -220,7 +222,7 @@ impl Connection {
         self.drain(now)
     }
 
-    /// The client core, for inspection.
+    /// Returns the client's protocol state machine, for inspection.
     pub fn core(&self) -> &Endpoint {
         &self.core
     }

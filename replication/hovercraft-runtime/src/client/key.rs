@@ -21,7 +21,8 @@ pub(super) struct ClientKey {
     keys: Keys,
     /// Keys read from the key file after it was replaced, which the client does not use yet.
     next: Option<Keys>,
-    /// Progress of the switch from the current keys to those in `next`.
+    /// Progress of the client's switch from its current authentication keys to the new ones in
+    /// `next`.
     change: KeyChange,
     has_expired: bool,
     keeps_session: bool,
@@ -82,8 +83,9 @@ impl ClientKey {
         }
     }
 
-    /// Switches to the keys of the replaced file, unless the session or operations in flight still
-    /// need the old ones.
+    /// Switches to the authentication keys that were read after the client's key file was replaced.
+    /// Returns the packet protector for the new keys. Returns `None` without switching while the
+    /// session or operations in flight still need the old keys.
     fn change(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         let owns_session = self.next.as_ref()?.client_number() == self.keys.client_number();
         if !owns_session && !self.has_expired && !self.change.is_drained(now, core, self.keeps_session) {

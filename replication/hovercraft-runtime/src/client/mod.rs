@@ -82,7 +82,8 @@ pub struct ClientOptions {
     /// with the members.
     #[doc(hidden)]
     pub group: Group,
-    /// Whether `group` is the nodes themselves, or a gateway or router whose address is fixed.
+    /// Whether requests sent to `group` reach the nodes directly, or go to a gateway or router at a
+    /// fixed address.
     #[doc(hidden)]
     pub frontend: Frontend,
     /// Number of networks that multicast may cross, including the local one.
@@ -171,8 +172,8 @@ impl ClientOptions {
         Ok(Self { interface: if own == ClientHello::default() { self.interface.clone() } else { own }, ..self.clone() })
     }
 
-    /// Returns a client core like the one in [`PipelinedClient`], for programs with sockets of
-    /// their own, such as a load generator.
+    /// Returns a client state machine without I/O, like the one inside [`PipelinedClient`]. It is
+    /// for programs that have their own sockets, such as a load generator.
     #[doc(hidden)]
     pub fn endpoint(&self, seed: u64) -> Endpoint {
         Endpoint::new(self.core(), self.contacts(), seed)
@@ -201,8 +202,8 @@ impl ClientOptions {
         Ok(socket)
     }
 
-    /// Returns the packet protector that encrypts and authenticates the packets of one thread's
-    /// client cores. `None` if packets are not authenticated.
+    /// Returns a protector, which encrypts and authenticates packets, for the clients that run on
+    /// one thread. `None` if packets are not authenticated.
     ///
     /// # Errors
     /// If the key file cannot be used.

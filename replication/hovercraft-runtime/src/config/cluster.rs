@@ -81,19 +81,20 @@ section! {
         /// TTL of multicast datagrams: the number of networks that they may cross, including the
         /// local one.
         pub ttl: u32 = TTL_DEFAULT, range 0..=255;
-        /// Number of the first members, if `nodes` is the name of SRV records.
+        /// Number of members with which the cluster begins. Applies if `nodes` is a DNS name with
+        /// SRV records, rather than a list.
         pub initial_nodes: Option<u16> = None, see "networks.md#one-name-for-all-nodes";
         /// Turns off all authentication and encryption, for measurements.
         pub insecure: bool = false;
         /// Directory for the default key file of a cluster in memory. Default:
         /// `hovercraft-<uid>/group-<group>` in the system's directory for temporary files.
         pub runtime_dir: Option<PathBuf> = None;
-        /// Threads of a node for network and service together. `auto` means two on a machine with
-        /// at least 4 cores.
+        /// Number of threads on which a node runs its network I/O and its service. `auto` means two
+        /// on a machine with at least 4 cores.
         pub threads: Threads = Threads::default();
-        /// Maximum number of further threads for the long requests of a service with partitions.
-        /// They start when needed. Default: the number of cores minus 2, but at least 2, and 1 on a
-        /// single core.
+        /// Maximum number of worker threads for long-running requests, if the service splits its
+        /// state into partitions for parallel execution. They start when needed. Default: the
+        /// number of cores minus 2, but at least 2; on a single core, 1.
         pub workers: Option<usize> = None, range 0..=1024, see "parallel.md";
         /// How this process sends and receives datagrams: `linux`, `portable`, or a name that the
         /// program has registered. `auto` means `linux` where that works. Each process may have its
@@ -643,8 +644,9 @@ impl ClusterConfig {
         self.durability.unwrap_or(if self.data_dir.is_some() { Durability::Sync } else { Durability::Memory })
     }
 
-    /// Directory for the default key file of a cluster in memory: the key `runtime_dir`, or a
-    /// directory for this user and group in the system's directory for temporary files.
+    /// Returns the directory in which a cluster without disk storage keeps its key file by default.
+    /// That is the setting `runtime_dir`, if present. Otherwise it is a subdirectory of the
+    /// system's temporary directory, named after the user id and the replication group.
     pub fn runtime_dir(&self) -> PathBuf {
         self.runtime_dir.clone().unwrap_or_else(|| {
             std::env::temp_dir().join(format!("hovercraft-{}", own_uid())).join(format!("group-{}", self.group))
@@ -786,10 +788,11 @@ impl ClusterConfig {
         Membership::of_voters(first.map(|entry| (entry.member(), entry.addresses())))
     }
 
-    /// Configuration of a member's node core.
+    /// Returns the configuration of the protocol state machine for the member `me`.
     ///
-    /// `boot_id` is drawn at random for each store, or for each process without a store.
-    /// `membership` is the one with which the member's log begins.
+    /// `boot_id` is a random id of the member's copy of the data: one per data directory, or one
+    /// per process if nothing is stored. `membership` is the membership at the start of the
+    /// member's log.
     #[doc(hidden)]
     pub fn node_config(&self, me: MemberId, boot_id: u64, membership: Membership) -> NodeConfig {
         // Behind a router, each node is a group of its own.

@@ -13,11 +13,11 @@ use r2p2::Address;
 use super::node_entry::{NODES_MAX, NodeEntry, NodeSection};
 use crate::network::{Names, NodeNames, host, srv};
 
-/// Looks up the nodes to which `name` resolves. It is the single DNS name for all nodes, as stored
-/// in `names`.
+/// Looks up the cluster's nodes under `name`, the single DNS name that the configuration gives for
+/// all of them. `names` must contain the same name.
 ///
-/// Also returns the host name of each node, if `name` is that of SRV records and `initial_nodes` is
-/// set. Otherwise the ids are provisional, and only clients can use them.
+/// If `name` refers to SRV records and `initial_nodes` is set, the result also has the host name of
+/// each node. Otherwise the node ids in the result are provisional, and only clients can use them.
 pub(super) fn nodes(
     name: &str,
     initial_nodes: Option<u16>,

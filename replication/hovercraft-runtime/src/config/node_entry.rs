@@ -35,8 +35,8 @@ pub struct NodeEntry {
     /// Address at which the node receives requests for itself alone, and from which it answers
     /// clients.
     pub requests: Address,
-    /// Address at which the node receives requests for all nodes, with `fan_out = "unicast"`.
-    /// Without it, they arrive at `requests`.
+    /// Address at which the node receives the requests that clients send to all nodes, if `fan_out
+    /// = "unicast"`. If no address is set, these requests arrive at the address `requests`.
     pub group_requests: Option<Address>,
     /// Address at which the node receives messages of other nodes, and from which it sends to them.
     pub peers: Address,
@@ -58,15 +58,17 @@ section! {
         pub(super) listen: Option<Address> = None, read "host::listen", common true;
         /// Address at which the node serves its metrics over HTTP, under `/metrics`.
         pub(super) metrics: Option<Address> = None, read "host::optional", see "operating.md#metrics", common true;
-        /// Marks a node that is not there when the cluster begins. Without data, it asks to be added
-        /// even if the cluster does not list it at this address.
+        /// Marks a node that joins later, instead of being a founding member. When it starts
+        /// without data, it asks to be added, even if the membership does not list it at this
+        /// address.
         pub(super) join: bool = false, common true;
         /// Makes a joining node a permanent learner, which has all data and no vote.
         pub(super) learner: bool = false;
         /// Address at which the node receives requests for itself alone, and from which it answers.
         pub(super) requests: Option<Address> = None, read "host::optional";
-        /// Address at which the node receives requests for all nodes, with `fan_out = "unicast"`.
-        /// Only sessionless clients need it.
+        /// Address at which the node receives its unicast copy of each request that is meant for
+        /// all nodes. It applies with `fan_out = "unicast"`, and only clients without sessions need
+        /// it.
         pub(super) group_requests: Option<Address> = None, read "host::optional";
         /// Address for other nodes: messages by UDP, and by TCP the connections that show when the
         /// node's process ends.

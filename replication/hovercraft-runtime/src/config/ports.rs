@@ -126,7 +126,7 @@ fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
 const FIRST: u16 = 12_000;
 const CANDIDATES: u16 = 20_000;
 /// Random offset in the range of candidate ports at which this process began its search for free
-/// ports. The next static counts the ports that it has tried.
+/// ports. `FREE_SEEN` counts the ports tried since.
 static FREE_START: OnceLock<u16> = OnceLock::new();
 static FREE_SEEN: AtomicUsize = AtomicUsize::new(0);
 

@@ -179,11 +179,12 @@ impl Keys {
         KeyError::WrongKind { has: self.owner.name(), is, remedy }
     }
 
-    /// Configuration of the packet protector for one thread of a node. `sockets` are the node's
-    /// sockets, by index.
+    /// Returns the configuration with which one thread of a node encrypts and authenticates its
+    /// packets. `sockets` gives the purpose of each of the node's sockets, by index. With
+    /// `permits_plain`, requests without header extensions are accepted and answered unencrypted.
     ///
     /// # Errors
-    /// If the key file is not that of the cluster.
+    /// If these keys were not loaded from the cluster's key file.
     pub fn node(&self, sockets: Vec<SocketRole>, permits_plain: bool) -> Result<ProtectorConfig, KeyError> {
         let cluster = self.cluster.as_ref().ok_or_else(|| self.wrong("node", "the key file of the cluster"))?;
         Ok(cluster.protector(ProtectorConfig { permits_plain, ..new_protector() }, sockets, AGGREGATED))
@@ -200,8 +201,9 @@ impl Keys {
         Ok(self.client.as_ref().ok_or_else(missing)?.protector(new_protector(), frontend))
     }
 
-    /// Number of the client key that protects requests. Sessions belong to this number. `None` for
-    /// the key file of a gateway, router or aggregator.
+    /// Numeric id of the key with which a client encrypts and authenticates its requests. A session
+    /// belongs to the key id that has opened it. `None` for the key file of a gateway, router or
+    /// aggregator.
     pub(crate) fn client_number(&self) -> Option<u32> {
         self.client.as_ref().map(|client| client.request.name.number())
     }

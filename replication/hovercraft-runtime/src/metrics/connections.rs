@@ -185,7 +185,9 @@ impl Connection {
         Ok(true)
     }
 
-    /// Reads until the request is complete or no more bytes are there.
+    /// Reads from the connection without blocking. Returns the HTTP request once it is complete, or
+    /// `None` if more bytes are needed. `bearer` is the token that requests must present, if one is
+    /// required.
     fn receive(&mut self, bearer: Option<&str>) -> io::Result<Option<Request>> {
         let mut buffer = [0; REQUEST_MAX];
         loop {

@@ -27,8 +27,8 @@ r2p2::counters! {
     /// Counters of the queue in front of an applier.
     pub(crate) struct QueueCounters;
 
-    /// Retransmissions and reads without a log entry that were dropped because the applier's queue
-    /// was full.
+    /// Work that was dropped because the queue of work to execute was full. Only work without a log
+    /// entry is dropped, such as retransmissions and reads that bypass the log.
     replies_dropped,
 }
 
@@ -36,7 +36,7 @@ r2p2::counters! {
     /// Current values of the queue in front of an applier.
     pub(crate) struct QueueGauges;
 
-    /// Pieces of work that wait for the applier.
+    /// Number of work items queued for the applier, which executes committed log entries.
     queue_length,
     /// Largest number of pieces of work that waited for the applier at any time.
     queue_length_peak,
@@ -142,7 +142,7 @@ r2p2::counters! {
     connections_identified,
     /// Connections that broke although the process at the other end still runs.
     connections_broken,
-    /// Processes of other members that have ended.
+    /// Number of times that this node has detected the exit of another member's process.
     processes_ended,
     /// Connections refused because there were too many, or because the peer is not a member.
     connections_refused,

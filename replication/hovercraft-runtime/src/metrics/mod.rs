@@ -135,7 +135,9 @@ impl MetricsListener {
 }
 
 impl MetricsServer {
-    /// Serves the metrics of `subject` at `address`. `options` describe the group.
+    /// Starts an HTTP server at `address` for the metrics of `subject`: a node, or a process such
+    /// as a gateway. `options` configure the client with which the server asks `subject` for its
+    /// status.
     ///
     /// # Errors
     /// Why metrics cannot be served, and what to do about it.

@@ -51,8 +51,8 @@ impl Kind {
 #[derive(Debug)]
 pub(super) struct Metric {
     pub(super) kind: Kind,
-    /// Name of the metric's additional Prometheus label, if any. A status report has its value at
-    /// the end of the counter's name: `part.name.value`.
+    /// Name of the metric's additional Prometheus label, if any. In a status report, the label's
+    /// value is the last component of the counter's name: `part.name.value`.
     pub(super) label: Option<&'static str>,
     /// Help text for each value of the label `reason`. A metric without that label has only the key
     /// "".
@@ -167,7 +167,8 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     exported
 });
 
-/// Returns a metric for every counter of the program, whether it is exported or not.
+/// Returns the descriptions of the metrics for all counters, gauges and histograms that this
+/// program declares, whether they are exported or not.
 fn declared() -> Reference {
     let mut all = Reference::default();
     all.add("node", Kind::Gauge, None, NodeGauges::describe());
@@ -225,7 +226,9 @@ pub(super) const MICROSECONDS: &str = "_us";
 /// Verbs after which the rest of a counter's name is the value of the label `reason`.
 const VERBS: [&str; 5] = ["_refused_", "_dropped_", "_ignored_", "_suspected_", "_transferred_"];
 
-/// Splits the name of a counter into the name of the metric and the reason, or "" without a reason.
+/// Splits a counter's name into the metric name and the value of its `reason` label. For example,
+/// `requests_refused_full` gives `requests_refused` and `full`. The second string is empty if the
+/// name contains no reason.
 fn split(name: &'static str) -> (&'static str, &'static str) {
     let verb = VERBS.iter().find_map(|verb| name.find(verb).map(|at| at + verb.len()));
     verb.map_or((name, ""), |end| (&name[..end - 1], &name[end..]))
@@ -254,7 +257,9 @@ impl Reference {
 }
 
 impl Metric {
-    /// Returns the help text: the documentation of the counter, or that of each reason.
+    /// Returns the metric's help text: the documentation of its counter. If the metric has one
+    /// counter for each value of a reason label, the text combines the documentation of all of
+    /// them.
     pub(super) fn help(&self) -> String {
         if let Some(only) = self.reasons.get("") {
             return only.clone();

@@ -21,7 +21,8 @@ pub struct Names {
     pub(crate) router: Option<String>,
 }
 
-/// The addresses of a node as the file states them, with at least one host name.
+/// The unresolved addresses of a node, as written in the configuration file. At least one of them
+/// is a host name rather than an IP address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct NodeNames {
     pub(crate) node: NodeId,

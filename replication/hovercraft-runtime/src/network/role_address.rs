@@ -18,7 +18,8 @@ const LOOK_UP_EVERY: u32 = 4;
 #[derive(Debug)]
 pub(crate) struct RoleAddress {
     pub(crate) advertised: Address,
-    /// The host name and port for which `advertised` stands.
+    /// The configured host name and port, which are resolved to get the address `advertised`.
+    /// `None` if the configuration gives an IP address.
     pub(crate) name: Option<String>,
     pub(crate) listen: Option<Address>,
 }

@@ -58,7 +58,8 @@ pub enum StartError {
     /// A type of the service cannot be encoded.
     #[error("{0}")]
     Types(String),
-    /// The program cannot execute the service that the running cluster has in force.
+    /// This program is incompatible with the service, or the version of it, that the cluster
+    /// currently runs.
     #[error("{0}")]
     #[doc(hidden)]
     Incompatible(Incompatibility),
@@ -156,8 +157,8 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Whether this program is incompatible with the node's data or its cluster, so that only
-    /// another program can continue.
+    /// Whether this executable is incompatible with the node's data or its cluster, so that the
+    /// node can continue only with a different executable.
     pub fn is_incompatible(&self) -> bool {
         match self {
             Self::Start(error) => error.is_incompatible(),

@@ -11,7 +11,8 @@ use r2p2_udp::Waker;
 #[derive(Default)]
 pub(super) struct Failure {
     has_failed: AtomicBool,
-    /// The error, until it is reported. A panic leaves none.
+    /// The error with which a storage thread has failed. `None` if there was no failure, if the
+    /// thread has panicked instead, or once the error has been taken for reporting.
     error: Mutex<Option<StorageError>>,
 }
 

@@ -30,7 +30,7 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     role: Role,
-    /// Serial number of the present role. The first role has 1.
+    /// Counter of the node's role changes, by which readers notice a new role. It starts at 1.
     number: u64,
     has_ended: bool,
     /// Wakers of the async tasks that wait for a new role, by the id of their `RoleChanges`.
@@ -60,7 +60,8 @@ pub(super) struct Publisher {
     published: Role,
 }
 
-/// The side on which the program that runs a node reads the node's role and readiness.
+/// The reading end of the channel through which a node publishes its Raft role and its readiness to
+/// the program that runs it.
 #[derive(Clone, Debug)]
 pub(super) struct RoleWatch(Arc<Shared>);
 
@@ -149,9 +150,10 @@ pub struct RoleChanges {
 }
 
 impl RoleChanges {
-    /// Waits for the next role. `None` if the node has stopped.
+    /// Waits until the node's Raft role changes, and returns the new role. Returns `None` if the
+    /// node has stopped.
     ///
-    /// If the future is dropped, no role is lost.
+    /// This method is cancel safe: dropping the future loses no change.
     pub async fn changed(&mut self) -> Option<Role> {
         poll_fn(|context| self.poll_changed(context)).await
     }

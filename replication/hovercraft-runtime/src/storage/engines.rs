@@ -55,7 +55,7 @@ impl From<NoEngines> for StorageError {
     }
 }
 
-/// No unit test of this crate has engines.
+/// Tests of a node without database engines. No unit test of this crate has such engines.
 #[cfg(test)]
 mod tests {
     use hovercraft_core::{Class, Context, NodeId, QueryContext, Service};

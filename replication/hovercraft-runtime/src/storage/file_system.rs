@@ -114,8 +114,8 @@ fn path_error(error: io::Error) -> StorageError {
 #[derive(Debug)]
 struct OsFile {
     file: fs::File,
-    /// Measures how fast the file grows, to decide whether a memory-mapped window is worthwhile.
-    /// `None` until that is first asked.
+    /// Measures how fast the file grows, to decide whether writing through a memory mapping is
+    /// worthwhile. `None` until that decision is first needed.
     pace: Option<(Clock, Pace)>,
 }
 

@@ -115,10 +115,12 @@ pub struct DiskStorage {
     /// Number of the next batch in the journal. It differs from the numbers of the node core,
     /// because the store writes batches of its own.
     next: u64,
-    /// Number of the first batch that is not known to be persisted.
+    /// Sequence number of the first batch of writes in the write-ahead log that is not yet known to
+    /// be durable.
     safe: u64,
-    /// Number of the first journal batch for which neither the journal nor the manifest records
-    /// that it is persisted. It lags behind `safe`, the same boundary as known in memory.
+    /// Number of the first write-ahead log batch whose persistence is not yet recorded on disk,
+    /// either in the log or in the manifest. It lags behind `safe`, which is the same boundary as
+    /// this process knows it in memory.
     known_safe: u64,
     has_failed: bool,
     contents: Contents,
@@ -126,8 +128,8 @@ pub struct DiskStorage {
     /// state, as a safeguard against damage. `None` if no recent change, such as a new vote, needs
     /// to be repeated in a summary.
     summary_due: Option<u64>,
-    /// Offset in the current journal segment just after the last batch of writes that did more than
-    /// append log entries of the last term.
+    /// Offset in the current journal segment at which the last revising batch of writes ends. A
+    /// batch is revising if it does anything other than append log entries of the latest term.
     revised_at: u64,
     index: IndexWriter,
     /// Lock on the directory. It is the last field, so it is released after the database has closed its
@@ -145,8 +147,9 @@ struct SealedSegment {
 
 /// The state in which the last process has left the journal.
 struct JournalEnd {
-    /// The `salt` with which every record of the last journal segment begins. The next field, `at`,
-    /// is the offset after that segment's last complete batch of writes.
+    /// The random value with which every record in the last segment of the write-ahead log begins.
+    /// The neighbouring field `at` is the offset after the last complete batch of writes in that
+    /// segment.
     salt: u64,
     at: u64,
     /// Whether complete batches follow a missing batch at the end of the journal, as after a torn
@@ -382,10 +385,12 @@ impl DiskStorage {
     }
 
     /// Opens the journal segment `number` for loading, and adds it to the journal's index. Returns
-    /// `None` if the file is missing.
+    /// `None` if the file is missing. `is_last` says whether it is the newest segment, which a
+    /// store that syncs reads from the disk instead of the page cache.
     ///
-    /// The cursor starts after the header, or after the part `marked`. That part need not be read
-    /// again, because the result of replaying it was saved in a bookmark.
+    /// The returned cursor starts after the segment's header, or after `marked` if that range lies
+    /// in this segment. The range need not be read again, because the result of replaying it was
+    /// saved.
     fn open_segment(
         &mut self,
         number: u64,
@@ -413,8 +418,9 @@ impl DiskStorage {
         Ok(Some((header, cursor)))
     }
 
-    /// Reads the header of a segment. If it is damaged, reconstructs a header from the store's
-    /// secret and boot id.
+    /// Reads the header of the journal segment `number` through `cursor`. If the header is damaged,
+    /// returns a substitute that is computed from `number` and from values that all segments of
+    /// this store share.
     fn read_header(&self, number: u64, cursor: &mut Cursor) -> Result<SegmentHeader, StorageError> {
         let (bytes, boot_id) = (cursor.header()?, self.identity.boot_id);
         if SegmentHeader::is_intact(&bytes) {
@@ -510,7 +516,9 @@ impl DiskStorage {
         Ok(self.contents.stored().clone())
     }
 
-    /// Whether the last segment has a batch that this store has not loaded, at the offset `at` or later.
+    /// Returns whether the last segment of the write-ahead log contains, from the offset `at` on, a
+    /// write batch that this store has not loaded. `salt` is the segment's salt, by which its
+    /// records are recognised.
     fn has_batch_from(&self, at: u64, salt: u64) -> Result<bool, StorageError> {
         let mut cursor = Cursor::open(self.files(), &self.path, self.number, at..u64::MAX)?;
         while let Some(record) = cursor.find(salt)? {
@@ -521,8 +529,9 @@ impl DiskStorage {
         Ok(false)
     }
 
-    /// Numbers of the segments that are not in the manifest. Those before the first segment were
-    /// being removed, and those after the last one were only prepared.
+    /// Returns the numbers of the segment files outside `first..=last`, the range that the manifest
+    /// lists. Segments before `first` were being removed, and segments after `last` were only
+    /// prepared. Fails if a segment after `last` contains data.
     fn unregistered(&self, first: u64, last: u64) -> Result<Vec<u64>, StorageError> {
         let mut numbers = segments_in(self.files(), &self.path)?;
         numbers.retain(|number| !(first..=last).contains(number));
@@ -631,8 +640,9 @@ impl DiskStorage {
         self.summary_due.is_some_and(|due| len >= due)
     }
 
-    /// Adds a batch that changes nothing to the write buffer of the current journal segment. It
-    /// repeats the store's state in case an earlier batch is damaged; see [`Self::mark_after`].
+    /// Adds a record that changes nothing to the write buffer of the current journal segment. The
+    /// record restates the log position or the store's whole state, in case an earlier record gets
+    /// damaged; see [`Self::mark_after`].
     fn put_mark(&mut self) -> Result<(), StorageError> {
         let (mark, number, safe) = (self.mark_after(&Persist::default()), self.next, self.safe);
         let (at, enough) = (self.current_mut().len(), self.revised_at + SUMMARY_DISTANCE);
@@ -829,8 +839,9 @@ impl DiskStorage {
         self.highest = self.highest.max(batch.first + more as u64);
     }
 
-    /// Notes that the entries from `first` on are replaced. They do not delay the removal of their
-    /// segments, because the log may never reach their indexes again.
+    /// Records that the log entries from the index `first` on have been overwritten. The old
+    /// entries then no longer keep their segment files from being deleted. Otherwise the files
+    /// could stay for ever, because the log may never reach those indexes again.
     fn replace_from(&mut self, first: LogIndex) {
         for highest in self.sealed.iter_mut().map(|sealed| &mut sealed.highest).chain([&mut self.highest]) {
             *highest = (*highest).min(first - 1);
@@ -925,7 +936,8 @@ impl Drop for DiskStorage {
     }
 }
 
-/// Removes the first segments of the journal. The last file is kept for a future segment, if there is room.
+/// Removes the segments `numbers`, which must be the oldest of the journal. The file of the last of
+/// them is kept for reuse, if the disk has room.
 fn remove(path: &Path, manifest: &Manifest, numbers: &[u64], config: &StoreConfig) -> Result<(), StorageError> {
     let Some((last, others)) = numbers.split_last() else { return Ok(()) };
     let files = config.files();
@@ -948,8 +960,9 @@ fn await_removal(removing: Option<Task<()>>) -> Result<(), StorageError> {
     removing.map_or(Ok(()), Task::join)
 }
 
-/// Whether a segment that is not in the manifest contains more than its first batch. Checks that
-/// it belongs to the store with `boot_id`, if that is known.
+/// Returns whether the journal segment file `number`, which the manifest does not list, holds any
+/// batch after its first. If `boot_id` (the random id of this node's store) is given, a file of
+/// another store yields false.
 fn is_used(files: &Files, path: &Path, number: u64, boot_id: Option<u64>) -> Result<bool, StorageError> {
     let mut cursor = Cursor::open(files, path, number, 0..u64::MAX)?;
     let bytes = cursor.header()?;

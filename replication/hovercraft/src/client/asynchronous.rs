@@ -369,9 +369,11 @@ impl Drop for Driver {
 }
 
 impl Shared {
-    /// Returns a permit for one operation, and the time for which its caller has waited.
+    /// Waits until the limit on operations in flight permits one more. Returns the permit and the
+    /// time spent waiting.
     ///
-    /// The wait needs no timer. All permits belong to earlier calls, whose timeouts end earlier.
+    /// The wait needs no timeout of its own. All permits are held by earlier calls, which time out
+    /// before this call would.
     async fn wait_for_room(&self) -> (SemaphorePermit<'_>, Duration) {
         if let Ok(permit) = self.room.try_acquire() {
             return (permit, Duration::ZERO);
@@ -448,7 +450,8 @@ impl State {
         self.connection.poll_after()
     }
 
-    /// Hands events to all subscriptions. Returns whether there were any.
+    /// Copies each event that has arrived from the service into the queue of every subscriber.
+    /// Returns whether any event had arrived.
     fn deliver_events(&mut self) -> bool {
         let mut has_any = false;
         while let Some(event) = self.connection.poll_event() {
@@ -485,10 +488,11 @@ struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Queues an operation whose caller has `waited` for room.
+    /// Queues an operation for sending. `waited` is the time that the caller has already waited for
+    /// a free slot, and counts towards the operation's timeout.
     ///
     /// # Errors
-    /// The outcome of an operation that cannot be sent.
+    /// The operation's final outcome, if it is too large or the client has ended.
     fn submit(shared: &'a Shared, kind: Kind, request: Bytes, waited: Duration) -> Result<Self, Outcome> {
         let mut state = shared.state();
         if state.has_ended {

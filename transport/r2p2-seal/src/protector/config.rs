@@ -7,8 +7,8 @@ use crate::salt::WallTime;
 use crate::sealer::PACKETS_MAX;
 use crate::windows::NODE_WINDOW;
 
-/// A rule for which received packets a protector accepts: those under the keys derived from a
-/// secret, or under one key.
+/// A rule that says which received packets are accepted, by the key that encrypts them. It admits
+/// either a single key, or the keys derived from one secret.
 #[derive(Clone, Debug)]
 pub enum Accepted {
     /// Accepts and decrypts packets whose key has this purpose and this epoch (generation of key
@@ -23,8 +23,9 @@ pub enum Accepted {
 }
 
 impl Accepted {
-    /// Returns the key that checks a packet's gate tag, a short authentication tag that cheaply
-    /// rejects floods. `None` if this rule does not accept packets under the key `name`.
+    /// Returns the key for verifying a packet's gate tag, a short authentication tag that cheaply
+    /// rejects floods. `name` identifies the key with which the packet is encrypted. Returns `None`
+    /// if `self` does not accept packets with that key.
     pub(super) fn gate(&self, name: KeyName) -> Option<GateKey> {
         let fits = |purpose: &Purpose, epoch: &u8| (*purpose, *epoch) == (name.purpose, name.epoch);
         match self {
@@ -34,9 +35,9 @@ impl Accepted {
         }
     }
 
-    /// Returns the root secret of the key `name`. One decryption key derives from it for each salt,
-    /// which identifies a sender's sequence of packets. `None` if this rule for accepting packets
-    /// does not decrypt them.
+    /// Returns the root secret of the key `name`, or `None` if this rule accepts packets without
+    /// decrypting them. The decryption keys are derived from the root secret, one for each salt. A
+    /// salt identifies one sequence of packets from a sender.
     pub(super) fn root(&self, name: KeyName) -> Option<Secret> {
         match self {
             Self::Of(.., source) => Some(source.key(name).root),
@@ -55,7 +56,8 @@ pub struct Aggregation {
     /// Returns whether an outgoing packet is encrypted and authenticated with the aggregator's key,
     /// instead of the key that only the members have.
     pub seals: fn(&[u8]) -> bool,
-    /// Whether a received message that was sealed with an aggregator's key is accepted.
+    /// Returns whether to accept a received message that was authenticated with the aggregator's
+    /// key, rather than with the key that only members have. The argument is the decrypted packet.
     pub opens: fn(&[u8]) -> bool,
 }
 
@@ -64,8 +66,8 @@ pub struct Aggregation {
 pub struct SocketRole {
     /// The address to which peers send if they mean this receiver alone.
     pub address: Address,
-    /// Index of the socket from which the protector sends its own messages, such as challenges, in
-    /// response to packets on this socket.
+    /// Index of the socket on which to send security messages, such as anti-replay challenges, in
+    /// response to packets that arrive on this socket.
     pub answers: usize,
 }
 
@@ -78,8 +80,8 @@ pub struct ProtectorConfig {
     /// Wall-clock time at which the thread that encrypts and decrypts packets with this
     /// configuration has started.
     pub started: WallTime,
-    /// The role of each socket, by socket index. Only a protector that authenticates and decrypts
-    /// client requests or messages between nodes needs them.
+    /// The kind of traffic that each socket carries, by socket index. The list is needed only to
+    /// authenticate and decrypt client requests or messages between nodes.
     pub sockets: Vec<SocketRole>,
     /// Rules that say which keys a received packet may be encrypted with. Packets that match no
     /// rule are refused.
@@ -96,7 +98,8 @@ pub struct ProtectorConfig {
     pub announcements: Option<Key>,
     /// Key with which this process encrypts and authenticates the requests that it sends.
     pub requests: Option<Key>,
-    /// Key for replies whose requests were not sealed with the key of a client.
+    /// Key that encrypts and authenticates replies to requests that were not authenticated with a
+    /// client's key.
     pub answers: Option<Key>,
     /// For packets to clients: their purpose (replies or refusals), and the secrets from which
     /// their encryption keys are derived. Each secret comes with its generation number in key
@@ -105,11 +108,12 @@ pub struct ProtectorConfig {
     /// Secret for address tokens, with which a client proves that it receives packets at its
     /// address. If set, the protector accepts requests only from such validated addresses.
     pub addresses: Option<Secret>,
-    /// Address of the gateway or router to which this client sends. It forwards requests to other
-    /// processes, so their authenticated encryption does not bind them to this address as their
-    /// only receiver.
+    /// Address of the gateway or router to which this client sends. Encrypted requests to this
+    /// address are not cryptographically bound to one receiver, because the gateway or router
+    /// forwards them to other processes.
     pub frontend: Option<Address>,
-    /// Whether requests without any extension are accepted, and answered, without encryption.
+    /// Whether unencrypted requests are accepted if they have no R2P2 header extensions. Their
+    /// replies are unencrypted too.
     pub permits_plain: bool,
     /// Limit on the length of each anti-replay window, in packet numbers (at least 64). Older
     /// packets count as replays. Only simulations lower it.

@@ -7,7 +7,7 @@ r2p2::counters! {
 
     /// Incoming packets that were authenticated and decrypted.
     packets_opened,
-    /// Packets sealed.
+    /// Outgoing packets that were encrypted and authenticated.
     packets_sealed,
     /// Packets refused because their authentication data (the seal) is missing or incomplete.
     packets_refused_unsealed,

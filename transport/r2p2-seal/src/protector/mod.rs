@@ -30,7 +30,8 @@ pub use counters::ProtectorCounters;
 /// server, in a client).
 const ATTEMPTS: (usize, usize) = (1024, 32);
 
-/// Seals and opens the packets of one thread. See the [contract](crate).
+/// Encrypts the outgoing packets of one thread, and authenticates and decrypts its incoming
+/// packets. See the [contract](crate).
 #[derive(Debug)]
 pub struct PacketProtector {
     config: ProtectorConfig,
@@ -59,12 +60,13 @@ pub struct PacketProtector {
     /// The last requests of this client, kept for retransmission in case a receiver refuses one
     /// with a challenge.
     recent: VecDeque<Recent>,
-    /// Time of this client's first request, or of the last challenge that it got. Further
-    /// challenges are likely soon after, so the client then keeps more requests for retransmission.
+    /// Time at which this client sent its first request, or last got a challenge (a receiver's
+    /// demand to prove that a request is no replay). Challenges are likely soon after this time, so
+    /// the client then keeps more requests for retransmission.
     unsure_since: Option<WallTime>,
-    /// Cache of the last destination for which a packet was authenticated, and the [`receiver`]
-    /// value that names it in the packet. One entry suffices for a follower, whose packets name
-    /// only its leader as their receiver.
+    /// Caches the destination address of the last packet that was authenticated for sending, with
+    /// the [`receiver`] value that stands for that address inside a packet. A single cached address
+    /// suffices for a follower, whose packets name only its leader as their receiver.
     last_receiver: (Address, u32),
     control: VecDeque<Control>,
     counters: ProtectorCounters,
@@ -167,8 +169,9 @@ impl PacketProtector {
         self.windows.len()
     }
 
-    /// Returns the sealer for packets to a peer whose own packets use a key of `purpose`. `None` if
-    /// this process has no such sealer.
+    /// Returns the state that encrypts packets to a peer. `purpose` is the purpose of the key with
+    /// which that peer encrypts its own packets. `None` if this process has no key for sending to
+    /// such a peer.
     const fn sealer_towards(&mut self, purpose: Purpose) -> Option<&mut Sealer> {
         match purpose {
             Purpose::Members => self.messages.as_mut(),
@@ -205,9 +208,9 @@ const RECENT_MAX: usize = 64;
 /// when more challenges are likely. A client without a session never retransmits by itself, so it
 /// would otherwise lose most of its first burst.
 const RECENT_AT_FIRST_MAX: usize = 4096;
-/// Age after which a client no longer retransmits a request when a receiver refuses it and
-/// challenges the client to prove itself. An attacker can provoke such a challenge by replaying an
-/// old request.
+/// Maximum age of a request that a client retransmits after a receiver has refused it with an
+/// authentication challenge. The limit exists because an attacker can provoke such a challenge by
+/// replaying an old request.
 const RETRANSMITTABLE_FOR: WallTime = 3 * SECOND;
 
 /// A recently sent request, kept for retransmission. A receiver may refuse it until this client has
@@ -232,7 +235,7 @@ pub trait Outbound {
     /// Returns the UDP payload.
     fn packet(&self) -> &Bytes;
 
-    /// Replaces the payload by its sealed form.
+    /// Replaces the datagram's payload by `sealed`, its encrypted and authenticated form.
     fn set_sealed(&mut self, sealed: Bytes);
 }
 
@@ -258,9 +261,10 @@ impl PacketProtector {
         }
     }
 
-    /// Seals a packet that `socket` will send to `to`. With `shared`, the same packet goes to other
-    /// receivers too, and all get the same bytes. Returns `None` if this process has no key for the
-    /// packet, which must not be sent then.
+    /// Encrypts and authenticates a packet that `socket` will send to `to`. `batch` supplies the
+    /// current time and a random part of the nonce. `shared` says that the same packet also goes to
+    /// other receivers, which all get the same bytes. Returns `None` if this process has no key for
+    /// the packet, which must not be sent then.
     pub fn seal(&mut self, batch: Batch, socket: usize, to: Address, packet: &Bytes, shared: bool) -> Option<Bytes> {
         let is = |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
         let sealed = match find_key(packet) {
@@ -333,8 +337,9 @@ impl PacketProtector {
         Some(sealed)
     }
 
-    /// Returns the seal options for a packet to `to`. They bind the packet to that receiver, unless
-    /// it has several receivers or goes to a gateway or router.
+    /// Returns the options for encrypting and authenticating a packet to `to`. Normally they make
+    /// the packet valid only at that receiver. They do not if the packet has several receivers
+    /// (`shared`, or a multicast address), or goes to a gateway or router.
     fn addressed(&mut self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
             Options { flags: FORWARDABLE, ..Options::default() }
@@ -370,8 +375,9 @@ fn refuse<T>(counter: &mut u64) -> Option<T> {
 /// only after all checks have passed. So an invalid copy that an attacker delivers first does not
 /// displace the original.
 impl PacketProtector {
-    /// Opens a packet that `socket` has received, in place. Returns the range that now has the
-    /// packet without its seal, or `None` if the packet has to be ignored. Any bytes are safe.
+    /// Authenticates and decrypts, in place, a packet that `socket` has received from `from`.
+    /// Returns the range of `packet` that then holds the plain packet, or `None` if the packet must
+    /// be ignored. It is safe to call with arbitrary bytes.
     pub fn open(&mut self, now: WallTime, socket: usize, from: Address, packet: &mut [u8]) -> Option<Range<usize>> {
         let sealed = &match inspect(packet) {
             Ok(Some(sealed)) => sealed,
@@ -442,8 +448,9 @@ impl PacketProtector {
         })
     }
 
-    /// Checks that the owner of a key has sealed the packet and that it is no replay, and decrypts
-    /// it in place. Returns the range of the opened packet, or `None` if it is refused.
+    /// Checks that `packet` is authentic and not a replay, and decrypts it in place. Returns the
+    /// byte range of the decrypted packet, or `None` if it is refused. `may_answer` is false if the
+    /// sender's address is unverified and the reply could be long; the packet is then refused.
     fn authenticate(
         &mut self,
         arrival: Arrival,
@@ -566,17 +573,19 @@ fn is_plain_request(packet: &[u8]) -> bool {
 
 /// Limit on the messages that wait for [`PacketProtector::poll_control`].
 const CONTROL_MAX: usize = 1024;
-/// Period in which the value of a challenge stays the same. A proof may return the value of the
-/// current period or of the previous one.
+/// Period for which the value in an anti-replay challenge stays the same. The challenged sender may
+/// answer with the value of the current period or of the previous one.
 const PERIOD: WallTime = 10 * SECOND;
-/// Maximum number of times that a protector retransmits one request after challenges. One each is
-/// needed for a gateway, for a node, and for a client clock that is ahead.
+/// Maximum number of times that one request is retransmitted because a receiver has answered it
+/// with an authentication challenge. A gateway and a node may each send one challenge, and a client
+/// clock that is ahead causes a third.
 const RETRANSMISSIONS_MAX: u8 = 3;
 /// R2P2 header of the authentication challenges and of their answers (proofs). Its message type is
 /// ACK, on which no other process acts.
 const HEADER: [u8; HEADER_LEN] = [MAGIC, 8, (MessageType::Ack as u8) << 4 | 1, 0xc0, 0, 0, 0, 1];
-/// Length of a challenge in bytes. Its body has the salt and number of the refused packet, the
-/// value that the proof must return, and the challenger's time.
+/// Length in bytes of a challenge, which asks the sender of a refused packet to authenticate
+/// itself. The body has that packet's salt and number, a value that the answer must echo, and the
+/// challenger's time.
 const CHALLENGE_LEN: usize = HEADER_LEN + SEAL_LEN + Salt::LEN + 4 + 8 + 8;
 
 /// A packet that the encryption layer sends on its own, such as a challenge or a retransmission. It
@@ -590,15 +599,18 @@ struct Control {
 
 #[derive(Debug)]
 enum Message {
-    /// A challenge that asks the sender of a refused packet to prove itself. It holds that packet's
-    /// key name (the key's public attributes) and seal, its cryptographic header.
+    /// An authentication challenge to send to the sender of a refused packet. Holds the public
+    /// attributes of the refused packet's key (`KeyName`), and that packet's cryptographic header,
+    /// the `Seal`.
     Challenge(KeyName, Seal),
-    /// The response to a challenge, which proves that this sender's packets are no replay. Holds
-    /// the `Purpose` of the challenger's key, and the challenge value to echo.
+    /// The response to a receiver's challenge. It proves that this sender is live, and that its
+    /// packets are not replayed. Holds the `Purpose` of the challenger's encryption key, and the
+    /// challenge value to echo.
     Proof(Purpose, u64),
     /// A request packet to encrypt and send again, and the number of this retransmission.
     Request(Bytes, u8),
-    /// A retransmission of this node's last announcement to its gateway or router.
+    /// A retransmission of this node's last announcement, which tells its gateway or router the
+    /// group's members or whether to send it requests.
     Announcement,
 }
 
@@ -639,8 +651,9 @@ impl Challenges {
     }
 }
 
-/// The handshake against replayed packets: a receiver's challenge, the sender's proof that echoes
-/// the challenge's value, and the retransmission of the request that was refused meanwhile.
+/// The handshake that protects against replayed packets. The receiver sends a challenge, and the
+/// sender echoes the challenge's value. The sender also retransmits the request that was refused
+/// meanwhile.
 impl PacketProtector {
     /// Returns whether [`Self::poll_control`] has a packet to send: an authentication challenge,
     /// the response to one, or a retransmitted request.
@@ -692,8 +705,10 @@ impl PacketProtector {
         sealed
     }
 
-    /// Answers a challenge from another protector: queues the proof, and retransmits the refused
-    /// request or announcement. Does nothing for a proof, whose `body` is empty.
+    /// Answers a challenge, with which a receiver checks that this sender's packets are not
+    /// replays. Queues a proof that echoes the challenge's value, and retransmits the request or
+    /// announcement that the receiver has refused. Does nothing if the packet is itself a proof,
+    /// which has an empty `body`.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
         // The reply is longer than the challenge, so it must not go to a victim.

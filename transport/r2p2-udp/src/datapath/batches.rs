@@ -148,8 +148,8 @@ impl ReceiveBatch {
         self.record(socket, from, arrived, start..self.used);
     }
 
-    /// Passes the datagrams from number `first` on to `open`, which may change their bytes. It
-    /// returns the range that remains of a datagram, or `None` to remove it.
+    /// Calls `open` on each datagram from position `first` on. `open` may change the datagram's
+    /// bytes, and returns the byte range to keep, or `None` to remove the datagram from the batch.
     #[doc(hidden)]
     pub fn filter(&mut self, first: usize, mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>) {
         let mut kept = first;

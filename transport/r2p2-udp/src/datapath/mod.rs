@@ -179,7 +179,8 @@ r2p2::counters! {
     /// Datagrams not delivered because they were larger than the socket's `datagram_max`.
     datagrams_dropped_too_long,
     /// Datagrams that the kernel dropped because the receive buffer was full or the checksum was
-    /// wrong. A run that arrived as one buffer counts once, so the true number may be higher.
+    /// wrong. Several datagrams that the kernel had coalesced into one buffer count once, so the
+    /// true number may be higher.
     datagrams_dropped_kernel,
     /// Errors reported by the kernel on receiving. Most of them concern datagrams sent earlier.
     receive_errors,

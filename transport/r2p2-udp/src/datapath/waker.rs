@@ -89,15 +89,16 @@ impl WakeState {
         self.0.swap(NOTIFIED, Ordering::AcqRel) == ASLEEP
     }
 
-    /// Consumes a pending wake-up, and ends a sleep. Returns whether there was a wake-up.
+    /// Records that the waiting thread is awake, and consumes any pending wake-up. Returns whether
+    /// a wake-up was pending.
     pub(crate) fn take(&self) -> bool {
         // The relaxed load avoids taking the cache line exclusively in every iteration of a
         // spinning waiter.
         self.0.load(Ordering::Relaxed) != AWAKE && self.0.swap(AWAKE, Ordering::AcqRel) == NOTIFIED
     }
 
-    /// Announces that the thread will block. If a wake-up is pending, consumes it and returns
-    /// `false`.
+    /// Announces that the thread is about to block, and returns `true` if it may. If a wake-up is
+    /// pending, consumes it and returns `false`.
     pub(crate) fn fall_asleep(&self) -> bool {
         if self.0.compare_exchange(AWAKE, ASLEEP, Ordering::AcqRel, Ordering::Acquire).is_ok() {
             return true;

@@ -11,8 +11,9 @@ use r2p2::Instant;
 /// Maximum time between the starts of two waits for which the thread still counts as busy.
 const BUSY_GAP: Duration = Duration::from_micros(300);
 /// Number of consecutive waits, each within `BUSY_GAP` of the previous one, after which a thread
-/// counts as busy and uses the alarm. An idle thread would wake for an outdated alarm after every
-/// operation.
+/// counts as busy. A busy thread shares one kernel timer (the alarm) among its waits, instead of
+/// giving each a timeout. An idle thread does not, because the leftover timer would wake it after
+/// every operation.
 const BUSY_WAITS: u32 = 8;
 
 /// Decides whether a wait ends by a timeout of its own or by the alarm, a kernel timer that many

@@ -39,7 +39,8 @@ pub(crate) struct Linux {
     sockets: Arc<Sockets>,
     clock: Clock,
     sleeper: Sleeper,
-    /// Poller for every socket, followed by the sleeper's event.
+    /// Polls the file descriptors of all sockets and, as the last one, the descriptor with which
+    /// other threads wake this thread.
     poller: Poller,
     spin: Spin,
     heads: Vec<sys::Head>,

@@ -25,7 +25,8 @@ pub(super) struct Poller {
     epoll: OwnedFd,
     events: Vec<epoll_event>,
     readable: Vec<bool>,
-    /// Descriptors that are not watched at the moment, so their state is unknown.
+    /// For each file descriptor, whether it is currently removed from the epoll set. It is then
+    /// unknown whether the file descriptor is readable.
     ignored: Vec<bool>,
     alarm: Alarm,
     /// The timerfd with which the alarm ends waits. It is created on first use.

@@ -172,8 +172,9 @@ enum Refusal {
     Full,
     /// The socket is unusable, which is a bug of this program and not a network error.
     Unusable,
-    /// The datagram cannot be sent to its destination. A connected socket also reports here, once,
-    /// that an *earlier* datagram was refused. The current datagram was then not sent.
+    /// The datagram was not sent, because of an error about its destination. With
+    /// `perhaps_earlier`, the error may concern an *earlier* datagram instead: a connected socket
+    /// reports a refusal once, on a later send.
     Destination { perhaps_earlier: bool },
 }
 
@@ -191,7 +192,7 @@ impl Refusal {
     }
 }
 
-/// The system calls, used for one batch.
+/// Makes the system calls that send one batch of datagrams.
 struct Kernel<'a> {
     sockets: &'a Sockets,
     /// Time after which this batch no longer waits for room in a send buffer. The batch's first

@@ -18,32 +18,35 @@ use crate::wire::ITEM_LEN;
 /// several operations).
 const LIMIT_MIN: usize = 2;
 
-/// Number of operations that the client sends unbundled after the nodes have answered even the
-/// smallest bundle with separate replies.
+/// Number of operations that the client sends in one request each when combining them has not paid
+/// off. That is the case when the nodes have sent separate replies even to the smallest combined
+/// request.
 const ALONE_FOR: u8 = 32;
 
 /// Minimum number of separate replies to writes that must arrive within [`TARGET_DELAY`] to count
 /// as one reply to a bundle (a request with several operations).
 const BURST_MIN: usize = 4;
 
-/// Minimum and maximum number of requests for which the client keeps its bundles smaller than a
-/// bundle that got no reply. The cap is brief at first, because overload also leaves bundles
-/// unanswered, and the nodes then need bundles most.
+/// Minimum duration, counted in requests, of the size cap that the client applies after a bundle (a
+/// request with several operations) got no reply. The next constant is the maximum. The cap keeps
+/// bundles smaller than the unanswered one. It is brief at first, because overload also leaves
+/// bundles unanswered, and overloaded nodes need batching most.
 const CAPPED_MIN: u16 = 16;
 const CAPPED_MAX: u16 = 1024;
 
-/// Number of timeouts after which the client splits a bundle into single requests, if the nodes
-/// have answered a bundle at least as long before. They may have lowered their limit since.
+/// Number of timeouts after which the client splits a bundle (a request with several operations)
+/// into single requests. It applies if the nodes have already answered a bundle of at least this
+/// length. Splitting may still help, because they may have lowered their length limit since.
 const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 
-/// The client's state for packing several operations into one request, called a bundle. It has the
-/// requests that still collect operations until the caller takes packets to send, and the adaptive
-/// limits on the size of bundles.
+/// The client's state for packing several operations into one request, called a bundle. It holds
+/// the unsent requests, which accept more operations until the caller takes packets to send. It
+/// also holds the adaptive limits on the size of bundles.
 ///
 /// A bundle helps only if its replies can share a packet too. Slow operations, long replies and
-/// requests that run on a node's worker threads are answered one by one. Most of those operations
-/// are sent unbundled, and so spread over the nodes. Every node executes writes anyway, so bundles
-/// of short writes always help.
+/// requests that run on a node's worker threads are answered one by one. The client sends most such
+/// operations separately, which spreads them over the nodes. Every node executes writes anyway, so
+/// bundles of short writes always help.
 #[derive(Debug)]
 pub(super) struct Bundles {
     /// Requests that have not been sent yet, oldest first, in one queue for each [`Kind`] (read or
@@ -53,29 +56,33 @@ pub(super) struct Bundles {
     /// currently batching operations. There is one such request for reads and one for writes,
     /// indexed by [`Kind`].
     room: [(usize, usize); 2],
-    /// Number of operations in all unsent requests, by [`Kind`].
+    /// Number of operations that are batched in requests not sent yet. Reads and writes are counted
+    /// separately, indexed by [`Kind`].
     gathered: [usize; 2],
     /// Bytes that the operations in all unsent requests take as bundle items, with their item
     /// headers.
     len: usize,
-    /// Number of operations that the next bundle may have, by [`Kind`].
+    /// Maximum number of operations that the client may pack into its next request. Indexed by
+    /// [`Kind`]: read or write.
     limits: [usize; 2],
     /// Number of operations to send in separate requests before the client again combines several
     /// into one request (a bundle). Indexed by [`Kind`]: read or write.
     alone: [u8; 2],
-    /// The current burst of unbundled replies to writes: the arrival time of the first reply, and
-    /// the number of replies.
+    /// The current burst of replies that each answer a single write instead of a batch: the arrival
+    /// time of the first reply, and the number of replies.
     burst: (Instant, usize),
     /// Temporary limit after a bundle got no reply: (operations per bundle, number of further
     /// requests to which the limit applies).
     cap: (usize, u16),
-    /// Number of requests for which the latest `cap` on the bundle size was set. 0 if a larger
-    /// bundle has been answered since.
+    /// Duration, counted in requests, of the latest temporary limit (`cap`) on the number of
+    /// operations per request. 0 if a request with more operations has been answered since.
     capped_for: u16,
-    /// Request id of the unanswered bundle that caused the current `cap` on the bundle size.
+    /// Wire id of the request that caused the current `cap` on the size of requests that combine
+    /// several operations. It was such a combined request, and got no reply.
     capped_by: u16,
-    /// Bytes of the longest bundle that the nodes have answered since a bundle last went
-    /// unanswered.
+    /// Length in bytes of the longest bundle (a request with several operations) that the nodes
+    /// have answered. It is reset to 0 when an unanswered bundle makes the client reduce the bundle
+    /// size.
     taken_len: usize,
 }
 
@@ -123,13 +130,13 @@ impl Bundles {
         self.len += ITEM_LEN + len;
     }
 
-    /// Returns whether an operation of `len` bytes may share a request with the unsent operations
-    /// that the congestion windows have just admitted. It may do so even if the windows are full,
-    /// which are then exceeded by at most one packet.
+    /// Returns whether an operation of `len` bytes may join the request that the client has
+    /// admitted for sending but not yet sent. It may join even if the congestion windows are full,
+    /// so they can be exceeded by at most one packet.
     ///
-    /// Otherwise each reply would make room for only as many operations as it has completed.
-    /// Requests would carry ever fewer operations under overload, when the nodes need batching
-    /// most.
+    /// Without this exception, each reply would make room for only as many operations as it has
+    /// completed. Requests would carry ever fewer operations under overload, when the nodes need
+    /// batching most.
     #[inline]
     pub(super) fn has_seat(&self, kind: Kind, len: usize, config: &ClientConfig) -> bool {
         let kind = kind as usize;
@@ -162,18 +169,20 @@ impl Bundles {
         self.limits[kind].min(config.bundle_max).min(if self.cap.1 > 0 { self.cap.0 } else { usize::MAX })
     }
 
-    /// Returns whether a request whose retransmission timer fires is a bundle that must be split
-    /// into single requests. The nodes may be unable to accept it, for example because it exceeds
-    /// their limit.
+    /// Returns whether `request`, whose retransmission timer has fired, carries several operations
+    /// and must now be split into one request for each. The nodes may be unable to accept the
+    /// combined request, for example because it exceeds their size limit.
     ///
-    /// If the nodes have answered a bundle of this length before, it is split later. A stall is
-    /// then more likely, and must not cause a retransmission for each operation.
+    /// If the nodes have answered a combined request of this length before, the split needs more
+    /// timeouts. The likelier cause is then a stall, which must not trigger a retransmission for
+    /// each operation.
     pub(super) fn dissolves(&self, request: &Request) -> bool {
         let timeouts = || if len_of(request) <= self.taken_len { KNOWN_LENGTH_TIMEOUTS } else { 1 };
         request.operations().len() > 1 && request.attempts() > 1 && request.timeouts() >= timeouts()
     }
 
-    /// Records that the nodes have answered an operation of this bundle.
+    /// Records that the nodes have answered an operation in `bundle`, a request with several
+    /// operations. This shows that bundles of that size get through.
     pub(super) fn taken(&mut self, bundle: &Request) {
         self.taken_len = self.taken_len.max(len_of(bundle));
         if self.cap.1 == 0 && bundle.operations().len() >= 2 * self.cap.0 {
@@ -181,11 +190,12 @@ impl Bundles {
         }
     }
 
-    /// Records that no transmission of the bundle (a request with several operations) `rid` was
-    /// answered. Temporarily caps bundles at half of its `sent` operations.
+    /// Records that the request `rid`, which bundled `sent` operations, got no reply to any
+    /// transmission. Temporarily caps later requests at half as many operations.
     ///
-    /// If the length is the cause, each further bundle of that length would wait for two timeouts
-    /// too. The cap lasts longer each time that its expiry has led to another unanswered bundle.
+    /// The request's length may be the cause, and then every equally long request would also wait
+    /// for two timeouts. The cap lasts longer each time that another bundled request goes
+    /// unanswered after the cap has expired.
     pub(super) fn unanswered(&mut self, rid: u16, sent: usize) {
         if self.cap.1 == 0 {
             self.capped_for = (8 * self.capped_for).clamp(CAPPED_MIN, CAPPED_MAX);
@@ -193,11 +203,11 @@ impl Bundles {
         (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), self.capped_for), rid, 0);
     }
 
-    /// Records a reply to the bundle (request with several operations) with the id `rid`. If the
-    /// client has capped its bundle size because this bundle seemed lost, the nodes were only late,
-    /// and the cap ends.
+    /// Records a reply to the request `rid`, which carried several operations. If the client has
+    /// capped the size of such requests because this request seemed lost, the cap is lifted: the
+    /// nodes were only late.
     ///
-    /// Otherwise, after a few stalls, a client with a small congestion window would send its
+    /// If the cap stayed, a few stalls would make a client with a small congestion window send its
     /// operations one by one for minutes.
     pub(super) const fn shared(&mut self, rid: u16) {
         if rid == self.capped_by {
@@ -205,9 +215,10 @@ impl Bundles {
         }
     }
 
-    /// Records that an unbundled reply of `len` bytes to a write has `arrived`, while other
-    /// operations wait. A burst of such replies raises the bundle limit for writes. Workers answer
-    /// one by one, but writes that end in quick succession are short enough for a bundle.
+    /// Records that the reply to a write, of `len` bytes, has `arrived` in its own packet while
+    /// other operations wait. A burst of such replies lets the client combine more writes into one
+    /// request. A server's worker threads answer each write separately, but a burst shows that the
+    /// writes are quick enough to be combined.
     pub(super) fn answered_alone(&mut self, arrived: Instant, len: usize, config: &ClientConfig) {
         if BURST_MIN * (ITEM_LEN + len) > bytes_max(config) {
             return;
@@ -220,8 +231,10 @@ impl Bundles {
         }
     }
 
-    /// Adapts the limit on the size of bundles, given that the first reply to a bundle of `sent`
-    /// operations has covered `answered` of them.
+    /// Adjusts the maximum number of operations that the client batches into one request of this
+    /// `kind` (read or write). A request had `sent` operations, and its first reply answered
+    /// `answered` of them. The limit may shrink if that reply was partial, but is always at least
+    /// twice `answered`.
     pub(super) fn answered(&mut self, kind: Kind, sent: usize, answered: usize) {
         let limit = &mut self.limits[kind as usize];
         // A node also parts replies by chance, when it looks at its network. So one of them takes

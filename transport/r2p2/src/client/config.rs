@@ -58,8 +58,8 @@ pub enum Delivery {
     /// The network copies the packet to all nodes by IP multicast. The client sends probes to learn
     /// which nodes the copies reach.
     Multicast,
-    /// The code that does the client's I/O sends a unicast copy to each node in a list. Additional
-    /// copies to single nodes would only take the same paths.
+    /// The code that does the client's I/O sends a unicast copy to each node in a list. The client
+    /// adds no extra copies for individual nodes, because they would take the same network paths.
     List,
     /// A gateway or router forwards the packet to the nodes.
     Forwarder,
@@ -79,8 +79,8 @@ pub struct ClientConfig {
     ///
     /// [`Client::set_cluster`]: super::Client::set_cluster
     pub needs_cluster: bool,
-    /// Initial addresses of the single nodes. Empty if only the group's address is known.
-    /// [`Client::set_nodes`] replaces them.
+    /// Initial unicast addresses of the individual nodes. Empty if only the group's address is
+    /// known. [`Client::set_nodes`] replaces the list.
     ///
     /// [`Client::set_nodes`]: super::Client::set_nodes
     pub nodes: Vec<Address>,
@@ -90,9 +90,9 @@ pub struct ClientConfig {
     /// (protocol.md §5.8). Nodes that answer sooner get more reads. After a timeout the read goes
     /// to the group, and a node that does not answer at all gets no direct reads for 1 s.
     pub direct_reads: bool,
-    /// With `direct_reads`: still send a read to the group, to be ordered in the log, if it is the
-    /// only operation in flight. The servers must also have shown no queue for 1 s. An ordered read
-    /// then takes fewer steps.
+    /// Exception to `direct_reads`: a read goes through the log if it is the only operation in
+    /// flight and the servers have signalled no queueing for 1 s. In that case the log answers it
+    /// in fewer steps than a single node would.
     pub orders_lone_reads: bool,
     /// Only with sessions: limit on the operations that share one request, a bundle (1 to
     /// [`BUNDLE_MAX`]). More than 1 requires servers that support bundles (protocol.md §3.8).
@@ -113,8 +113,9 @@ pub struct ClientConfig {
     pub retransmit_max: Duration,
     /// Time after the submission at which an operation is given up, whether it was sent or not.
     pub give_up: Duration,
-    /// Only with sessions: hold operations while the servers or the network have a queue
-    /// (protocol.md §9). Set `false` only to test how servers cope with a flood.
+    /// Whether the client delays operations while the servers or the network are congested
+    /// (protocol.md §9). It has an effect only with sessions. Set `false` only to test how servers
+    /// cope with a flood.
     pub congestion_control: bool,
     /// Number of request ids (rids) through which the client cycles (a power of two, 16 to 65 536).
     /// Simulations lower it, so that late replies arrive for a rid that has been reused.
@@ -158,7 +159,8 @@ pub struct ClientConfig {
     ///
     /// [`Client::session_until`]: super::Client::session_until
     pub session_expiry: Option<Duration>,
-    /// The callers whose operations the client sends.
+    /// On whose behalf the client sends operations: its own program, many unrelated callers, or one
+    /// caller in another program.
     pub acts_for: ActsFor,
     /// Body of each request for a session: what the client tells the servers about itself. The
     /// servers define its meaning and its length limit; `request_max` does not apply.
@@ -166,16 +168,19 @@ pub struct ClientConfig {
     /// Number of timeouts after which retransmissions of an operation also go to single nodes by
     /// unicast, round-robin.
     pub unicast_after: u32,
-    /// Probes that show which nodes multicast reaches. `None` for servers without admin requests.
+    /// Settings for the probes with which the client tests which nodes its multicast reaches.
+    /// Probes are admin requests, so use `None` for servers that do not support those.
     pub probing: Option<Probing>,
-    /// Whether the nodes are on other machines. The client then probes which nodes its multicast
-    /// reaches from the start and while all is well, not only after timeouts. Switches and NATs may
-    /// be in the way.
+    /// Whether the nodes are on other machines, so that switches or NATs may block multicast. The
+    /// client then tests which nodes its multicast reaches at startup and during normal operation,
+    /// not only after timeouts.
     pub remote: bool,
-    /// For a client whose packets are encrypted: a number that no earlier client with its key has
-    /// used, so draw it at random. All nonces of the client derive from it. Requests without a
-    /// session then have a nonce too, and the client ignores every packet that does not name its
-    /// request (protocol.md §3.5). This requires servers with the R2P2 extensions.
+    /// Seed from which a client with encrypted packets derives all its nonces. No earlier client
+    /// with the same authentication key may have used this seed, so draw it at random.
+    ///
+    /// With a seed, requests without a session carry a nonce too. The client then ignores every
+    /// packet that does not identify one of its requests (protocol.md §3.5). This requires servers
+    /// with the R2P2 extensions.
     pub nonce_seed: Option<u64>,
     /// Limits for multi-packet replies.
     pub reassembly: ReassemblyLimits,

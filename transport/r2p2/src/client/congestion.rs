@@ -21,11 +21,11 @@ use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, TARGET_DELAY, Window, Wi
 use crate::wire::{Pressure, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
-/// The cost of one operation in the congestion window for the nodes. The window can thus shrink to
-/// 1/1024 of an operation.
+/// Units that one operation occupies in the congestion window that limits the load on the nodes.
+/// With this scale, the window can shrink to 1/1024 of an operation.
 const OPERATION: usize = 1024;
-/// Initial size of the congestion windows: in operations for the nodes, and in packets for the
-/// network.
+/// Initial size of both of the client's congestion windows. The window that limits the load on the
+/// nodes counts operations, and the window that limits the load on the network counts packets.
 const INITIAL: usize = 32;
 /// Bytes of a full packet on the wire.
 const PACKET: usize = 1500;
@@ -92,7 +92,8 @@ pub(super) struct Claim {
     /// Time over which the packets of the request's first transmission were paced, from the first
     /// packet to the last.
     paced: Duration,
-    /// Whether the request was sent within [`BURST`] of an earlier request that began a burst.
+    /// Whether the request continues a burst: it was sent within [`BURST`] after the burst's first
+    /// request.
     follows: bool,
 }
 
@@ -101,13 +102,14 @@ impl Claim {
         self.length
     }
 
-    /// Adds the window bytes that `other`, another operation of the same request, occupies.
+    /// Adds the bytes of `other` to this request's share of the congestion window. `other` is the
+    /// share of a further operation that is sent in the same request.
     pub(super) const fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
     }
 
-    /// Splits off and returns the proportional share of `operations` operations from this claim on
-    /// the congestion windows, which covers `all` operations.
+    /// Splits this reservation of congestion window space, which covers `all` operations. Removes
+    /// and returns the fraction `operations / all` of its bytes.
     pub(super) const fn take_share(&mut self, operations: usize, all: usize) -> Self {
         let bytes = self.bytes * operations / all;
         self.bytes -= bytes;
@@ -124,8 +126,8 @@ pub(super) struct Sample {
     /// Time at which the first packet of the reply has arrived.
     pub(super) arrived: Instant,
     pub(super) timing: Option<Timing>,
-    /// Number of operations that the response completes. `len` is the mean length of their replies
-    /// in bytes.
+    /// Number of operations that the response completes. The next field, `len`, is the mean length
+    /// of their replies in bytes.
     pub(super) operations: usize,
     pub(super) len: usize,
     /// Whether the request was sent more than once. If its first transmission was lost, the
@@ -170,9 +172,9 @@ pub(super) struct Congestion {
     paths: Vec<Path>,
     /// Difference between the longest and the shortest base delay of the paths to the nodes.
     spread: Duration,
-    /// Time of the latest round trip that was measured on a path whose minimum delay is confirmed.
-    /// `None` if that round trip showed no queueing. A request that follows others in a burst can
-    /// only clear this field, and not set it.
+    /// When a round trip last showed queueing delay; `None` if the latest round trip showed none.
+    /// Only paths whose minimum delay is confirmed count. A request that was not the first of its
+    /// burst can clear this field, but cannot set it.
     waited: Option<Instant>,
     /// Time until which further requests count as part of the latest burst of requests; see
     /// [`BURST`].
@@ -201,8 +203,8 @@ pub(super) struct Congestion {
     /// Whether the most recently sent operation had been queued in this client for a long time
     /// before it was sent.
     has_held_long: bool,
-    /// Time of the latest sign of overload: a reply with a congestion mark, a DROP, or a network
-    /// queue that a request met without being retransmitted.
+    /// Time of the latest sign of overload. The signs are a reply flagged as congested, a refusal
+    /// (DROP), and queueing delay in the network for a request that was not retransmitted.
     overloaded: Option<Instant>,
     /// Latest time at which an operation in flight was given up.
     gave_up: Option<Instant>,
@@ -260,8 +262,9 @@ impl Congestion {
                 && self.network.admits(now, self.bytes[length as usize], self.cost(len))
     }
 
-    /// Returns whether more is in flight than the congestion windows now permit, for requests of
-    /// the same length class as `claim`.
+    /// Returns whether more is in flight than the congestion windows now permit. Bytes in flight
+    /// are counted separately for single-packet and multi-packet requests, and `claim` selects
+    /// which of the two counts is checked.
     pub(super) const fn is_overfull(&self, claim: Claim) -> bool {
         self.operations * OPERATION > self.nodes.size() || self.bytes[claim.length as usize] > self.network.size()
     }
@@ -272,8 +275,9 @@ impl Congestion {
         self.resume[length as usize]
     }
 
-    /// Reserves room in the congestion windows for a request of `len` bytes that is sent now, and
-    /// will be given up at `deadline`. `None` if congestion control is off.
+    /// Reserves room in the congestion windows for a request of `len` bytes that is sent now. If
+    /// `length` says that it has several packets, also computes their pacing, given that the client
+    /// gives up at `deadline`. Returns `None` if congestion control is off.
     #[inline]
     pub(super) fn claim(&mut self, now: Instant, length: Length, len: usize, deadline: Instant) -> Option<Claim> {
         if !self.is_enabled {
@@ -292,9 +296,10 @@ impl Congestion {
         Some(claim)
     }
 
-    /// Returns the time over which to pace the packets of one transmission of a request. It is a
-    /// part of the pause that the request would cause anyway. `left` is the time until the
-    /// request's deadline.
+    /// Returns the time over which to spread the packets of one transmission of a request; zero for
+    /// a short request. This time is part of the pause that congestion control would impose anyway
+    /// for `claim`, the request's share of the congestion windows. It is at most a quarter of
+    /// `left`, the time until the request's deadline.
     #[inline]
     pub(super) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
         match claim.length {
@@ -303,8 +308,9 @@ impl Congestion {
         }
     }
 
-    /// Updates the congestion windows from the signals in a reply. `claim` is the request's share
-    /// of the windows; a request that opens a session has none.
+    /// Updates the congestion windows from the delays and congestion signals of a reply (`sample`).
+    /// `claim` is the space that the request occupied in the windows; a request that opens a
+    /// session has none.
     #[inline]
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
         let Sample { from, sent, arrived, timing, operations, len, was_retransmitted, copies } = sample;
@@ -345,9 +351,12 @@ impl Congestion {
         if self.network.admits(now, pulled * PACKET, least * PACKET) { least } else { 0 }
     }
 
-    /// Updates the network window from the round trip of a pull (for packets of a reply) or an
-    /// inquiry (about packets of a request) to `from`. `pulled` further packets are in flight.
-    /// `arrived` is `None` if the round trip says nothing about the network.
+    /// Updates the congestion window for the network after a round trip with the server `from`. In
+    /// that round trip, `flight`, the client has asked for packets of a long reply, or asked which
+    /// packets of a request are missing.
+    ///
+    /// `arrived` is the arrival time of the answer, or `None` if the round trip says nothing about
+    /// the network. `pulled` is the number of further requested reply packets that are in flight.
     pub(super) fn flight_ended(
         &mut self,
         now: Instant,
@@ -392,11 +401,12 @@ impl Congestion {
         self.network.pause(PACKET, round_trip)
     }
 
-    /// Records that `node` has no part of a request, according to an inquiry (a query for missing
-    /// packets) sent at `sent`. Returns how long the reply may still take.
+    /// Handles the answer of `node` that it holds no packets of a request. The client has asked for
+    /// the request's missing packets at `sent`. Returns how much longer to wait for the request's
+    /// reply, based on the round trip of that query.
     ///
-    /// The log entry, its acknowledgements and the reply each meet the same queue as the inquiry,
-    /// and a full queue drops them again and again.
+    /// The wait grows with the query's queueing delay. The log entry, its acknowledgements and the
+    /// reply each pass through the same network queue, and a full queue drops them repeatedly.
     pub(super) fn await_reply(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
         let (path, round_trip) = (self.paths.iter().find(|path| path.node == node), now.since(sent));
         let queue = round_trip.saturating_sub(path.and_then(|path| path.delay.base()).unwrap_or(round_trip));
@@ -413,8 +423,9 @@ impl Congestion {
         self.nodes.refused(now, self.in_nodes(sent));
     }
 
-    /// Records that an operation that was sent at `sent` has reached its deadline. Servers that are
-    /// far behind give no other congestion signal.
+    /// Treats it as congestion that an operation has reached its deadline without a reply. Servers
+    /// that are far behind give no other signal. The operation was sent at `sent`, and `claim` is
+    /// the room that it took in the congestion windows.
     pub(super) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
         // The pause is a multiple of the round trip. Failure that this prevents: no reply arrives
         // any more, and the pause stays as short as the round trip before the overload.
@@ -444,9 +455,8 @@ impl Congestion {
         self.bytes[claim.length as usize] -= claim.bytes;
     }
 
-    /// Pauses sending if the operations of a request were larger than a whole congestion window.
-    /// `operations` is their number, and `claim` has the room that each of them takes in the
-    /// windows.
+    /// Pauses sending if a request was larger than a whole congestion window. The request had
+    /// `operations` operations, and `claim` is the room that each of them took in the windows.
     #[inline]
     fn pause(&mut self, now: Instant, claim: Claim, operations: usize, rng: &mut impl Rng) {
         let for_nodes = self.nodes.pause(operations * OPERATION, self.round_trip);
@@ -526,7 +536,11 @@ impl Congestion {
     }
 
     /// Records `delay`, the network's share of a round trip to `node`. Returns the excess queueing
-    /// delay if it should slow down a request of `bytes` bytes.
+    /// delay if the client should slow down, and otherwise `None`.
+    ///
+    /// `ahead` describes the client's own earlier packets, which may explain part of the delay.
+    /// `bytes` is the request's size: if the congestion window is small compared with it, and
+    /// nothing was lost, more delay is tolerated.
     fn observe(
         &mut self,
         now: Instant,

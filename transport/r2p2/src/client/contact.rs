@@ -34,16 +34,19 @@ impl Contact {
         self.report = None;
     }
 
-    /// Time at which to report lost contact next, for a session that the servers last confirmed at
-    /// `used`. `None` while no session update awaits confirmation.
+    /// Returns when to tell the application next that contact with the servers is lost. That is at
+    /// least `expiry` after the previous such report, and after `used`, when the servers last
+    /// confirmed the session. `None` while no session update, such as a keep-alive, awaits
+    /// confirmation.
     pub(super) fn report_at(&self, used: Instant, expiry: Duration) -> Option<Instant> {
         // A client that was paused has sent its keep-alive late. The servers get the usual time.
         let overdue = self.asked? + (expiry - expiry / 4);
         Some(overdue.max(self.reported.map_or(used, |at| at.max(used)) + expiry))
     }
 
-    /// Creates a report of lost contact if one is due, and returns whether it did. `used` is the
-    /// time of the session's last confirmation. The report replaces an earlier one that the
+    /// Creates a report for the application that contact with the servers is lost, if a report is
+    /// due. Returns whether it did. `used` is when the servers last confirmed the session, and
+    /// reports are at least `expiry` apart. A new report replaces an earlier report that the
     /// application has not taken.
     pub(super) fn report(&mut self, now: Instant, used: Instant, expiry: Duration) -> bool {
         let is_due = self.report_at(used, expiry).is_some_and(|at| at <= now);
@@ -57,8 +60,8 @@ impl Contact {
         self.report.is_some()
     }
 
-    /// Takes the pending report of lost contact: the time for which the servers had not confirmed
-    /// the session.
+    /// Takes the notice for the application that contact with the servers was lost, if one is
+    /// pending. The value is how long the servers had not confirmed the session.
     pub(super) const fn take_report(&mut self) -> Option<Duration> {
         self.report.take()
     }

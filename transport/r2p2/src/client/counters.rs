@@ -14,7 +14,8 @@ crate::counters! {
     /// Submissions refused because the client had too many unsent operations (`held_max`), admin
     /// requests in flight (`admin_max`), or results that the caller has not taken.
     refused_full,
-    /// Submissions refused because of `request_max`.
+    /// Operations that the client refused to send because they were longer than `request_max`
+    /// bytes.
     refused_too_large,
     /// Operations that ended as `Ok`.
     completed_ok,
@@ -26,11 +27,13 @@ crate::counters! {
     completed_expired,
     /// Operations that ended as `TooLarge`.
     completed_too_large,
-    /// Operations that ended as `ReplyGone`.
+    /// Operations that ended as `ReplyGone`: they were executed, but the servers no longer had the
+    /// reply.
     completed_reply_gone,
-    /// Operations that ended as `ClusterReplaced`.
+    /// Operations that ended because the cluster was replaced, for example by a restore from a
+    /// backup (outcome `ClusterReplaced`).
     completed_cluster_replaced,
-    /// Operations that ended as `ServiceError`.
+    /// Operations to which the service replied with an error (outcome `ServiceError`).
     completed_service_error,
     /// Operations that were not sent, because a congestion window had held them for half of their
     /// timeout. They also count as not executed.
@@ -41,12 +44,13 @@ crate::counters! {
     /// Transmissions of requests whose packets were spread over time, because the network had a
     /// queue.
     copies_paced,
-    /// Requests that have carried the first copies of several operations.
+    /// Requests that carried several operations at once (bundles). Retransmissions are not counted.
     bundles_sent,
     /// Operations that were first transmitted in a bundle, a request that carries several
     /// operations.
     bundled,
-    /// Pulls sent, each for some packets of a long reply.
+    /// Pulls sent. A pull is a message in which the client asks the server for some of the packets
+    /// of a long reply.
     pulls_sent,
     /// Times that the client has requested packets of a long reply again, because they were lost.
     pulls_retransmitted,
@@ -62,12 +66,13 @@ crate::counters! {
     /// Session updates sent: keep-alives, acknowledgements of the service's messages, and requests
     /// to end the session.
     session_updates,
-    /// Messages of the service received.
+    /// Messages received that the service has pushed to this client, as opposed to replies.
     messages_received,
     /// Messages from the service that were dropped, because they were duplicates or the client had
     /// no room for them.
     messages_duplicated,
-    /// SACKs sent, which name the messages that are missing.
+    /// Selective acknowledgements (SACKs) sent. They tell the leader which of the service's
+    /// messages this client lacks.
     sacks_sent,
     /// Packets with messages pushed by the service that were ignored, because they belong to
     /// another session.
@@ -78,7 +83,8 @@ crate::counters! {
     retransmissions,
     /// Changes of the node addresses.
     nodes_changed,
-    /// Copies sent because the node addresses changed. They also count as retransmissions.
+    /// Requests sent again because the nodes' addresses changed. They also count as
+    /// retransmissions.
     redirected,
     /// Retransmissions not sent because the client's queue of outgoing packets already held
     /// `transmits_max` packets.
@@ -99,8 +105,8 @@ crate::counters! {
     /// NOT LEADER replies from a single node that made the client resend the operation to the whole
     /// group.
     not_leader,
-    /// Ignored NOT LEADER replies. The operation had already gone to the group, so the leader has
-    /// it too.
+    /// NOT LEADER replies that the client ignored because it had already sent the operation to all
+    /// nodes, including the leader.
     not_leader_ignored,
     /// ACKs with which a server told the client to send the remaining packets of a multi-packet
     /// request.

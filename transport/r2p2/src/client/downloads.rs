@@ -68,7 +68,8 @@ pub(super) struct Flight {
     pub(super) packets: usize,
 }
 
-/// The state of a download when the timer of its operation fires.
+/// The state of the reception of a multi-packet reply, at the moment when the operation's
+/// retransmission timer fires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Progress {
     /// Packets of the multi-packet reply are arriving, or the client waits for room in the
@@ -103,8 +104,9 @@ impl Downloads {
         self.by_request.get(&id).map(|download| download.began)
     }
 
-    /// Returns whether the response to request `id` reports a standing queue in its server. Pulls
-    /// (requests for more packets) wait in that queue too, and smaller pulls would not shorten it.
+    /// Returns whether the response to request `id` reports a persistent queue in the server. The
+    /// client's requests for further packets of the response wait in that queue too. Asking for
+    /// fewer packets at a time would not shorten the queue.
     pub(super) fn is_marked(&self, id: RequestId) -> bool {
         self.by_request.get(&id).is_some_and(|download| download.is_marked)
     }
@@ -159,8 +161,9 @@ impl Downloads {
         })
     }
 
-    /// Checks the progress of the response to an operation whose timer has fired, and restarts or
-    /// ends a stalled download. `wait` is the retransmission timeout.
+    /// Checks whether the multi-packet response to the request `id` is still arriving, after the
+    /// request's timer has fired. Restarts or ends the download if it has stalled for longer than
+    /// `wait`, the retransmission timeout. That limit doubles with each fruitless restart.
     pub(super) fn judge(
         &mut self,
         now: Instant,
@@ -199,7 +202,9 @@ impl Downloads {
         self.pulled -= self.by_request.remove(&id).map_or(0, |download| download.pulled);
     }
 
-    /// Checks the count of pulled packets, and that each download has an operation.
+    /// Checks the invariants of the multi-packet replies that are being received. The count of
+    /// requested packets in flight must equal the sum over these replies. `is_outstanding` must be
+    /// true for the request of each reply.
     pub(super) fn check(&self, is_outstanding: impl Fn(RequestId) -> bool) -> Result<(), String> {
         let pulled: usize = self.by_request.values().map(|download| download.pulled).sum();
         invariant!(pulled == self.pulled, "{pulled} pulled packets count as {}", self.pulled);

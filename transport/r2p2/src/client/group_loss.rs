@@ -15,10 +15,12 @@ const COPIES_MAX: u32 = 1 << 14;
 /// address were lost.
 #[derive(Debug)]
 pub(super) struct GroupLoss {
-    /// Number of further operations that are also sent to each node by unicast.
+    /// Number of upcoming operations that the client will send to each node by unicast, in addition
+    /// to sending them to the group's address.
     left: u32,
-    /// Number of operations to also send to each node by unicast after the next loss of a request
-    /// to the group's address.
+    /// Length, in operations, of the next period in which the client also sends each operation to
+    /// every node by unicast. That period begins when a request that was sent to the group's
+    /// address is lost again.
     next: u32,
 }
 
@@ -27,8 +29,8 @@ impl GroupLoss {
         Self { left: 0, next: COPIES_MIN }
     }
 
-    /// Returns whether the next operation is also sent to each node by unicast from the start, and
-    /// counts that operation.
+    /// Returns whether the first transmission of the next operation must also go to each node by
+    /// unicast. If so, decrements the number of operations that still get such copies.
     pub(super) const fn takes_copy(&mut self) -> bool {
         let takes = self.left > 0;
         self.left = self.left.saturating_sub(1);

@@ -28,8 +28,9 @@ impl Held {
         self.timers.len()
     }
 
-    /// Queues the newest operation. Its timer fires halfway between its submission and its
-    /// deadline.
+    /// Queues a newly submitted operation that cannot be sent yet. `length` selects the queue for
+    /// single-packet or for multi-packet requests. Sets a timer for the operation, halfway between
+    /// its submission and its deadline.
     pub(super) fn push(&mut self, length: Length, kind: Kind, operation: Operation) {
         let wake = operation.half_time();
         self.arm((wake, operation.ticket));
@@ -70,8 +71,8 @@ impl Held {
         Some((kind, operation))
     }
 
-    /// Checks the invariant that the list of timers is sorted, and matches the timers of the unsent
-    /// operations.
+    /// Checks that `timers` is sorted, and has exactly one entry for each unsent operation. Also
+    /// checks that no timer is later than its operation's deadline.
     pub(super) fn check(&self) -> Result<(), String> {
         let all = || self.queues.iter().flatten();
         let mut timers: Vec<_> = all().map(|(_, operation, wake)| (*wake, operation.ticket)).collect();

@@ -69,11 +69,11 @@ impl<M> Event<M> {
     }
 }
 
-/// Orders the messages that the service pushes to a session, and keeps them until the application
-/// takes them.
+/// Puts the messages that the service pushes to this client in order, and keeps them until the
+/// application takes them.
 ///
-/// It holds at most [`INBOX_BYTES`]. Beyond that limit, it still accepts the first message of each
-/// session that the application has not taken.
+/// The inbox holds at most [`INBOX_BYTES`], with one exception. It always accepts a session's next
+/// message if the application has taken all earlier messages of that session.
 #[derive(Debug)]
 pub(super) struct Inbox {
     /// Sequence number of the next message that the client expects among those that the service
@@ -86,8 +86,9 @@ pub(super) struct Inbox {
     newest: u64,
     /// The missing messages up to `newest`: the first number of each gap, and the number after it.
     gaps: BTreeMap<u64, u64>,
-    /// Events for the application, in order, each with the number of the last message that it
-    /// covers. That number is 0 for events of earlier sessions.
+    /// Events that wait for the application, in order. Each comes with the number of the last
+    /// service message that it delivers or reports as missed. That number is 0 for events of
+    /// earlier sessions.
     ready: VecDeque<(u64, Event)>,
     /// Number of the last message that the application has taken or missed.
     taken: u64,
@@ -115,9 +116,10 @@ impl Inbox {
         }
     }
 
-    /// Adds the message `number`; `body` is `None` if the servers did not keep it. The servers no
-    /// longer have the messages before `first`. Returns whether the message was new and there was
-    /// room for it.
+    /// Stores the message with the sequence number `number`, which the service has pushed to this
+    /// client. Returns whether the message was new and there was room for it. `body` is `None` if
+    /// the servers did not keep the contents. `first` is the number of the oldest message that the
+    /// servers still have.
     pub(super) fn accept(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
         self.expect(number, first);
         let cost = cost(body.as_ref());
@@ -134,8 +136,8 @@ impl Inbox {
         true
     }
 
-    /// Notes that the message `newest` exists, and that the servers no longer have the messages
-    /// before `first`.
+    /// Records that the service has sent this client messages up to the sequence number `newest`.
+    /// Also records that messages before the number `first` can no longer be retransmitted.
     pub(super) fn expect(&mut self, newest: u64, first: u64) {
         // No session has so many messages, and the number after the newest one must exist.
         let newest = newest.max(first.saturating_sub(1)).min(u64::MAX - 1);
@@ -238,7 +240,8 @@ impl Inbox {
         }
     }
 
-    /// Gives up the messages before `first` that have not arrived.
+    /// Stops waiting for the service's missing messages with numbers below `first`, and records
+    /// them as missed.
     fn skip_to(&mut self, first: u64) {
         while let Some(gap) = self.gaps.first_entry().filter(|gap| *gap.key() < first) {
             let (start, end) = gap.remove_entry();

@@ -203,7 +203,8 @@ pub struct Client {
     /// Body of the reply that opened the last session. It is usually empty; otherwise it says in
     /// detail why the servers will refuse the session's operations.
     rejection: Bytes,
-    /// Whether new operations are held, because the key is about to be replaced.
+    /// Whether new operations are held back, because the client is about to switch to another
+    /// cryptographic key.
     is_changing_key: bool,
     /// Start of the current silence. This is the time of the latest reply, or the time when the
     /// client sent an operation while none was in flight, whichever is later.
@@ -410,8 +411,9 @@ impl Client {
         self.abandon_session();
     }
 
-    /// Holds new operations until [`end_key_change`](Self::end_key_change), because a session belongs
-    /// to one key. Returns whether no operation is in flight any more.
+    /// Prepares for replacing the client's authentication key. New operations are held back until
+    /// [`end_key_change`](Self::end_key_change), because a session belongs to one key. Returns true
+    /// once no operation is in flight.
     pub const fn begin_key_change(&mut self) -> bool {
         self.is_changing_key = true;
         self.requests.in_flight() == 0
@@ -441,9 +443,10 @@ impl Client {
         self.end_session(now, Fate::Closed);
     }
 
-    /// Like [`close`](Self::close), but the service learns that the session has expired. This is
-    /// for a client whose caller has vanished: that caller may still rely on its leases, which a
-    /// service may end at once when a session is closed.
+    /// Ends the session like [`close`](Self::close), but the service is told that the session has
+    /// expired, not that it was closed. Use it when the application behind this client has become
+    /// unreachable. That application may still rely on its leases, and a service may end the leases
+    /// of a closed session at once.
     pub fn abandon(&mut self, now: Instant) {
         self.end_session(now, Fate::Abandoned);
     }
@@ -530,8 +533,10 @@ impl Client {
         ClientOutput::Timeout(at, why)
     }
 
-    /// Returns the next completion, unless a packet waits. This skips all other work of
-    /// [`poll_output`](Self::poll_output), which the caller must still call until `Timeout`.
+    /// Returns the result of the next completed operation. Returns `None` if there is none, or
+    /// while an outgoing packet waits to be sent. This skips all other work of
+    /// [`poll_output`](Self::poll_output), so the caller must still call that method until it
+    /// returns `Timeout`.
     #[inline]
     pub fn poll_completion(&mut self) -> Option<Completion> {
         self.output.take_completion()
@@ -571,8 +576,8 @@ impl Client {
         self.congestion.window()
     }
 
-    /// Returns the time until which the client pauses because of an overload, and holds operations.
-    /// That is at most 1.5 s after the end of its last operation.
+    /// Returns the time until which the client sends no new operations, because it is backing off
+    /// from an overload. That time is at most 1.5 s after its last operation has ended.
     pub fn paused_until(&self) -> Instant {
         self.congestion.resume(Length::Short).max(self.congestion.resume(Length::Long))
     }
@@ -644,10 +649,11 @@ impl Client {
         self.paths.unreached()
     }
 
-    /// Sets the minimum time before later admin requests are retransmitted, up to `retransmit_max`.
+    /// Sets the minimum retransmission timeout of the admin requests that are sent from now on.
+    /// `wait` is capped at `retransmit_max`.
     ///
-    /// The client does not measure their round trips, because they go to different nodes. A caller
-    /// that sends many of them to one node can measure the round trip itself.
+    /// The client does not measure the round trips of admin requests, because they go to different
+    /// nodes. A caller that sends many of them to one node can measure the round trip itself.
     pub fn set_admin_wait(&mut self, wait: Duration) {
         self.admin_wait = wait.min(self.config.retransmit_max);
     }
@@ -774,9 +780,10 @@ impl Client {
         }
     }
 
-    /// Puts an operation of the application in flight, with the next sequence number or nonce. A
-    /// short operation joins the current bundle (a request for several operations), which is sent
-    /// when the caller asks for packets.
+    /// Puts an operation of the application in flight. The operation gets its session's next
+    /// sequence number or, without a session, a nonce if nonces are configured. A short operation
+    /// may be bundled with others into one request, which is sent when the caller next asks for
+    /// packets to transmit.
     #[inline(always)]
     fn send_operation(&mut self, now: Instant, kind: Kind, mut operation: Operation) {
         let role = self.sessions.take_seq().unwrap_or_else(|| Role::Plain {
@@ -805,8 +812,8 @@ impl Client {
         self.requests.append(id, operation, claim);
     }
 
-    /// Transmits for the first time all requests that have been collecting operations since the
-    /// caller last asked for packets.
+    /// Sends every request that has not been transmitted yet. New operations are batched into such
+    /// requests until the caller next polls for outgoing packets.
     #[inline]
     fn send_unsent(&mut self, now: Instant) {
         while self.bundles.has_unsent()
@@ -1066,9 +1073,9 @@ impl Client {
         self.retransmit(now, id, part, wait);
     }
 
-    /// Sheds load: fails the unsent operations that have waited for half of their timeout. If the
-    /// cause is an outage rather than overload, they wait until their deadlines, unless the client
-    /// has given up operations in flight.
+    /// Sheds load: under overload, fails the unsent operations that have waited for half of their
+    /// timeout. During an outage they wait until their deadlines instead. If the client has
+    /// meanwhile given up an operation in flight, they fail early in an outage too.
     fn shed(&mut self, now: Instant) {
         while let Some((_, operation)) = self.held.next_timer().filter(|(at, _)| *at <= now) {
             let (ticket, since) = (operation.ticket, operation.submitted - self.config.give_up);
@@ -1415,9 +1422,9 @@ impl Client {
         self.wake_after(now, id, self.config.retransmit_min);
     }
 
-    /// Returns the request to which an ACK or a DROP belongs, and the operation's position in it.
-    /// Without packet encryption, these packets carry only a request id. Each DROP then applies to
-    /// one of the requests that share that id.
+    /// Returns the request to which a received ACK or DROP (refusal) refers, and the position of
+    /// the affected operation in that request. Without encryption, the packet may carry only a
+    /// request id, which several requests can share. Each DROP then applies to just one of them.
     fn addressee(&self, header: &Header) -> Option<(RequestId, usize)> {
         let named = self.requests.find_rid(header.rid, |request| request.position_named(&header.extensions));
         let is_unsealed = self.config.nonce_seed.is_none();
@@ -1445,8 +1452,9 @@ impl Client {
         self.wake_after(now, id, wait);
     }
 
-    /// Handles an ACK by sending the packets of a request that the server asks for. Without a
-    /// session, these are all packets but the first, and they go to that server.
+    /// Handles an ACK, with which a server asks for packets of a multi-packet request, by sending
+    /// those packets. For a request without a session, sends all packets but the first to the
+    /// server at `from`.
     fn handle_ack(&mut self, times: (Instant, Instant), from: Address, header: &Header, payload: &[u8]) {
         let is_used = self.addressee(header).is_some_and(|(id, _)| {
             let mut emit = |packet| self.output.send(Target::Address(from), packet);

@@ -2,7 +2,8 @@
 
 use crate::wire::Session;
 
-/// Source of the nonces of one client, and of the numbers of its session updates.
+/// Generates the numbers that identify a client's requests which have no sequence number in a
+/// session. These are nonces, and serial numbers for session updates such as keep-alives.
 #[derive(Debug)]
 pub(super) struct Nonces {
     last: u64,

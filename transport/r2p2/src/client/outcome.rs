@@ -150,7 +150,7 @@ pub enum KeyRefusal {
     /// The key is past its date of expiry.
     #[error("the key of this client has expired; ask an operator for a new one")]
     Expired,
-    /// An operator has revoked the key.
+    /// An operator has revoked the key with which this client authenticates itself.
     #[error("the key of this client is revoked; ask an operator for a new one")]
     Revoked,
 }

@@ -35,7 +35,8 @@ impl Output {
         self.transmits.len() + self.paced.len() >= config.transmits_max
     }
 
-    /// Returns whether so many completions wait that the client must refuse operations.
+    /// Returns whether the caller has left so many results of completed operations uncollected that
+    /// the client must refuse new operations.
     pub(super) fn is_neglected(&self, config: &ClientConfig) -> bool {
         self.completions.len() >= config.outstanding_max + config.held_max
     }

@@ -36,7 +36,8 @@ pub(super) struct Paths {
     probe: Option<(u16, Option<u64>)>,
     /// The nodes that have not answered the last probe to the group.
     awaited: Vec<Address>,
-    /// Number of requests since the last probe to the group.
+    /// Number of requests sent since the client last probed which nodes its multicast reaches.
+    /// Requests are counted only if the nodes are on other machines.
     requests: u32,
     /// Earliest time of the next probe to the group.
     probe_at: Instant,
@@ -91,7 +92,8 @@ impl Paths {
         config.remote || !self.unreached.is_empty()
     }
 
-    /// Records that `config` has other nodes, whose paths are unknown.
+    /// Handles a change of the list of nodes in `config`. The client no longer knows whether
+    /// multicast reaches all nodes, so it checks that again if probing is in use.
     pub(super) fn nodes_changed(&mut self, config: &ClientConfig) {
         if self.is_probing(config) {
             self.doubt(config);
@@ -120,9 +122,9 @@ impl Paths {
         DueProbes { to_each_node, to_group }
     }
 
-    /// Stops waiting for the replies to the last multicast probe, because a full queue may have
-    /// dropped them. Sending unicast copies of all requests to the silent nodes would only fill
-    /// that queue further.
+    /// Stops waiting for the replies to the last probe of which nodes multicast reaches, because a
+    /// full queue may have dropped them. Otherwise the client would send unicast copies of all
+    /// requests to the silent nodes, and fill that queue further.
     pub(super) fn exempt_probe(&mut self) {
         self.awaited.clear();
     }

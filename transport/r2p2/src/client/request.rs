@@ -58,14 +58,15 @@ pub(super) enum Role {
     /// An operation without a session. `handshake` is true while only the first of its packets has
     /// been sent, and the others wait for an ACK.
     Plain { nonce: Option<u64>, handshake: bool },
-    /// Admin request to a single node. The node echoes the nonce in the reply's entry index field.
+    /// Admin request to a single node. The node echoes `nonce` in the reply, in the header field
+    /// that otherwise holds a log index.
     Admin { node: Address, nonce: u64 },
 }
 
 impl Role {
-    /// Returns the role that `operation` would have if it were split off from a request with this
-    /// role and sent alone. Only a session role changes: it gets the operation's own sequence
-    /// number.
+    /// Returns the purpose and identifiers that a request would have if it carried only
+    /// `operation`, one of this request's operations. For `Session`, the sequence number becomes
+    /// that of `operation`. Other variants are returned unchanged.
     pub(super) const fn of(self, operation: &Operation) -> Self {
         if let Self::Session { client, .. } = self { Self::Session { client, seq: operation.seq } } else { self }
     }
@@ -75,7 +76,8 @@ impl Role {
         matches!(self, Self::Session { .. } | Self::Plain { .. })
     }
 
-    /// Returns whether the application has submitted the request, and gets completions for it.
+    /// Returns whether the request comes from the application, which is then told the outcome. It
+    /// is false for the client's internal requests.
     pub(super) const fn has_completion(self) -> bool {
         self.is_operation() || self.is_admin()
     }
@@ -245,7 +247,8 @@ impl Request {
             if client == own && seq - first <= u16::MAX.into())
     }
 
-    /// Adds an operation to the request, with `claim`, its share of the congestion windows.
+    /// Adds an operation to the request. `claim` is the room that the operation occupies in the
+    /// congestion windows, and is added to the request's total.
     #[inline]
     pub(super) fn append(&mut self, operation: Operation, claim: Option<Claim>) {
         self.operations.push_back(operation);
@@ -262,8 +265,8 @@ impl Request {
         if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }
     }
 
-    /// Updates the request after `taken` operations were removed from it, and returns their share
-    /// of the congestion windows.
+    /// Updates this request, which may carry several operations, after `taken` of them were
+    /// removed. Returns the space that the removed operations occupied in the congestion windows.
     #[inline]
     pub(super) fn settle(&mut self, taken: usize) -> Option<Claim> {
         self.role = self.operations.front().map_or(self.role, |first| self.role.of(first));
@@ -321,8 +324,8 @@ impl Request {
         self.claim.map(|mut whole| whole.take_share(1, self.operations.len()))
     }
 
-    /// Returns the share of the congestion windows that all operations of the request occupy
-    /// together.
+    /// Returns how much room this request, with all its operations, takes in the client's
+    /// congestion windows.
     pub(super) const fn whole_claim(&self) -> Option<Claim> {
         self.claim
     }
@@ -423,15 +426,16 @@ impl Request {
         self.copies.is_backing_off
     }
 
-    /// Returns whether the request's timer is set for a retransmission that the client had deferred
-    /// at the latest timeout. Its firing then counts as no new timeout.
+    /// Returns whether the request's timer is set only to send a retransmission that the client
+    /// postponed at the last timeout. When such a timer fires, it does not count as another
+    /// timeout.
     pub(super) const fn is_released(&self) -> bool {
         self.copies.is_released
     }
 
-    /// Makes a retransmission that the client had deferred due at `now`, unless a DROP (a server's
-    /// refusal of the request) has delayed it since. If `is_timeout` is true, the retransmission
-    /// counts as another timeout of the request.
+    /// Ends the deferral of this request's retransmission, which becomes due at `now`. Does nothing
+    /// if the client is backing off because a server has refused the request with a DROP. If
+    /// `is_timeout` is true, the retransmission counts as another timeout of the request.
     pub(super) const fn release(&mut self, now: Instant, is_timeout: bool) {
         if !self.copies.is_backing_off {
             (self.copies.is_released, self.copies.retry_at) = (!is_timeout, now);
@@ -558,8 +562,9 @@ impl Request {
         self.copies.wait = rtt.doubled(self.copies.wait);
     }
 
-    /// Records a NOT LEADER reply. Returns the node that was wrongly taken for the leader, or `None`
-    /// if the reply changes nothing, because the group has the request or a retry is scheduled.
+    /// Records a NOT LEADER reply to this request, and returns the node that the client wrongly
+    /// took for the leader. Returns `None` if the reply needs no action: the request already went
+    /// to all nodes, or a retry is already scheduled.
     pub(super) const fn missed_leader(&mut self) -> Option<Address> {
         self.answer_began = None;
         let (Path::Sticky(node), false) = (self.copies.path, self.copies.is_backing_off) else { return None };

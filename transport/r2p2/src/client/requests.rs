@@ -31,12 +31,12 @@ impl RequestId {
     }
 }
 
-/// The requests in flight. Each has a rid (its 16-bit id on the wire), and one timer from its first
-/// transmission on.
+/// The requests in flight. Each has a 16-bit id on the wire (`rid`), and a timer that starts with
+/// its first transmission.
 ///
-/// An operation keeps its rid for all retransmissions. So a request that was
-/// [detached](Self::detach) from a bundle shares the bundle's rid, and only the sequence numbers
-/// tell their replies apart.
+/// An operation keeps its `rid` for all retransmissions, even after it is [detached](Self::detach)
+/// from a request that combined several operations. Several requests can thus share a `rid`, and
+/// only sequence numbers tell their replies apart.
 #[derive(Debug)]
 pub(super) struct Requests {
     slots: Vec<Slot>,
@@ -49,8 +49,9 @@ pub(super) struct Requests {
     /// Number of requests with [`Role::Admin`].
     admin_in_flight: usize,
     rids: Rids,
-    /// The requests that were split off from bundles, by rid (the id on the wire). Each shares its
-    /// rid with the request that owns it in `rids`.
+    /// The requests that were split off from a request with several operations, by rid (the request
+    /// id on the wire). Each keeps the rid of the original request, so `rids` lists another request
+    /// as that rid's owner.
     detached: BTreeSet<(u16, RequestId)>,
     /// Timers of the requests, as ([`Slot::wake`], id).
     timers: BTreeSet<(Instant, RequestId)>,
@@ -114,8 +115,8 @@ impl Requests {
         id
     }
 
-    /// Adds an operation, with its share `claim` of the congestion windows, to a request that has
-    /// not been sent yet.
+    /// Adds `operation` to the request `id`, which has not been sent yet. `claim` is the room that
+    /// the operation occupies in the congestion windows.
     #[inline(always)]
     pub(super) fn append(&mut self, id: RequestId, operation: Operation, claim: Option<Claim>) {
         let Some(request) = self.find_mut(id) else { return };
@@ -184,8 +185,9 @@ impl Requests {
         self.iter().filter_map(|(_, request)| Some((request.whole_claim()?, request.operations().len())))
     }
 
-    /// Updates the counts after the caller has removed `taken` operations from the request `id`,
-    /// and returns their share of the congestion windows. A request without operations is removed.
+    /// Updates the counts of operations in flight after the caller has removed `taken` operations
+    /// from the request `id`. Returns the room that those operations occupied in the congestion
+    /// windows. Also removes the request if it has no operations left.
     #[inline]
     pub(super) fn settle(&mut self, id: RequestId, taken: usize) -> Option<Claim> {
         let request = self.find_mut(id)?;
@@ -226,9 +228,9 @@ impl Requests {
         self.timers.insert((at, id));
     }
 
-    /// Returns whether the request `id` has its first timeout together with the oldest request.
-    /// Retransmitting the oldest one is then enough to detect a loss. This applies only to
-    /// single-packet requests.
+    /// Returns whether the request `id` can skip its first retransmission, because the oldest
+    /// request in flight has timed out together with it. Retransmitting the oldest request is then
+    /// enough to detect a loss. Both requests must consist of a single packet.
     pub(super) fn is_probed_by_oldest(&mut self, id: RequestId) -> bool {
         let Some(sent) = self.find(id).filter(|of| of.is_short() && of.timeouts() == 0).map(Request::last_sent) else {
             return false;
@@ -241,8 +243,9 @@ impl Requests {
         })
     }
 
-    /// Records whether the retransmission of a request is deferred. The caller must clear this
-    /// before each transmission of the request.
+    /// Adds the request `id` to the set of timed-out requests whose retransmission is deferred, or
+    /// removes it if `is_withheld` is false. The caller must remove a request from that set before
+    /// each transmission.
     #[inline]
     pub(super) fn set_withheld(&mut self, id: RequestId, is_withheld: bool) {
         if (is_withheld || !self.withheld.is_empty())
@@ -253,10 +256,10 @@ impl Requests {
     }
 
     /// After a reply, triggers the postponed retransmissions of all requests that were sent before
-    /// the answered one. `answered` is that request's send time and id.
+    /// the answered request. `answered` is the send time and id of the answered request.
     ///
-    /// `needed_unicast` says that it was answered only after being sent to single nodes. The other
-    /// requests then time out now, and so go to single nodes too.
+    /// `needed_unicast` says that the reply came only after a retransmission by unicast. The
+    /// earlier requests then time out at once, so that they are retransmitted by unicast too.
     #[inline]
     pub(super) fn release_overtaken(&mut self, now: Instant, answered: (Instant, RequestId), needed_unicast: bool) {
         while self.withheld.first().is_some_and(|copy| *copy < answered)
@@ -278,8 +281,9 @@ impl Requests {
         Some((at, self.find(id)?.timer_reason(at)))
     }
 
-    /// Checks that the timers, the rids and the counts describe exactly the stored requests.
-    /// `is_unsent` returns whether a request still waits for its first transmission.
+    /// Checks that the timers, the request ids on the wire and the in-flight counts match the
+    /// stored requests exactly. `is_unsent` returns whether a request still waits for its first
+    /// transmission.
     pub(super) fn check(&self, is_unsent: impl Fn(RequestId) -> bool) -> Result<(), String> {
         let (mut timers, mut in_flight, mut admin) = (0, 0, 0);
         for (&Slot { id, wake, .. }, request) in self.iter() {
@@ -310,7 +314,8 @@ impl Requests {
         self.detached.range((rid, RequestId(0))..=(rid, RequestId(u64::MAX))).map(|(_, id)| *id)
     }
 
-    /// Returns the counter of the operations with `role`, if they have one.
+    /// Returns the counter of operations in flight that applies to a request with `role`. `None`
+    /// for requests that open or update a session, which are not counted.
     const fn count_of(&mut self, role: Role) -> Option<&mut usize> {
         match role {
             Role::Session { .. } | Role::Plain { .. } => Some(&mut self.in_flight),
@@ -333,8 +338,8 @@ impl Requests {
         (id, self.spare.pop().unwrap_or_default())
     }
 
-    /// Removes a request that has no operations left, and its timer. Its rid (id on the wire)
-    /// passes to another request that shares it, or becomes free.
+    /// Removes a request whose operations have all ended, and cancels its timer. Frees the
+    /// request's id on the wire (rid), unless another request shares that rid and takes it over.
     fn remove(&mut self, id: RequestId) {
         self.set_withheld(id, false);
         let slot = &mut self.slots[id.slot()];

@@ -25,7 +25,8 @@ pub(super) struct Rids {
 }
 
 impl Rids {
-    /// Creates a counter for `count` rids, a power of two, that begins with `first` modulo `count`.
+    /// Creates an allocator that cycles through `count` request ids (rids), beginning with `first`
+    /// modulo `count`. `count` must be a power of two.
     pub(super) const fn new(first: u16, count: usize) -> Self {
         let last = (count - 1) as u16;
         Self { last, next: first & last, issued: 0, recent: VecDeque::new(), in_flight: 0 }
@@ -43,7 +44,8 @@ impl Rids {
         Some(rid)
     }
 
-    /// Takes the next free rid for a packet that no request owns.
+    /// Returns the next free 16-bit request id without marking it as in flight, for a packet that
+    /// belongs to no request. `None` if all ids are in flight.
     pub(super) fn skip(&mut self) -> Option<u16> {
         let rid = self.take(None);
         self.trim();
@@ -95,7 +97,8 @@ impl Rids {
         Some(rid)
     }
 
-    /// Forgets the free rids before the oldest one in flight.
+    /// Drops free ids from the front of the list of recently assigned request ids, up to the oldest
+    /// id that is still in flight.
     fn trim(&mut self) {
         while self.recent.front() == Some(&None) {
             self.recent.pop_front();

@@ -24,12 +24,14 @@ const LOAD_WEIGHT: u32 = 16;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Destinations<'a> {
     pub(super) target: Target,
-    /// Why `target` was chosen: as the presumed leader, for a direct read, or by default.
+    /// Why `target` was chosen: as the presumed leader, as the node that answers a read without a
+    /// log entry, or by default.
     pub(super) path: Path,
     /// Nodes that get a unicast copy in addition to the group, because packets for the group may
     /// not reach them.
     pub(super) copies: &'a [Address],
-    /// Whether `copies` lists all nodes, because packets for the group have been lost.
+    /// Whether every node is in `copies` and so gets a unicast copy. The client does this after
+    /// packets to the group's address have been lost.
     pub(super) to_each: bool,
     /// The node that also gets this retransmission by unicast, after repeated timeouts. It is
     /// chosen round-robin.
@@ -43,7 +45,7 @@ impl<'a> Destinations<'a> {
         Self { target: Target::Group, path: Path::Full, copies: unreached, to_each: false, in_turn: None }
     }
 
-    /// Returns the destinations for a direct read, which goes to `node` alone.
+    /// Returns the destinations for a read that bypasses the log and is sent only to `node`.
     pub(super) const fn reader(node: Address) -> Self {
         Self { target: Target::Address(node), path: Path::Reader(node), copies: &[], to_each: false, in_turn: None }
     }
@@ -73,8 +75,8 @@ impl Routing {
     }
 
     /// Chooses the destinations of the next transmission of `request`. `unreached` are the nodes
-    /// that multicast does not reach. `is_direct` is whether to send it as a direct read, to a
-    /// single node.
+    /// that multicast does not reach. `is_direct` says that the request is a read that should go to
+    /// a single node, which answers it without a log entry.
     #[inline]
     pub(super) fn choose<'a>(
         &mut self,
@@ -114,8 +116,8 @@ impl Routing {
         Destinations { target, path, copies, to_each, in_turn }
     }
 
-    /// Whether a node has lately reported so much load that reads should go to single nodes, and
-    /// not through the log.
+    /// Whether a node has lately reported high load. The client should then send each read to a
+    /// single node, instead of having it ordered in the log.
     pub(super) fn sees_load(&self, now: Instant) -> bool {
         now < self.loaded_until
     }
@@ -147,8 +149,9 @@ impl Routing {
         }
     }
 
-    /// Records that `request` has ended with a reply, which shows whether packets for the group get
-    /// through a gateway or router.
+    /// Records that `request` was answered. If the reply came only after retransmissions to single
+    /// nodes, a gateway or router may be losing the packets for the group. The next requests then
+    /// also go to each node.
     pub(super) fn completed(&mut self, request: &Request, config: &ClientConfig) {
         if config.may_have_forwarder() && !request.went_to_each() {
             self.group_loss.answered(request.timeouts() >= config.unicast_after);
@@ -186,7 +189,8 @@ impl Routing {
         self.sticky
     }
 
-    /// Checks that direct reads go to the nodes of `config`.
+    /// Checks that the nodes among which the client distributes its reads are exactly those in
+    /// `config`. The error describes the violated invariant.
     pub(super) fn check(&self, config: &ClientConfig) -> Result<(), String> {
         invariant!(self.readers.nodes().eq(config.nodes.iter().copied()), "direct reads go to {:?}", self.readers);
         Ok(())

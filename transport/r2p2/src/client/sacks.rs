@@ -34,21 +34,22 @@ pub(super) struct Sacks {
     /// request id field of its retransmissions and probes. The client echoes it in its next
     /// selective acknowledgement (SACK).
     label: u16,
-    /// Highest message number that SACKs cover so far. Any gap up to this number has lasted for
+    /// Highest number of a service message that the client's selective acknowledgements (SACKs)
+    /// cover so far. Any missing message up to this number has been missing for at least
     /// [`REORDERING`].
     covered: u64,
     /// Time at which the client decides whether to send the next SACK, and the highest number of a
     /// service message that this SACK will cover.
     planned: Option<(Instant, u64)>,
-    /// Whether the leader needs the planned selective acknowledgement (SACK) even if it reports no
-    /// newly missing message.
+    /// Whether to send the planned selective acknowledgement (SACK) even if no further message has
+    /// gone missing, because the leader needs the SACK anyway.
     has_news: bool,
     /// Time at which to retransmit the last SACK, and the length of the backoff that ends at that
     /// time.
     retransmit: Option<(Instant, Duration)>,
-    /// Number of the last SACK (selective acknowledgement) that this client has sent. Its
-    /// retransmissions keep the number, so that followers recognise them and forward them to a
-    /// leader that misses the clients' multicast.
+    /// Serial number of the last SACK (selective acknowledgement) that this client has sent. A
+    /// retransmitted SACK keeps its number. Followers thus recognise a retransmission and forward
+    /// it to the leader, which may be missing the clients' multicast.
     number: u32,
 }
 
@@ -62,8 +63,9 @@ impl Sacks {
         }
     }
 
-    /// Schedules a SACK, a selective acknowledgement that lists which of the service's messages the
-    /// client lacks. Does so if `inbox` has a new gap, or if the leader needs a SACK (`is_news`).
+    /// Schedules a selective acknowledgement (SACK), which tells the leader which of the service's
+    /// messages the client lacks. Does so only if `inbox` has a new gap, or if `is_news` says that
+    /// the leader needs a SACK anyway.
     pub(super) fn plan(&mut self, now: Instant, is_news: bool, inbox: &Inbox) {
         self.has_news |= is_news;
         let has_new_gap = inbox.lacks_any(self.covered + 1, inbox.newest());

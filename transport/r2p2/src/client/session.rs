@@ -42,12 +42,12 @@ pub(super) struct Session {
 /// copies of them.
 #[derive(Clone, Copy, Debug)]
 struct Unfenced {
-    /// Highest sequence number among the operations that were given up without the servers knowing
-    /// it.
+    /// Highest sequence number among the operations that the client has abandoned and that the
+    /// servers may still execute.
     given_up: u64,
-    /// Sequence number of the first operation that tells the servers that all numbers up to
-    /// `given_up` are finished; `None` until one is sent. Once this operation or a later one is in
-    /// the log, the servers ignore late copies of the operations that the client has abandoned.
+    /// Sequence number of the first operation sent with the notice that all sequence numbers up to
+    /// `given_up` are finished. `None` until such an operation is sent. Once it or a later
+    /// operation is in the log, the servers ignore late copies of the abandoned operations.
     by: Option<u64>,
 }
 
@@ -125,7 +125,7 @@ impl Session {
         self.unfenced.is_some()
     }
 
-    /// Returns whether this seq was ever used.
+    /// Returns whether this session has already given the sequence number `seq` to an operation.
     pub(super) fn has_taken(&self, seq: u64) -> bool {
         seq >= 1 && seq < self.first_unacked + self.ended.len() as u64
     }
@@ -212,8 +212,9 @@ impl Sessions {
         }
     }
 
-    /// Makes `client`, which was requested at `asked`, the session for new operations. Returns
-    /// `false` if that id is 0 or belongs to an earlier session.
+    /// Adds a session with the id `client`, and uses it for new operations. `asked` is the time at
+    /// which the client requested the session. Returns `false`, and changes nothing, if the id is 0
+    /// or belongs to an earlier session.
     pub(super) fn open(&mut self, client: u64, asked: Instant) -> bool {
         let is_new = client != 0 && self.get(client).is_none();
         if is_new {
@@ -241,8 +242,9 @@ impl Sessions {
         Some(Role::Session { client, seq: self.get_mut(client)?.take_seq() })
     }
 
-    /// Records that the servers have ordered and answered a request of the session `client` that
-    /// was first sent at `sent`. `seq` is 0 for a session update, such as a keep-alive.
+    /// Records that the servers have put a request into their log and answered it. `client` is the
+    /// id of the request's session, and `sent` is the time of the request's first transmission.
+    /// `seq` is the request's sequence number, or 0 for a session update such as a keep-alive.
     pub(super) fn ordered(&mut self, client: u64, seq: u64, sent: Instant) {
         if let Some(session) = self.get_mut(client) {
             session.ordered(seq, sent);
@@ -265,7 +267,9 @@ impl Sessions {
         }
     }
 
-    /// Returns the session extension for the packets of a request with `role`.
+    /// Returns the header extension that names the session in a request's packets. `role` is the
+    /// request's purpose, such as opening a session or carrying an operation. `None` if the request
+    /// has no session, or its session is no longer known.
     pub(super) fn extension(&self, role: Role, config: &ClientConfig) -> Option<wire::Session> {
         match role {
             Role::Open { nonce } => {
@@ -279,19 +283,22 @@ impl Sessions {
         }
     }
 
-    /// Returns whether a read with `role` may be sent as a direct read, which creates no log entry.
+    /// Returns whether a read may bypass the replicated log. `role` names the read's session;
+    /// without a session the result is `false`.
     ///
-    /// Two situations need an entry. The servers expire a session that has had no entry for long, so
-    /// a read is ordered after half of `session_idle`. And only an entry makes the servers ignore
-    /// late copies of given-up operations.
+    /// A read also needs a log entry in two other cases. First, its session has had no entry for
+    /// half of `session_idle`, the time after which the servers expire it. Second, the client has
+    /// given up on an operation, and only a new entry makes the servers ignore late copies of that
+    /// operation.
     pub(super) fn may_skip_log(&self, now: Instant, role: Role, session_idle: Duration) -> bool {
         let Role::Session { client, .. } = role else { return false };
         self.get(client).is_some_and(|session| now.since(session.used) <= session_idle / 2 && !session.is_unfenced())
     }
 
-    /// Checks the invariants of the sessions against `roles`, which has the purpose and identity of
-    /// each outstanding operation. Each outstanding sequence number must have one operation, and at
-    /// most one request may be opening a session.
+    /// Checks that the sessions agree with `roles`, which describes every operation in flight. Each
+    /// outstanding sequence number must belong to exactly one operation, and at most one request
+    /// may be opening a session. Each session is also checked against `window`, the size of its
+    /// sequence number window.
     pub(super) fn check(&self, roles: impl Iterator<Item = Role>, window: u64) -> Result<(), String> {
         let (mut requests, mut operations) = (0, 0);
         for role in roles {

@@ -17,15 +17,16 @@ use super::session::Sessions;
 use crate::Instant;
 use crate::wire::{Sack, Session};
 
-/// Time for which the leader collects session updates before it orders them. The client allows for
-/// it in addition to the round-trip time.
+/// Time for which the leader collects session updates, such as keep-alives, before it appends them
+/// to the log. The client expects the reply to take this long in addition to the round-trip time.
 pub(super) const COLLECTED_FOR: Duration = Duration::from_millis(20);
 
 /// Bound on clock drift: two machines measure the same duration with a relative difference of at
 /// most 1 / `CLOCK_RATIO`. Clocks that are corrected over the network stay well below half of that.
 const CLOCK_RATIO: u32 = 500;
 
-/// Whether a session update keeps its session alive, closes it, or abandons it. The discriminant is
+/// What a client asks the servers to do with its session: keep it alive, close it, or abandon it.
+/// An abandoned session ends too, but the service is told that it has expired. The discriminant is
 /// the code on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
@@ -49,8 +50,9 @@ pub(super) struct SessionUpdates {
     /// Number of the last message from the service that this client has acknowledged, with the
     /// servers confirming that acknowledgement.
     confirmed: u64,
-    /// Whether the servers have sent a probe for messages that the application has already taken,
-    /// which shows that they lack the acknowledgement.
+    /// Whether the servers have asked about messages from the service that the application has
+    /// already consumed. That shows that the servers lack this client's acknowledgement, which must
+    /// be sent again.
     is_asked_again: bool,
     /// Time at which the application asked for a keep-alive, until the servers have confirmed one.
     renewal: Option<Instant>,
@@ -77,17 +79,19 @@ impl SessionUpdates {
         self.sacks.note_label(now, label, &self.inbox);
     }
 
-    /// Adds a message of the service (an EVENT) to the inbox of the open session. `named` is its
-    /// session extension, and `label` the tag on its last packet, or 0. Returns whether the message
-    /// was new and there was room for it.
+    /// Adds a message that the service has pushed (an EVENT) to the inbox of the open session.
+    /// `named` carries the message's sequence number. `label` is non-zero if the leader has tagged
+    /// the last packet to ask for a selective acknowledgement. Returns whether the message was new
+    /// and there was room for it.
     pub(super) fn receive(&mut self, now: Instant, named: Session, label: u16, body: Option<Bytes>) -> bool {
         let is_new = self.inbox.accept(named.seq, named.first_unacked, body);
         self.sacks.plan(now, label != 0, &self.inbox);
         is_new
     }
 
-    /// Processes a probe from the servers: an EVENT whose body is the number of the session's
-    /// newest message. The servers no longer have the messages before `first`.
+    /// Handles a probe (an EVENT packet) with which the servers let the client notice lost pushed
+    /// messages. `body` has the number of the newest message pushed to this session. The servers no
+    /// longer have the messages numbered below `first`.
     pub(super) fn receive_probe(&mut self, now: Instant, first: u64, body: &[u8]) {
         let Ok(newest) = body.try_into().map(u64::from_be_bytes) else { return };
         self.inbox.expect(newest, first);
@@ -143,7 +147,8 @@ impl SessionUpdates {
         self.owes_acknowledgement() || self.keep_alive_at(sessions).is_some_and(|at| at <= now)
     }
 
-    /// Returns when the open session needs a keep-alive, unless an operation uses it before.
+    /// Returns the time at which the client must send a keep-alive for its open session. An
+    /// operation sent before then postpones it.
     pub(super) fn keep_alive_at(&self, sessions: &Sessions) -> Option<Instant> {
         let expiry = self.expiry.filter(|_| self.in_flight.is_none())?;
         Some(sessions.used()? + expiry / 4)
@@ -164,8 +169,9 @@ impl SessionUpdates {
         self.expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
     }
 
-    /// Builds the next keep-alive or closing request of the session `client`, which also
-    /// acknowledges the service's messages. Returns the request's purpose and its body.
+    /// Builds the request that keeps the session `client` alive, closes it or abandons it, as
+    /// `fate` says. The request also acknowledges the messages that the service has pushed. Returns
+    /// the request's purpose, which includes its serial `number`, and its body.
     pub(super) fn compose(&self, client: u64, number: u32, fate: Fate) -> (Role, Bytes) {
         let acknowledged = self.inbox.taken();
         let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
@@ -247,9 +253,10 @@ impl SessionUpdates {
         self.expiry.is_some_and(|expiry| sessions.used().is_some_and(|used| self.contact.report(now, used, expiry)))
     }
 
-    /// Checks the invariants of the inbox of the service's messages. Also checks that `roles`, the
-    /// purposes of all outstanding operations, include a session update exactly if one is recorded
-    /// as in flight.
+    /// Checks that the client has exactly one session update, such as a keep-alive, outstanding if
+    /// `in_flight` is set, and none otherwise. `roles` gives the purpose of each outstanding
+    /// operation. Also checks the invariants of the buffer for messages that the service has
+    /// pushed.
     pub(super) fn check(&self, roles: impl Iterator<Item = Role>) -> Result<(), String> {
         let updates = roles.filter(|role| role.is_update()).count();
         invariant!(updates == usize::from(self.in_flight.is_some()), "{updates} updates for {:?}", self.in_flight);

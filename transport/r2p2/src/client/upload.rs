@@ -44,9 +44,9 @@ pub(super) struct Upload {
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     at: Instant,
-    /// Whether a server has reported the packet as missing. Its retransmission also reaches servers
-    /// that have completed and forgotten the request, so its presence there does not prove an
-    /// incomplete request.
+    /// Whether this packet is retransmitted because a server has reported it as missing. The
+    /// retransmission also reaches servers that have already completed and forgotten the request.
+    /// So a server that has only such packets is not necessarily waiting for the rest.
     is_repair: bool,
 }
 
@@ -93,7 +93,8 @@ pub(super) enum Next {
     /// The client retransmits the packets of the request that the servers have reported missing, at
     /// once or after a pause.
     Round,
-    /// The client waits a little longer for the reply, because no server has a part of the request.
+    /// No server holds an incomplete copy of the request, so it may have arrived whole. The client
+    /// waits a little longer for the reply before it retransmits all packets.
     AwaitReply,
 }
 

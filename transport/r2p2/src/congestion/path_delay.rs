@@ -34,8 +34,8 @@ struct Trend {
     period: (Instant, Duration),
     /// Number of complete measurement periods, and the shortest round trip in all of them.
     all: (u32, Duration),
-    /// Number of the latest consecutive periods whose shortest round trips are about equal, and
-    /// that round trip in the first of these periods.
+    /// The current streak of measurement periods with about the same minimum round trip: (number of
+    /// periods, minimum round trip of the streak's first period).
     steady: (u32, Duration),
 }
 

@@ -10,7 +10,7 @@ use crate::Instant;
 /// overload.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Watches the times that messages have waited in one queue.
+/// Detects a standing queue, one that does not drain, from the waiting times of its messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StandingQueue {
     /// Start of the current unbroken series of waits above the target delay. `None` if the latest
@@ -30,7 +30,8 @@ impl StandingQueue {
         (now.since(*self.since.get_or_insert(now)) >= INTERVAL).then(|| wait - TARGET_DELAY)
     }
 
-    /// Returns since when all waits have exceeded the target.
+    /// Returns the time since which every message has waited in the queue for longer than the
+    /// target delay. `None` if the latest wait was within the target.
     pub const fn since(&self) -> Option<Instant> {
         self.since
     }

@@ -12,7 +12,8 @@ pub const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// one unit per round trip would take minutes to fill a long path.
 const CALM: Duration = Duration::from_secs(1);
 
-/// The scale of a [`Window`]. The sender chooses what the numbers count, for example bytes.
+/// Size limits and growth step of a congestion [`Window`]. The sender chooses their unit, for
+/// example bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WindowLimits {
     /// Additive growth of the window in one round trip, and the size below which loss does not
@@ -86,10 +87,12 @@ impl Window {
         self.size as usize
     }
 
-    /// Returns whether a message of `cost` may join messages that cost `in_flight` together.
+    /// Returns whether the window has room for a message of size `cost`, while messages of total
+    /// size `in_flight` are outstanding. With nothing in flight, any message is admitted.
     ///
-    /// The window grows only while it limits its sender, and it learns that from this call.
-    /// Otherwise a quiet sender would accumulate a huge window, and use it in one burst.
+    /// The call also records when a message does not fit, because the window grows only while it
+    /// limits its sender. Otherwise a quiet sender would accumulate a huge window, and use it in
+    /// one burst.
     #[inline]
     pub fn admits(&mut self, now: Instant, in_flight: usize, cost: usize) -> bool {
         let fits = in_flight.saturating_add(cost) as f64 <= self.size;

@@ -9,8 +9,9 @@ use crate::wire::{Answered, Feedback};
 /// has one or two streams, and each restart leaves old ones behind.
 pub const STREAMS_PER_SENDER: usize = 4;
 
-/// Default and maximum length of the window, below the highest item number received, in which
-/// duplicates are recognised. Older numbers count as duplicates.
+/// Default and maximum size of the window in which duplicates among a server's numbered reports of
+/// answered requests are recognised. The window ends at the highest number received. Reports with
+/// numbers below the window count as duplicates.
 pub const WINDOW: u64 = 1024;
 const WORDS: usize = (WINDOW / 64) as usize;
 
@@ -80,8 +81,9 @@ impl Inbox {
         Self { window, streams: BTreeMap::new(), serial: 0, counters: InboxCounters::default() }
     }
 
-    /// Processes the body of a FEEDBACK from `from` with the extension *answered*. Passes its new
-    /// items to `take`, oldest first.
+    /// Processes a FEEDBACK packet, in which the server at `from` lists requests that it has
+    /// answered. `answered` is the header extension that numbers the items in `payload`. Passes the
+    /// items that were not seen before to `take`, oldest first.
     pub fn accept(&mut self, from: Address, answered: Answered, payload: &[u8], take: &mut dyn FnMut(Feedback)) {
         let items = payload.chunks_exact(Feedback::LEN);
         let len = items.len() as u64;

@@ -53,7 +53,8 @@ impl Outbox {
         }
     }
 
-    /// Returns whether [`flush`](Self::flush) has new items to send.
+    /// Returns whether any reports of finished requests have never been sent, and so wait for
+    /// [`flush`](Self::flush).
     pub const fn is_fresh(&self) -> bool {
         self.fresh > 0
     }

@@ -8,9 +8,11 @@ crate::counters! {
 
     /// Packets that were received before.
     copies,
-    /// Incomplete messages dropped because their sender reused the rid.
+    /// Incomplete messages dropped because their sender reused the request id (rid) for another
+    /// message.
     restarted,
-    /// Incomplete messages dropped because of `age_max`.
+    /// Incomplete messages dropped because their remaining packets did not arrive within the time
+    /// limit `age_max`.
     expired,
     /// Incomplete messages dropped because of `slots_per_peer`.
     evicted_slots_per_peer,

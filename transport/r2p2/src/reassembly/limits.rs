@@ -30,7 +30,8 @@ pub struct ReassemblyLimits {
 }
 
 impl Default for ReassemblyLimits {
-    /// Messages of 1 MiB; 64 incomplete messages per peer, 4096 in total, with 64 MiB, for 1 s.
+    /// Returns the default limits. A message may have 1 MiB. There may be 64 incomplete messages
+    /// per peer, and 4096 with 64 MiB in total. An incomplete message is kept for 1 s.
     fn default() -> Self {
         Self {
             message_max: 1 << 20,

@@ -32,16 +32,17 @@ use slot::{Key, Piece, SLOT_COST, Slot};
 /// request id for another message. Packets received before that are then discarded.
 pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
 
-/// Incomplete messages by source, type, rid, session, seq and entry index.
+/// Reassembles messages from their packets. An incomplete message is identified by its source,
+/// type, 16-bit request id, session, sequence number and log index.
 ///
 /// Messages with a single packet are returned at once and never stored. All tables are limited in
 /// count, bytes and age ([`ReassemblyLimits`]), and a full table drops its oldest message. The type
 /// is deterministic and reads no clock: the caller calls [`expire`](Self::expire) at the time that
 /// [`next_expiry`](Self::next_expiry) returns.
 ///
-/// Without a session only the rid distinguishes two messages of one sender. Therefore `age_max`
-/// should be less than the time in which a sender sends 65 536 messages, or messages should carry a
-/// digest.
+/// Without a session, only the request id distinguishes two messages of one sender. Therefore
+/// `age_max` should be less than the time in which a sender sends 65 536 messages, or messages
+/// should carry a digest.
 #[derive(Debug)]
 pub struct Reassembler {
     limits: ReassemblyLimits,
@@ -154,7 +155,8 @@ impl Reassembler {
         self.bytes.total()
     }
 
-    /// Returns the limits after replacing values that are too small.
+    /// Returns the limits in effect. They are the configured limits, except that values that were
+    /// too small have been raised.
     pub const fn limits(&self) -> &ReassemblyLimits {
         &self.limits
     }
@@ -364,8 +366,9 @@ impl Reassembler {
         }
     }
 
-    /// Chooses the incomplete message to evict, other than `spared`. It is the oldest one, if
-    /// possible of a client key that holds at least the average share of the resource `scarce`.
+    /// Chooses an incomplete message to evict, other than `spared`. `scarce` has the usage of the
+    /// exhausted resource for each client credential. Prefers the oldest message of a credential
+    /// with at least average usage, and otherwise takes the oldest of all.
     fn dispensable(&self, spared: Serial, scarce: &Shares) -> Option<Serial> {
         let mut others = self.slots.iter().filter(|(serial, _)| **serial != spared);
         let heavy = others.clone().find(|(_, slot)| scarce.is_heavy(slot.key.client_key));

@@ -29,8 +29,8 @@ impl Key {
         Self { from, kind: header.kind, rid: header.rid, session, entry_index, client_key }
     }
 
-    /// Returns whether the message has no session. Its sender may then soon reuse the request id,
-    /// so that another message gets the same reassembly key.
+    /// Returns whether the message with this key belongs to no client session. The sender of such a
+    /// message may soon reuse the request id, so a different message can arrive with an equal key.
     pub(super) const fn is_plain(&self) -> bool {
         self.session.is_none()
     }
@@ -142,7 +142,8 @@ impl Slot {
         }
     }
 
-    /// Returns whether a first packet equals the one received before.
+    /// Returns whether `piece`, a first packet of a message, is a duplicate of the first packet
+    /// that this incomplete message already has.
     pub(super) fn has_same_first(&self, piece: Piece<'_>) -> bool {
         self.head.is_some_and(|head| head.extensions.digest == piece.header.extensions.digest)
             && self.total == piece.total()
@@ -224,8 +225,9 @@ impl Slot {
         later.saturating_add(self.first_len).saturating_add(self.last_len.unwrap_or(0))
     }
 
-    /// Raises the first unacknowledged sequence number in the stored header to that in `header`. A
-    /// retransmission may carry a higher one (protocol.md §3.3).
+    /// Updates the client's first unacknowledged sequence number in the stored header of this
+    /// incomplete message, if `header` has a higher one. That can happen in a retransmission
+    /// (protocol.md §3.3).
     pub(super) fn advance_first_unacked(&mut self, header: &Header) {
         if let (Some(head), Some(new)) = (&mut self.head, header.extensions.session)
             && let Some(session) = &mut head.extensions.session

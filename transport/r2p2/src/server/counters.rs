@@ -11,7 +11,7 @@ crate::counters! {
 
     /// Packets received, valid or not.
     packets_received,
-    /// Complete requests reported as events.
+    /// Requests that the server endpoint has received completely and passed to its caller.
     requests_received,
     /// FEEDBACK packets (reports of answered requests) that the endpoint has received and passed to
     /// its caller as events.
@@ -38,9 +38,10 @@ crate::counters! {
     packets_refused_unusable_source,
     /// Packets of requests for another cluster.
     packets_refused_other_cluster,
-    /// Packets of requests that name no cluster, while the server does not accept them.
+    /// Request packets refused because they carry no cluster id, and this server requires one.
     packets_refused_without_cluster,
-    /// Events dropped because of `events_max` or `events_bytes_max`.
+    /// Events, such as received requests, that were dropped because the queue from which the caller
+    /// polls them had reached `events_max` or `events_bytes_max`.
     events_dropped_full,
     /// Outgoing packets dropped because the server's send queue already held `transmits_max`
     /// packets.

@@ -121,9 +121,9 @@ pub struct IncomingRequest {
     /// Address for the reply: the client, which for a forwarded request differs from the packet's
     /// source.
     pub from: Address,
-    /// Whether the request arrived by unicast or through the group. For a multi-packet request, the
-    /// packet that completed it decides. A request with a session also counts as unicast if one of
-    /// its packets has just arrived that way.
+    /// Whether the request arrived by unicast, or at the address of the whole server group. A
+    /// multi-packet request counts as having arrived like the packet that completed it. A request
+    /// with a session also counts as unicast if one of its packets has just arrived by unicast.
     pub via: Via,
     /// Arrival time of the request's earliest packet.
     pub began: Instant,
@@ -136,7 +136,8 @@ pub struct IncomingRequest {
 pub struct Misdirected {
     /// Address of the client.
     pub from: Address,
-    /// The cluster that the request names, if it names one.
+    /// Id of the cluster for which the request is meant, or `None` if the request states no cluster
+    /// id.
     pub cluster: Option<u64>,
 }
 
@@ -236,8 +237,9 @@ impl Server {
         self.transmits.pop_front()
     }
 
-    /// Asks `from` for the remaining packets of its request `rid`, as response to
-    /// [`ServerEvent::Handshake`]. Has no effect if the request was acknowledged within
+    /// Sends an ACK to the client `from`, which asks for the remaining packets of its request
+    /// `rid`. Call this after a [`ServerEvent::Handshake`], with the request's header `extensions`.
+    /// Does nothing if an ACK for this request was sent within the last
     /// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX).
     pub fn acknowledge(&mut self, from: Address, rid: u16, extensions: &Extensions) {
         if self.acknowledged.is_recent(self.now, (from, rid)) {
@@ -275,7 +277,8 @@ impl Server {
         self.reassembler.set_message_max(request_max);
     }
 
-    /// Returns the latest request that was ignored because of its cluster since the last call.
+    /// Returns the latest request that this server has ignored because it was not addressed to this
+    /// cluster. `None` if there has been no such request since the last call.
     pub const fn take_misdirected(&mut self) -> Option<Misdirected> {
         self.misdirected.take()
     }
@@ -303,8 +306,8 @@ impl Server {
     }
 }
 
-/// Returns the head of a reply. As in the C implementation it has the request's rid and always
-/// the policy `Fixed`.
+/// Returns the header fields of the reply to the request with the id `rid`. As in R2P2's C
+/// implementation, a reply always has the routing policy `Fixed`.
 pub const fn response_head(rid: u16, extensions: Extensions) -> MessageHead {
     MessageHead { kind: MessageType::Response, policy: Policy::Fixed, rid, extensions }
 }
@@ -427,9 +430,9 @@ impl Server {
         false
     }
 
-    /// Sends a client an ACK that lists which of the first `packets` packets of its request are
-    /// missing. `header` is that of the client's inquiry about missing packets, or of the request's
-    /// last packet.
+    /// Sends the client at `from` an ACK that lists the missing packets of its request, among the
+    /// first `packets` packets. `header` belongs to the packet that triggered the ACK: the client's
+    /// query for missing packets, or the request's last packet.
     #[cold]
     fn name_missing(&mut self, from: Address, header: &Header, packets: u16) {
         if self.transmits.len() >= self.config.transmits_max {

@@ -98,9 +98,10 @@ impl Responses {
         Ok(())
     }
 
-    /// Emits the packets of a kept response that a client asks for in `pull`. `request` has the
-    /// extensions of the client's request, which identify the response. Returns `false` if the
-    /// response is not kept, or belongs to another client key.
+    /// Passes to `emit` the packets of a cached response that a client asks for in `pull`.
+    /// `request` has the header extensions of the client's request, which identify the response.
+    /// Returns `false` if the response is not cached, or was meant for a client with another
+    /// credential.
     pub fn pull(&mut self, request: &Extensions, pull: Pull, emit: &mut dyn FnMut(Bytes)) -> bool {
         let Some((name, kept)) = Name::of(request).and_then(|name| Some((name, self.kept.get_mut(&name)?))) else {
             return false;
@@ -158,9 +159,9 @@ impl Responses {
         self.kept.insert(name, Kept { head, body: body.into(), used: self.uses });
     }
 
-    /// Returns the stored response to evict: the least recently used one, preferably of a client
-    /// key whose responses take at least the average number of bytes. The search for such a key is
-    /// limited, because it precedes each new response while the store is full.
+    /// Returns the stored response to evict: the least recently used one. It prefers the responses
+    /// of client credentials that use at least the average number of bytes. The search for those is
+    /// bounded, because it runs before each new response while the store is full.
     fn dispensable(&self) -> Option<Name> {
         let greedy = self.by_use.values().take(64).find(|old| self.bytes.is_heavy(old.key));
         greedy.or_else(|| self.by_use.values().next()).copied()

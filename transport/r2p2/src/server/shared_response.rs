@@ -29,8 +29,10 @@ impl SharedResponse {
         Self { packet_max, first: None, items: BundleWriter::default() }
     }
 
-    /// Adds the reply to the request `rid`. Returns `false` if it is too long to share a packet, or
-    /// has no session. The caller then sends it alone.
+    /// Adds the reply `body` for the request `rid` of the client `to` to a packet that several
+    /// replies share. If the reply cannot join the current packet, that packet first goes to
+    /// `send`. Returns `false` if the reply is too long to share a packet, or `extensions` names no
+    /// session. The caller must then send the reply separately.
     #[inline]
     pub fn push(
         &mut self,

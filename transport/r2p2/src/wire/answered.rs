@@ -6,10 +6,12 @@ use bytes::Bytes;
 use super::control::feedback_with;
 use super::{Feedback, HEADER_LEN, Packet, ParseError};
 
-/// Number of requests that a node or worker has answered, and whether it accepts requests.
+/// Header extension of a FEEDBACK packet. It tells a gateway or router how many requests a server
+/// has answered, and whether the server accepts further requests.
 ///
-/// On the wire this is extension 10, with a value of 17 bytes in network order. The body contains
-/// any number of [`Feedback`] items, oldest first. The last item has the number `count`.
+/// On the wire this is extension 10, with a value of 17 bytes in network order. The packet's body
+/// contains any number of [`Feedback`] items, one for each answered request, oldest first. The last
+/// item has the number `count`.
 ///
 /// | offset in the value | field |
 /// |---|---|

@@ -17,10 +17,12 @@ use std::ops::Range;
 
 use super::{Header, ReplyStatus};
 
-/// Maximum number of operations in a bundle.
+/// Maximum number of operations in a bundle, a single packet that carries several operations of one
+/// client session.
 pub const BUNDLE_MAX: u8 = 32;
 
-/// Bytes that an item has in front of its body.
+/// Length in bytes of the header that precedes each operation's body in a packet with several
+/// operations.
 pub const ITEM_LEN: usize = 7;
 
 /// The request of one operation in a bundle, or its reply.
@@ -30,13 +32,16 @@ pub struct Item {
     pub rid: u16,
     /// The operation's sequence number minus that of the bundle's first item.
     pub offset: u16,
-    /// Status of a reply, unless the request simply succeeded.
+    /// The status that this operation's reply carries. `None` for a plain success, and if the item
+    /// is a request.
     pub status: Option<ReplyStatus>,
-    /// Position of the operation's body in the body of the bundle.
+    /// Byte range of this operation's request or reply within the packet body, which several
+    /// operations share.
     pub body: Range<usize>,
 }
 
-/// Iterator over the items of a bundle.
+/// Iterator over a bundle, a packet that batches several operations or their replies. It yields one
+/// item per operation.
 #[derive(Clone, Debug)]
 pub struct Items<'a> {
     body: &'a [u8],
@@ -52,8 +57,9 @@ impl<'a> Items<'a> {
         Self { body, at: 0, left: count }
     }
 
-    /// Checks that `body` consists of `count` items, of which the first has `rid`. Any bytes are
-    /// safe. Returns `None` if they are no valid bundle.
+    /// Parses `body` as a bundle (several operations in one packet) of `count` items, the first of
+    /// which must have the request id `rid`. Returns `None` if the bundle is invalid. No input
+    /// causes a panic.
     pub fn parse(body: &'a [u8], rid: u16, count: u8) -> Option<Self> {
         let items = Self::new(body, count);
         let mut rest = items.clone();
@@ -64,7 +70,8 @@ impl<'a> Items<'a> {
         ((2..=BUNDLE_MAX).contains(&count) && rest.left == 0 && rest.at == body.len()).then_some(items)
     }
 
-    /// Returns the items of a packet. `None` unless it is a whole, valid bundle in an open session.
+    /// Returns the items of a bundle, a packet that batches several operations or their replies.
+    /// `None` unless the packet is a complete, valid bundle of an open session.
     pub fn of_packet(header: &Header, payload: &'a [u8]) -> Option<Self> {
         let (count, session) = (header.extensions.bundle?, header.extensions.session?);
         let is_operation = session.client != 0 && (1..u64::MAX - u64::from(u16::MAX)).contains(&session.seq);
@@ -87,7 +94,8 @@ impl Iterator for Items<'_> {
     }
 }
 
-/// Writes the body of a bundle.
+/// Builds the body of a bundle: a packet that carries the requests or replies of several operations
+/// of one session.
 #[derive(Debug, Default)]
 pub struct BundleWriter {
     body: Vec<u8>,
@@ -97,8 +105,10 @@ pub struct BundleWriter {
 }
 
 impl BundleWriter {
-    /// Adds an item. Returns `false` and adds nothing if the body would exceed `room` bytes, if the
-    /// bundle is full, or if `seq` cannot follow the earlier ones.
+    /// Appends one operation's request or reply to the bundle, a packet body with several
+    /// operations. Returns `false` and adds nothing if the bundle would exceed `room` bytes, or has
+    /// the maximum number of items. It also does so if `seq` is not above the previous item's, or
+    /// is too far above the first item's.
     #[inline]
     pub fn push(&mut self, (rid, seq): (u16, u64), status: Option<ReplyStatus>, body: &[u8], room: usize) -> bool {
         let first = if self.count == 0 { seq } else { self.seqs.0 };

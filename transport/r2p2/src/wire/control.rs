@@ -48,7 +48,8 @@ impl Feedback {
         Ok(Self { rid, client: Address::new(ip, port) })
     }
 
-    /// Writes the body of a FEEDBACK.
+    /// Writes the body of a FEEDBACK packet, which reports a finished request: the request id, and
+    /// the client's port and IP address.
     pub fn emit(&self, payload: &mut [u8; Self::LEN]) {
         payload[0..2].copy_from_slice(&self.rid.to_be_bytes());
         payload[2..4].copy_from_slice(&self.client.port().to_be_bytes());
@@ -67,7 +68,8 @@ pub fn write_ack(rid: u16) -> Bytes {
     write_ack_for(rid, &Extensions::default())
 }
 
-/// Returns an ACK of the request `rid`, which has the extensions `request`.
+/// Returns an ACK packet for the request with the id `rid`. `request` holds that request's header
+/// extensions; the ACK echoes those that identify the request.
 pub fn write_ack_for(rid: u16, request: &Extensions) -> Bytes {
     write_control(MessageType::Ack, Policy::Fixed, rid, request.echo(), b"ACK")
 }
@@ -77,7 +79,9 @@ pub fn write_drop(rid: u16) -> Bytes {
     write_drop_for(rid, &Extensions::default())
 }
 
-/// Returns a DROP of the request `rid`, which has the extensions `request`.
+/// Returns a DROP packet, which tells a client that its request with the id `rid` was refused.
+/// `request` has the header extensions of that request. The packet echoes those that identify the
+/// request.
 pub fn write_drop_for(rid: u16, request: &Extensions) -> Bytes {
     write_control(MessageType::Drop, Policy::Fixed, rid, request.echo(), b"DROP")
 }

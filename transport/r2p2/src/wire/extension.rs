@@ -38,9 +38,11 @@ pub struct Extensions {
     pub session: Option<Session>,
     /// The signals of congestion control. Only a message with a session has them.
     pub timing: Option<Timing>,
-    /// Index of the log entry at which the request was executed. In a request without a session it
-    /// is a nonce instead, which every reply echoes. A request with a session has it only if it is
-    /// a [pull](super::Pull) for packets of a response, or an inquiry about missing packets.
+    /// In a reply to a client with a session: the index of the log entry at which the request was
+    /// executed. Such a client sends the field only to [ask for packets of a
+    /// response](super::Pull), or to inquire about missing packets.
+    ///
+    /// A client without a session puts a nonce here instead, which every reply echoes.
     pub entry_index: Option<u64>,
     /// Status of a reply, unless the request simply succeeded.
     pub status: Option<ReplyStatus>,
@@ -95,8 +97,9 @@ impl ClientKey {
         (number >> 28) as u8
     }
 
-    /// Returns whether this key number has the serial [`Self::OWNER`], with which holders of the
-    /// cluster's own key file act as clients.
+    /// Returns whether `number` identifies the client key that holders of the cluster's own key
+    /// file use. That key has the serial number [`Self::OWNER`] in every generation of key
+    /// rotation.
     pub const fn is_of_owner(number: u32) -> bool {
         Self::number(0, number) == Self::OWNER
     }
@@ -106,8 +109,9 @@ impl ClientKey {
     /// Right to send commands of an operator.
     pub const OPERATE: u8 = 2;
 
-    /// Returns the key extension for a reply to the client with this key `number`. Its rights are
-    /// 0, because they mean nothing in a reply. `None` if `number` is 0 (no key).
+    /// Returns the header extension that names the client's cryptographic key, by its `number`, in
+    /// a reply. The access rights in the extension are 0, because they mean nothing in a reply.
+    /// `None` if `number` is 0, which stands for a client without a key.
     pub const fn of_reply(number: u32) -> Option<Self> {
         if number == 0 { None } else { Some(Self { number, rights: 0 }) }
     }
@@ -164,8 +168,8 @@ impl SessionTerms {
         expiry | if self.is_anonymous { Self::ANONYMOUS } else { 0 }
     }
 
-    /// Decodes the session properties that a client asks for, such as the expiry time, from the
-    /// session fields of its request to open a session.
+    /// Decodes the properties that a client wants for a new session, such as the expiry time.
+    /// `opening` is the session header extension of the request that opens the session.
     pub fn of(opening: Option<Session>) -> Self {
         Self::from_word(opening.map_or(0, |opening| opening.first_unacked))
     }
@@ -229,12 +233,13 @@ const EPOCH_LEN: usize = 8;
 const CLUSTER_LEN: usize = 8;
 const TIMING_LEN: usize = 5;
 const BUNDLE_LEN: usize = 1;
-/// Length in bytes of the value of the extension *key* in a packet that is not sealed (encrypted).
+/// Length in bytes of the value of the header extension *key*, which identifies the client's
+/// credential, in an unencrypted packet.
 pub const KEY_LEN: usize = 5;
 /// Length in bytes of the value of the extension *key* in a sealed (encrypted) packet. Its first
 /// [`KEY_LEN`] bytes are the same as in an unsealed packet.
 pub const SEALED_KEY_LEN: usize = 52;
-/// Length of the authentication tag at the end of a sealed packet.
+/// Length in bytes of the authentication tag at the end of an encrypted packet.
 pub const SEAL_TAG_LEN: usize = 16;
 /// Bytes that sealing (encryption and authentication) adds to a packet that does not yet have the
 /// header extension *key*, which names the client's key.
@@ -244,7 +249,8 @@ pub const SEAL_LEN: usize = PREFIX_LEN + SEALED_KEY_LEN + SEAL_TAG_LEN;
 pub(crate) const SEAL_GROWTH: usize = SEALED_KEY_LEN - KEY_LEN + SEAL_TAG_LEN;
 
 impl Extensions {
-    /// Bytes that the extension *forwarded* takes in a header.
+    /// Length in bytes of the header extension *forwarded*, in which a gateway or router states the
+    /// origin of a packet.
     pub(crate) const FORWARDED_LEN: usize = PREFIX_LEN + FORWARDED_LEN;
     /// Bytes that the extension *timing* takes in a header.
     pub(crate) const TIMING_LEN: usize = PREFIX_LEN + TIMING_LEN;

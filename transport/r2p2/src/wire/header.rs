@@ -37,14 +37,14 @@ pub enum Policy {
     LoadBalanced = 0,
     /// The message goes to its destination address. All messages except requests have this policy.
     Fixed,
-    /// The request goes to a group, which orders it.
+    /// The request goes to a group of replicas, which orders it in its log.
     Replicated,
     /// Like `Replicated`, and the client expects the request to be read-only. Servers treat that as
     /// a hint and never rely on it (protocol.md §6.3).
     ReplicatedNoSideEffects,
 }
 
-/// Value of a packet's header.
+/// The header of an R2P2 packet in parsed form: everything in front of the body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
     /// Type of the message.

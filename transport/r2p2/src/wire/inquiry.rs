@@ -51,8 +51,8 @@ pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>)
 /// The decoded contents of an ACK that lists the missing packets of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Lacking {
-    /// Time at which the client sent the inquiry that this ACK answers. `None` if the ACK answers
-    /// the last packet of the request.
+    /// Time at which the client sent the inquiry (a query for missing packets) that this ACK
+    /// answers. `None` if the request's last packet has triggered the ACK instead.
     pub(crate) inquired: Option<Instant>,
     pub(crate) missing: BTreeSet<u16>,
     /// Number of the first packet of the request that the ACK does not cover. The ACK does not say

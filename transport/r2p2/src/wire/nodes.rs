@@ -7,10 +7,11 @@ use super::control::feedback_with;
 use super::{Packet, ParseError};
 use crate::Address;
 
-/// Members of the group behind a gateway, as one of them knows it.
+/// The list of a Raft group's members that one node reports to the gateway, the proxy that admits
+/// client requests to the group.
 ///
-/// On the wire this is a FEEDBACK with extension 11, whose value is `cluster`, `epoch` and `shared`
-/// (u64 each, network order). The body has 36 bytes for each node: the two addresses of
+/// On the wire this is a FEEDBACK packet with extension 11, whose value is `cluster`, `epoch` and
+/// `shared` (u64 each, network order). The body has 36 bytes for each node: the two addresses of
 /// [`NodeAddresses`], each as [`Address::to_bytes`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Nodes {
@@ -70,8 +71,11 @@ impl NodeAddresses {
     }
 }
 
-/// Returns a FEEDBACK packet that tells a gateway the addresses of a group's nodes. It lists the
+/// Returns a FEEDBACK packet that tells a gateway the addresses of a cluster's nodes. It lists the
 /// first [`NODES_MAX`] of `nodes`.
+///
+/// The packet also carries the id `cluster` and the membership's sequence number `epoch`. `shared`
+/// is the number of the gateway's packets that the reporting node has received by multicast.
 pub fn write_nodes(
     cluster: u64,
     epoch: u64,

@@ -20,8 +20,8 @@ pub const MESSAGE_COST: usize = 128;
 /// numbers in LEB128: its distance from the previous gap or from `taken + 1`, and its length.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sack {
-    /// Number of the last message from the service that the client's application has consumed, or
-    /// that it has missed for good.
+    /// Number of the last message pushed by the service that the client is done with. Its
+    /// application has either consumed that message or missed it for good.
     pub taken: u64,
     /// Number of the last message that the SACK covers. Up to it, all messages outside of `gaps`
     /// have arrived.

@@ -9,9 +9,11 @@ use super::extension::timing_offset;
 use super::{MessageType, Packet};
 use crate::Instant;
 
-/// Says that a message has met a standing queue, and roughly how long that queue is.
+/// A congestion signal, similar to ECN. It says that a message has waited in a persistent queue,
+/// and roughly how long the delay of that queue is.
 ///
-/// It has 6 bits, so that it fits the flags of a log entry. Each step is a factor of √2.
+/// The value has 6 bits, so that it fits in the flags of a log entry. The scale is logarithmic:
+/// each increment multiplies the delay by √2.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Mark(u8);
 
@@ -40,7 +42,8 @@ impl Mark {
         })
     }
 
-    /// Returns the time by which the queue exceeds the target delay, or `None` without a queue.
+    /// Returns the queueing delay in excess of the target delay that this congestion signal
+    /// reports, or `None` if it reports no queue.
     #[inline]
     pub fn excess(self) -> Option<Duration> {
         self.0.checked_sub(1).map(|step| Duration::from_micros(ROOTS[usize::from(step)].into()))
@@ -57,15 +60,15 @@ impl Mark {
     }
 }
 
-/// The signs of an overload that a client reports in the congestion [`Mark`] of a request. They
-/// only inform the operators of the servers.
+/// The signs of overload that a client reports in the congestion [`Mark`] of a request. The servers
+/// use these signs only to inform their operators.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pressure {
     /// Whether the client has recently seen a persistent queue in the network. It is bit 0 of the
     /// request's congestion mark.
     pub in_network: bool,
-    /// Whether the latest operation has waited long in the client before it was sent. It is bit 1
-    /// of the request's congestion mark field.
+    /// Whether the client's latest operation waited for a long time inside the client before it was
+    /// sent. In a request, this flag is bit 1 of the header's congestion field.
     pub in_client: bool,
 }
 
@@ -81,8 +84,8 @@ impl From<Mark> for Pressure {
     }
 }
 
-/// Number of low bits of `Timing::micros` in which a response states how long the server has held
-/// its request.
+/// Number of low bits of `Timing::micros` that, in a response, contain the time that the request
+/// has spent in the server.
 const HELD_BITS: u32 = 26;
 const HELD_MAX: u32 = (1 << HELD_BITS) - 1;
 

@@ -33,8 +33,8 @@ pub(super) const NOT_OPERATOR: &str = "an import needs the operator's right; use
 pub(super) const REPLACED: &str = "this import has ended: another `hovercraft redis import` has taken its place or ended it, or \
                         the cluster has not heard this importer for too long";
 
-/// The time at which a server loads its data, in microseconds since 1970. No key has expired by
-/// then.
+/// Earliest time that the Redis server's clock shows during an import, in microseconds since 1970.
+/// The server loads its data at this time, so that no Redis key counts as expired.
 const EARLIEST: u64 = 1_000_000;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
@@ -72,8 +72,9 @@ impl Import {
         self.copy.as_ref().map(|(position, _)| position)
     }
 
-    /// Returns the time for the Redis servers, in microseconds since 1970. This is the cluster's
-    /// time `agreed`, except while the data is a copy that follows its source's clock.
+    /// Returns the time for the Redis servers, in microseconds since 1970. This is normally
+    /// `agreed`, the cluster's time. While an import replicates an external Redis server, it is
+    /// that server's time, but never later than `agreed`.
     pub(super) fn clock(&self, agreed: u64) -> u64 {
         self.position().map_or(agreed, |position| position.micros.max(EARLIEST).min(agreed))
     }
@@ -95,7 +96,9 @@ impl Import {
         &mut self.staged
     }
 
-    /// Begins an import, or hands it to another importer.
+    /// Begins an import of Redis data, or lets another importer take over the running one. From now
+    /// on, only import requests that carry `token` are accepted. `client` is the importer's
+    /// session, if it has one.
     pub(super) fn begin(&mut self, token: u64, client: Option<ClientId>) {
         (self.importer, self.staged) = (Some((token, client)), Staged::default());
         self.last_token = Some(token);
@@ -115,7 +118,8 @@ impl Import {
     }
 
     /// Removes and returns the uploaded RDB file, so that the caller can load it. With a
-    /// `position`, the data becomes a copy that follows its source. With `None`, the import ends.
+    /// `position`, the import continues from that position in the replication stream of the source
+    /// Redis. With `None`, the import ends.
     pub(super) fn load(&mut self, position: Option<Position>) -> Staged {
         self.copy = position.map(|position| (position, Stream::default()));
         self.importer.take_if(|_| self.copy.is_none());
@@ -129,9 +133,11 @@ impl Import {
     }
 
     /// Adds the [next](Self::is_next) bytes of the replication stream from the Redis that is being
-    /// imported, and returns the commands that they complete. `end` is the stream position after
-    /// the bytes. The import's clock does not advance, because these commands are earlier than the
-    /// time in `end`.
+    /// imported, and returns the commands that they complete. `agreed` is the cluster's time in
+    /// microseconds since 1970.
+    ///
+    /// The stored stream position advances to `end`, but keeps its old timestamp, because these
+    /// commands are earlier than the timestamp in `end`.
     pub(super) fn feed(&mut self, bytes: &[u8], end: &Position, agreed: u64) -> Result<Vec<Replicated>, String> {
         let Some((position, stream)) = &mut self.copy else { return Ok(Vec::new()) };
         *position = Position { micros: position.micros, ..end.clone() };
@@ -142,9 +148,11 @@ impl Import {
         *self = Self::default();
     }
 
-    /// Discards the uploaded data if `client`, whose session has ended, is the importer. A cluster
-    /// that already holds a copy of the source Redis stays read-only. A client's write would make
-    /// it differ from the source, so that no importer could continue.
+    /// Handles the end of the session of `client`: if that client was importing Redis data,
+    /// discards its upload.
+    ///
+    /// A cluster that already holds a copy of the source Redis stays read-only. A write would make
+    /// the copy differ from the source, and the import could then not be resumed.
     pub(super) fn session_closed(&mut self, client: ClientId) {
         if self.importer.is_some_and(|(_, own)| own == Some(client)) {
             self.staged = Staged::default();

@@ -20,13 +20,14 @@ use crate::server::{Batch, Server};
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(in crate::service) struct Staged {
     len: u64,
-    /// The temporary file, or the error with which this node has failed to write it. A full disk
-    /// must not stop the node yet: all nodes may have the same problem, which the test load then
-    /// reports.
+    /// The temporary copy of the RDB file being imported, or the error that occurred when this node
+    /// wrote it. A full disk must not stop the node at this point, because all nodes may have the
+    /// same problem. The later trial load of the file reports the error.
     #[serde(skip)]
     file: Option<Result<Arc<File>, String>>,
-    /// Cached result of the test load on this node: the number of keys, or an error. It is cached
-    /// because a client retransmits a read that takes long.
+    /// Result of loading this RDB file into a Redis server as a test: the number of keys, or an
+    /// error. It is cached because the test takes long, so the client retransmits the request for
+    /// it.
     #[serde(skip)]
     verdict: OnceLock<Result<u64, String>>,
 }

@@ -50,14 +50,15 @@ pub(in crate::service) struct Stream {
     /// The bytes of a command that has not arrived completely.
     incomplete: Blob,
     parser: Parser,
-    /// The commands since `MULTI`, and their cost in bytes.
+    /// The commands queued since `MULTI`, and their size in bytes including a fixed overhead for
+    /// each. `None` outside a transaction.
     transaction: Option<(Vec<Replicated>, usize)>,
 }
 
 impl Stream {
-    /// Adds bytes of the replication stream, and returns the commands that they complete. The
+    /// Adds bytes of the replication stream, and returns the commands that are now complete. The
     /// commands of a transaction are returned together. `agreed` is the cluster's time in
-    /// microseconds since 1970.
+    /// microseconds since 1970, which turns relative expiry times into absolute ones.
     pub(super) fn feed(&mut self, bytes: &[u8], agreed: u64) -> Result<Vec<Replicated>, String> {
         self.feed_within(bytes, agreed, HELD_MAX)
     }
@@ -167,8 +168,9 @@ fn limit_option(arguments: &[&[u8]]) -> Option<usize> {
     Some(at)
 }
 
-/// The time of delivery in an `XCLAIM`, in microseconds since 1970, or 0. A server whose clock is
-/// earlier would store its own time instead.
+/// Returns the `TIME` argument of an `XCLAIM` command in microseconds since 1970; 0 if it is absent
+/// or `name` is another command. A Redis server whose clock is behind that delivery time would
+/// store its own time instead.
 fn delivered_at(name: &str, arguments: &[&[u8]]) -> u64 {
     let mut options = arguments.windows(2).skip(5).take_while(|_| name == "xclaim");
     let millis = options.find(|pair| is_keyword(pair[0], "time")).and_then(|pair| read::number(pair[1]));

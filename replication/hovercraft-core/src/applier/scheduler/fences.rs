@@ -14,10 +14,11 @@ pub(super) struct Fences {
     /// The serial number and the session fields (client id and sequence numbers) of each operation
     /// in the scheduler's reorder buffer, oldest first.
     entries: VecDeque<(u64, Session)>,
-    /// Summary of the scheduled operations, in hash buckets by client id. Each bucket has the
-    /// scheduler's serial number of its clients' newest operation, and the highest session sequence
-    /// number that their operations may invalidate. A request with a higher sequence number needs
-    /// no search of `entries`.
+    /// Summary of `entries`, in hash buckets by client id, which spares most searches. Each bucket
+    /// holds two numbers about the scheduled operations of its clients. The first is the
+    /// scheduler's serial number of the newest operation. The second is the highest session
+    /// sequence number that these operations may cause to be refused. A request above that number
+    /// needs no search.
     buckets: Box<[(u64, u64); BUCKETS]>,
 }
 
@@ -42,9 +43,9 @@ impl Fences {
         }
     }
 
-    /// Whether an earlier log entry that is scheduled but not yet applied can make the session
-    /// table refuse `request`. Such an entry is of the same client, and has the same sequence
-    /// number or acknowledges it.
+    /// Whether `request` might be refused as a duplicate because of an earlier log entry that is
+    /// scheduled but not yet applied. Such an entry comes from the same client, and either has the
+    /// sequence number of `request` or acknowledges that number.
     pub(super) fn exclude(&self, request: Session) -> bool {
         self.highest(request.client).is_some_and(|highest| request.seq <= highest)
             && self.entries.iter().any(|(_, earlier)| excludes(earlier, &request))

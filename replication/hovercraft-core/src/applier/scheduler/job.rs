@@ -35,12 +35,13 @@ pub struct Job {
     table_growth: u64,
 }
 
-/// The inputs of a job.
+/// The inputs that a worker thread needs to execute one request.
 pub(super) struct Task {
     pub(super) ticket: Ticket,
     pub(super) cost: Duration,
     pub(super) access: Access,
-    /// The borrowed partitions; `None` after a read has dropped them or a write has returned them.
+    /// The partitions (shards) of the service's state that this job has borrowed. `None` after a
+    /// read has dropped them or a write has returned them.
     pub(super) loan: Option<Box<dyn Loan>>,
     pub(super) partitions: PartitionSet,
     pub(super) body: Bytes,
@@ -92,8 +93,8 @@ impl Job {
         self.task.cost
     }
 
-    /// Whether the job is a read on a view (a separate copy of its partitions), so that no other
-    /// request waits for it.
+    /// Whether the job is a read that runs on its own copy (a view) of the parts of the service's
+    /// state that it needs. Other requests need not wait for such a read.
     pub fn is_on_view(&self) -> bool {
         self.task.access == Access::View
     }
@@ -110,16 +111,17 @@ impl Job {
         self.panic.is_some()
     }
 
-    /// Completes the context that the service sees when this job runs, with values of the
-    /// replicated state. These are the service version, random seed, time of day and timeline. The
-    /// scheduler has set only the log index, the entry's time and the caller.
+    /// Completes the context that the service sees when this job runs. Takes the service version,
+    /// random seed, time of day and timeline (the basis of fencing tokens) from the replicated
+    /// state. The scheduler has set only the log index, the entry's timestamp and the caller.
     pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated) {
         let QueryContext { index, now, caller, .. } = self.task.context;
         self.task.context = replicated.context(index, now, caller);
     }
 
-    /// Sends the reply of a job that has run, if this node was chosen to reply. A write that has
-    /// panicked gets no reply. Neither does a read without a log entry that turns out to need one.
+    /// Sends the reply to this job's executed request, if this node was chosen to answer the
+    /// client. Nothing is sent for a write that has panicked. Nothing is sent either for a read
+    /// that bypassed the log, if its result shows that it must go through the log.
     pub(in crate::applier) fn answer(
         &mut self,
         reply_writer: &mut ReplyWriter,
@@ -154,17 +156,17 @@ impl Job {
         true
     }
 
-    /// Makes a write that a worker thread has executed take effect, as if the service had executed
-    /// it just now. Moves its timer changes and messages to clients into `replicated`, and its
-    /// reply into `reply`.
+    /// Applies the results of a write that a worker thread has executed, as if the service had
+    /// executed the write just now. Moves the write's timer changes and outgoing messages into
+    /// `replicated`, and the write's reply into `reply`.
     pub(in crate::applier) fn retire(&mut self, replicated: &mut Replicated, reply: &mut Reply) -> Result<(), Panic> {
         replicated.take_effects(self.task.partitions.iter(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);
         self.panic.take().map_or(Ok(()), |message| Err(Panic { cause: Cause::Write, message }))
     }
 
-    /// Drops the request and the reply of a retired job. Returns whether the job is small enough to
-    /// be kept for another request.
+    /// Drops the request and the reply of this finished job. Returns whether its reply buffer is
+    /// small enough for the job to be kept for reuse.
     pub(super) fn clear(&mut self) -> bool {
         self.task.body = Bytes::new();
         self.reply.clear();

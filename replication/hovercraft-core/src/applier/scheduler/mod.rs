@@ -43,14 +43,14 @@ use slot::{Claim, Request, Slot, State};
 /// Maximum number of pieces of work in the scheduler's window, a reorder buffer for requests that
 /// execute in parallel. Further work waits in the caller's queue.
 pub const WINDOW_MAX: usize = 256;
-/// Maximum number of reads that run at the same time on a view (a separate copy of their
-/// partitions). A further read makes writes wait instead.
+/// Maximum number of reads that run at the same time on their own copies of the service's state. A
+/// further read gets no copy, so conflicting writes must wait for it.
 pub const VIEWS_MAX: usize = 16;
 /// Maximum log time by which execution may run ahead of a read on a view (a copy of its
 /// partitions). Later entries wait for the read, because the view keeps old data in memory.
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of entries by which execution may run ahead of a read on a view (a copy of its
-/// partitions). Further entries wait for the read.
+/// Maximum number of log entries that may be executed while an earlier read is still running on a
+/// copy of the service's state. Further entries wait until the read ends.
 const VIEW_ENTRIES_MAX: u64 = 65_536;
 
 /// Minimum cost of a long request. On the applier's thread it would delay other requests by more
@@ -90,7 +90,8 @@ pub enum Route {
     /// `handle`, as if there were no worker threads.
     Now,
     /// Pass the work to `schedule`, so that it can run in parallel with other requests. The plan
-    /// states the state partitions and the time that it needs.
+    /// says which partitions of the service's state the work needs, and how long it is expected to
+    /// take.
     Schedule(Plan),
     /// The work is a log entry with several operations. Replace it by its
     /// [operations](Committed::split), and call `route` again. Worker threads take the operations
@@ -134,7 +135,7 @@ pub(super) struct Scheduler {
     /// Ticket (serial number) of the oldest item in `window`, the queue of work that the scheduler
     /// has accepted and not finished.
     first: Ticket,
-    /// Index and log time of the newest entry.
+    /// Index and timestamp of the newest log entry that the scheduler has seen.
     last: (LogIndex, Instant),
     /// Running number of the client operation that was scheduled last.
     number: u64,
@@ -149,11 +150,12 @@ pub(super) struct Scheduler {
     /// start, and the partitions of the service's state that they need. The next search for a
     /// request to start skips them.
     searched: (usize, Claim),
-    /// Whether a slot has left the window since the last search for a request to start. The slots
-    /// in `searched` may have waited for it, and must be checked again.
+    /// Whether finished work has left the scheduler's queue since the last search for a request
+    /// that can start. The requests that `searched` records as blocked may have waited for that
+    /// work, so they must be checked again.
     has_retired: bool,
-    /// The reads that are running on a frozen copy of the state partitions that they need. Each has
-    /// its ticket (its id in the scheduler), log index and log time.
+    /// The running reads that use a frozen copy of the service's state. Each element has the read's
+    /// id in the scheduler, and the index and timestamp of the log entry at which it reads.
     views: Vec<(Ticket, (LogIndex, Instant))>,
     /// Number of jobs of [`LONG`] cost that have started and are not complete.
     long_jobs: usize,
@@ -247,8 +249,10 @@ impl Scheduler {
         self.workers
     }
 
-    /// Checks the invariants of the requests that are scheduled for parallel execution, which must
-    /// follow the last applied entry `applied`. Returns the violated invariant.
+    /// Checks the invariants of the parallel scheduler, and returns the violated one as the error.
+    /// Its queues must be within their limits. Scheduled work must be in log order, and must not
+    /// precede the last applied index `applied`. No running request may access a part of the state
+    /// that another running request writes.
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
         let fits = self.window.len() <= WINDOW_MAX && self.views.len() <= VIEWS_MAX && self.spare.len() <= WINDOW_MAX;
         invariant!(fits, "the scheduler's window, views and spare jobs are within their limits");
@@ -366,8 +370,9 @@ impl Scheduler {
         self.first + self.window.len() as u64 - 1
     }
 
-    /// Whether no earlier entry that is still in the scheduler can cause the client's session to
-    /// refuse `request`, for example as a duplicate.
+    /// Returns whether `request` is unaffected by the earlier entries that are still in the
+    /// scheduler. It is affected if one of them could make the client's session refuse it, for
+    /// example as a duplicate.
     fn leaves_alone(&self, request: Session) -> bool {
         !self.fences.exclude(request) || mutated!(CopiesOvertake)
     }
@@ -380,8 +385,9 @@ impl Scheduler {
         next.index > index + VIEW_ENTRIES_MAX || next.entry.time > *time + VIEW_AGE_MAX
     }
 
-    /// Returns the partitions and the time that `work` needs, or `None` for a barrier. A barrier
-    /// needs the whole state, or changes how later work is executed.
+    /// Returns which parts of the service's state `work` reads or writes, and its estimated
+    /// execution time. Returns `None` if `work` must run alone, because it needs the whole state or
+    /// changes how later work is executed.
     fn plan(&self, lender: &mut Lender<'_>, work: &Work) -> Option<Plan> {
         if !lender.health.is_sound() {
             return None;
@@ -480,7 +486,8 @@ impl Scheduler {
         self.search(lender)
     }
 
-    /// Starts the oldest request that can start.
+    /// Finds and starts the oldest waiting request that may run now and conflicts with no earlier
+    /// request in the scheduler.
     fn search(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
         if !lender.health.is_sound() {
             return None;
@@ -565,9 +572,10 @@ impl Scheduler {
         is_admitted && (!has_own_timer() || mutated!(TimersOvertaken)) && !is_due(lender.service.next_timer_across())
     }
 
-    /// Whether the oldest scheduled request should run on the applier's thread instead of a worker
-    /// thread. That is so if all other scheduled requests wait for it, and a hand-over would only
-    /// lose time. May also set `is_draining`.
+    /// Whether the oldest scheduled request should run on the calling thread instead of a worker
+    /// thread. This requires that all other scheduled requests wait for it, so that a worker would
+    /// only add delay. If the request is short and many others wait, also sets `is_draining`, which
+    /// makes the scheduler accept no new work until they finish.
     fn leads_chain(&mut self) -> bool {
         let Slot { claim, cost, .. } = self.window[0];
         let mut length = 0;

@@ -26,8 +26,8 @@ pub(super) struct Slot {
     /// Serial number of this operation among all operations in the log. The service sees it as the
     /// operation's index. For work without a log entry, the number of the last operation before it.
     pub(super) number: u64,
-    /// The partitions that this work reads or writes. Later work that conflicts with them must
-    /// wait.
+    /// The partitions of the service's state that this work item reads or writes. Later items whose
+    /// access conflicts with it must wait.
     pub(super) claim: Claim,
     pub(super) cost: Duration,
 }
@@ -39,7 +39,8 @@ pub(super) enum State {
     /// The work does not run in parallel. It is executed when all earlier work in the scheduler's
     /// reorder buffer has finished.
     InOrder,
-    /// The request starts as soon as its partitions are free.
+    /// The request waits until the parts of the service's state that it accesses (its partitions)
+    /// are free, and then starts.
     Waiting,
     /// A worker thread is executing the request, and holds the partitions of the service's state
     /// that it accesses.
@@ -51,7 +52,8 @@ pub(super) enum State {
     Written(Box<Job>),
 }
 
-/// Partitions that are read and written, one bit for each.
+/// The partitions of the service's state that scheduled work reads and writes, as two masks with
+/// one bit for each partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Claim {
     reads: u64,

@@ -38,8 +38,8 @@ pub(super) struct Bodies {
     /// detect duplicates.
     sessionless: SessionlessDedup,
     return_paths: ReturnPaths,
-    /// The body pieces that each member has requested, and that wait until their entries are read
-    /// from the journal.
+    /// For each member, the pieces of request bodies that it has asked this node for, and that must
+    /// first be read from the on-disk log.
     deferred: BTreeMap<MemberId, Vec<FetchItem>>,
 }
 
@@ -59,7 +59,8 @@ pub(super) enum Known {
 /// leader has to order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Queued {
-    /// Number of the client's key, by which the leader shares its time among clients.
+    /// Id of the key with which the client has authenticated itself. The leader uses it to share
+    /// its capacity among clients.
     pub(super) key: u32,
     pub(super) identity: Digest,
     /// Serial number of this insertion into the set of requests without a log entry. The same
@@ -128,8 +129,8 @@ impl Bodies {
         known
     }
 
-    /// Records a client's request to open a session, so that the reply reaches a client behind NAT
-    /// (§7.16).
+    /// Remembers the client address in `head`, a request to open a session, so that the reply
+    /// reaches the client even behind NAT (§7.16).
     pub(super) fn note_opening(&mut self, head: RequestHead) {
         self.return_paths.note_opening(head);
     }
@@ -142,7 +143,8 @@ impl Bodies {
         Some(Queued { key: head.key, identity: head.identity, stay, size })
     }
 
-    /// Adds a body that a log entry is waiting for, even if the set of unordered requests is full.
+    /// Stores a request body that a log entry is waiting for. It goes into the buffer of requests
+    /// that are not in the log yet, even if that buffer is full.
     pub(super) fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
         self.unordered.insert_needed(now, head, body);
     }
@@ -152,10 +154,10 @@ impl Bodies {
         self.unordered.take(identity);
     }
 
-    /// Removes the unordered requests that have waited too long.
+    /// Removes the client requests that have waited too long for a log entry.
     ///
-    /// A leader drops requests earlier than its followers do: it may no longer order them, and they
-    /// would take up room that new requests need.
+    /// A leader drops them earlier than its followers do. It may no longer append requests of that
+    /// age, and they would take up room that new requests need.
     pub(super) fn expire(&mut self, now: Instant, is_leader: bool, out: &mut Outbox) {
         let age_max = self.config.timing.order_age_max;
         let expired = if is_leader { self.unordered.expire_older(now, age_max) } else { self.unordered.expire(now) };
@@ -304,8 +306,8 @@ impl Bodies {
         self.fetcher.wants(identity)
     }
 
-    /// Handles a piece of a body from the member `from`. Returns the body if it was missing and is
-    /// now complete.
+    /// Handles a fragment of a request body that this node has fetched from the member `from`.
+    /// Returns the whole body if the node was missing it and now has all fragments.
     pub(super) fn take_piece(&mut self, now: Instant, from: MemberId, piece: Piece, out: &mut Outbox) -> Option<Bytes> {
         let (head, is_whole) = (piece.head, piece.is_whole());
         // A short body is checked first, so that a damaged reply does not end the questions for it.
@@ -321,7 +323,8 @@ impl Bodies {
         None
     }
 
-    /// Stops asking for a body. Returns whether it was missing.
+    /// Stops asking other nodes for the request body with the digest `identity`. Returns whether
+    /// that body was being fetched.
     pub(super) fn stop_fetching(&mut self, identity: &Digest) -> bool {
         self.fetcher.done(identity)
     }
@@ -343,7 +346,8 @@ impl Bodies {
         self.fetcher.next_due()
     }
 
-    /// Asks the members `sources` for the missing bodies that are due.
+    /// Asks the members `sources` for the request bodies that this node lacks, if it is time to
+    /// request them or to retry.
     pub(super) fn fetch(&mut self, sources: &[MemberId], cx: &mut Context<'_>) {
         for (peer, fetch) in self.fetcher.ask(cx.now, sources) {
             cx.counters().fetches_sent += 1;
@@ -447,8 +451,9 @@ impl Bodies {
         ]
     }
 
-    /// Checks that the unordered set's counts of requests and bytes match its contents, and that
-    /// only missing bodies are being fetched.
+    /// Checks two invariants. The recorded number and total size of the requests that wait for a
+    /// log entry must match the stored requests. Every fetch in flight must be for a request body
+    /// that this node still lacks.
     pub(super) fn check(&self) -> Result<(), String> {
         let waiting = || self.unordered.in_arrival_order();
         let found = (waiting().count(), waiting().map(|waiting| waiting.body.len()).sum::<usize>());

@@ -29,8 +29,9 @@ pub(super) struct ReturnPaths {
 }
 
 impl ReturnPaths {
-    /// Records a request to open a session. Its identity hash covers the source port, so behind NAT
-    /// it may differ from the identity that the leader computes.
+    /// Remembers a client's request to open a session, so that this node can reply to the address
+    /// from which the request came. The hash that identifies such a request covers the source port.
+    /// Behind NAT, this node and the leader may therefore compute different hashes.
     pub(super) fn note_opening(&mut self, head: RequestHead) {
         if self.openings.len() == OPENINGS_MAX {
             self.openings.pop_front();
@@ -38,9 +39,9 @@ impl ReturnPaths {
         self.openings.push_back(head);
     }
 
-    /// Returns the identifying hash of this node's own copy of `ordered`, a request to open a
-    /// session that the leader has put into the log. Behind a NAT, the two copies may have
-    /// different client addresses.
+    /// Returns the identifying hash of a request to open a session, as this node received it from
+    /// the client. `ordered` is the same request as the leader received it and put it into the log.
+    /// Behind a NAT, the two copies may have different client addresses.
     pub(super) fn own_copy(&self, ordered: &RequestHead) -> Option<Digest> {
         let name = |head: &RequestHead| (head.session, head.rid, head.key, head.client.ip());
         self.openings.iter().rfind(|head| name(head) == name(ordered)).map(|head| head.identity)

@@ -31,8 +31,9 @@ const FACTOR: u32 = 4;
 /// request waits for its log entry. It outlasts three heartbeats and, with the default tick, a
 /// sudden queueing delay of 30 ms on a link.
 const SHORT_TICKS_MIN: u32 = 7;
-/// The short timeout, which applies while a request waits to be ordered, is this multiple of the
-/// leader's longest recent stall.
+/// Factor in the shorter timeout after which a follower suspects a silent leader while a request
+/// waits for its log entry. That timeout is this multiple of the longest time for which an Append
+/// or heartbeat was recently overdue.
 const SHORT_FACTOR: u32 = 3;
 /// Maximum number of a follower's ticks between two punctual heartbeats. The ticks of two nodes
 /// drift against each other.
@@ -61,9 +62,9 @@ pub(super) struct FailureDetector {
     /// Number of further ticks in which the short failure timeout is disabled, because this node
     /// has missed a tick.
     shaky: u32,
-    /// The leader's longest silence, and its longest stall (the part of a silence in which a
-    /// message was overdue). The first element covers the last `age` ticks, and the second the
-    /// `MEMORY` ticks before them.
+    /// For each of two periods: the longest time without a packet from the leader, and the longest
+    /// such time while a message was overdue. Element 0 covers the last `age` ticks, and element 1
+    /// the `MEMORY` ticks before them.
     longest: [Longest; 2],
     /// Ticks since the present period of `MEMORY` ticks began.
     age: u32,
@@ -97,9 +98,11 @@ impl FailureDetector {
         self.unconfirmed = 0;
     }
 
-    /// Records a packet from the leader that is neither a heartbeat nor an Append; `lasted` is the
-    /// clock time since its previous packet. Such packets end a silence, but delay a suspicion by
-    /// at most [`TICKS_MAX`] ticks, because a former leader sends them too.
+    /// Records a packet from the leader that is neither a heartbeat nor an Append. `lasted` is the
+    /// time since the leader's previous packet.
+    ///
+    /// Such packets show that the sender is alive, but a deposed leader sends them too. So they
+    /// postpone suspecting the leader by at most [`TICKS_MAX`] ticks.
     pub(super) fn heard(&mut self, lasted: Duration) {
         let awaited = self.awaited.take().unwrap_or(0);
         if self.silent > 0 {
@@ -111,10 +114,10 @@ impl FailureDetector {
         }
     }
 
-    /// Records that this node stalled for the time `stalled` while it was the leader, for example
-    /// during a long read. If it was replaced meanwhile, its successor may stall equally long, and
-    /// no other node has learnt that. A stall that no timeout would tolerate is a failure, and is
-    /// ignored.
+    /// Records that this node, as the leader, stalled for the duration `stalled`, for example
+    /// during a long read. The node then tolerates such a silence from a successor, which may stall
+    /// equally long. No other node has measured the stall if this node was replaced meanwhile. A
+    /// stall beyond the maximum timeout counts as a failure, and is not recorded.
     pub(super) fn stalled_as_leader(&mut self, stalled: Duration) {
         if stalled < self.tick * TICKS_MAX {
             let Longest { silence, stall } = &mut self.longest[0];

@@ -38,7 +38,8 @@ pub(super) enum SuspicionReason {
 }
 
 impl SuspicionReason {
-    /// The name in [`ElectionStatus::suspected_because`].
+    /// Returns the text by which [`ElectionStatus::suspected_because`] reports this reason for
+    /// suspecting that the leader has failed.
     fn name(self) -> &'static str {
         match self {
             Self::ConnectionEnded => "connection ended",
@@ -57,8 +58,9 @@ pub(super) enum Rivalry {
     /// The other node has a longer log, or an equal log and a lower id. So this node stops
     /// collecting pre-votes before it answers.
     GiveWay,
-    /// This node has the longer log, or an equal log and the lower id, and has only just asked for
-    /// pre-votes. The other node gets no reply, and yields when this node's request arrives.
+    /// Do not reply to the rival candidate, which will yield when this node's own pre-vote request
+    /// arrives. This applies if this node has only just sent that request and has the longer log.
+    /// With equal logs, the lower id wins.
     Withhold,
 }
 
@@ -107,7 +109,7 @@ struct Campaign {
     is_transfer: bool,
 }
 
-/// Suspicion of the leader.
+/// Methods that decide when this node suspects that the leader has failed.
 impl Election {
     /// Creates the state of a node that has not heard a leader yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
@@ -129,9 +131,12 @@ impl Election {
         }
     }
 
-    /// Whether the leader `from` may still be alive, so that its message should be handled. A
-    /// message that arrives within a tick after its process was reported dead was sent before that.
-    /// Such a message is only counted, and must not withdraw the suspicion.
+    /// Whether to handle a message from `from`, the leader of `term`, because that leader may still
+    /// be alive.
+    ///
+    /// Returns false for one tick after the leader's process was reported dead. A message that
+    /// arrives then was sent before the process died, so it must not end this node's suspicion of
+    /// the leader. Such messages are only counted, in `out`.
     pub(super) fn may_be_alive(&self, now: Instant, from: MemberId, term: Term, out: &mut Outbox) -> bool {
         let Self { leader, suspected, is_suspected, .. } = self;
         let has_just_ended = |(at, reason): (Instant, SuspicionReason)| {
@@ -196,8 +201,9 @@ impl Election {
         is_too_long && may_suspect
     }
 
-    /// Whether the leader's silence has reached the short timeout, which applies while a request
-    /// waits to be ordered. Returns true only once.
+    /// Returns whether the leader has been silent for too long while a client request waits for a
+    /// log entry. A shorter timeout than usual applies in that case. Returning true clears the
+    /// deadline, so it is reported only once.
     pub(super) fn take_overdue(&mut self, now: Instant) -> bool {
         self.overdue_at.take_if(|at| now >= *at).is_some()
     }
@@ -302,11 +308,12 @@ impl Election {
         }
     }
 
-    /// Reschedules this node's campaign after Raft has answered a request for a vote.
+    /// Reschedules this node's own election campaign after Raft has answered the vote request
+    /// `vote` of the candidate `from`.
     ///
-    /// While this node still follows a leader, it keeps a request for a pre-vote. If it suspects
-    /// that leader a moment later, [`Self::suspect`] returns the request, and the candidate need
-    /// not retransmit it.
+    /// If this node still follows a leader and the request is for a pre-vote, the request is saved.
+    /// If this node suspects a moment later that the leader has failed, [`Self::suspect`] returns
+    /// the saved request. The candidate then need not retransmit it.
     pub(super) fn note_vote(&mut self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) {
         let is_question = is_question(term, vote, raft);
         if raft.leader().is_some() {
@@ -391,7 +398,8 @@ impl Election {
         cx.counters().elections_started += u64::from(role != Role::Follower && term > before.0);
     }
 
-    /// Notes when a new leader has committed the first entry of its term.
+    /// Records `now` as the time at which the new leader's first entry was committed, if that has
+    /// happened and no time is recorded yet.
     pub(super) fn note_first_commit(&mut self, now: Instant, raft: &Consensus) {
         if self.committed.is_none() && raft.commit_is_current() {
             self.committed = Some(now);

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Length of the first pause between leader transfers, as a multiple of `deaf_window`: the interval
-/// over which a leader checks whether it misses the clients' requests.
+/// Length of the first pause between leader transfers, as a multiple of `deaf_window`. That setting
+/// is the interval over which a leader checks whether client requests fail to reach it.
 const FIRST_WINDOWS: u32 = 16;
 /// Number of leader transfers after which the pause between them stops doubling.
 const COUNT_MAX: u8 = 7;
@@ -22,14 +22,15 @@ const COUNT_MAX: u8 = 7;
 pub(crate) struct TransferPause {
     /// Number of recent leader transfers, at most [`COUNT_MAX`].
     count: u8,
-    /// Time at which this node began or heard of the last leader transfer caused by a leader that
-    /// missed the clients' requests.
+    /// When this node last began, or heard of, a leader transfer whose cause was that the leader
+    /// did not receive the clients' requests.
     last: Instant,
 }
 
 impl TransferPause {
-    /// Returns the time until the next leader transfer may begin. `window` is the interval over
-    /// which a leader checks whether it misses the clients' requests.
+    /// Returns the remaining backoff before a leader that does not receive the clients' requests
+    /// may transfer its leadership. The backoff scales with `window`, the period over which a
+    /// leader counts the requests that it has missed.
     pub(crate) fn remaining(&self, now: Instant, window: Duration) -> Duration {
         pause(self.count, window).saturating_sub(now.since(self.last))
     }
@@ -41,9 +42,9 @@ impl TransferPause {
         self.count
     }
 
-    /// Records that a leader which missed the clients' requests has begun a leader transfer.
-    /// `count` is the number of such recent transfers, including this one, and determines the
-    /// backoff.
+    /// Records that a leader has begun to transfer its leadership because it does not receive the
+    /// clients' requests. `count` is the number of such recent transfers, including this one. The
+    /// backoff before the next transfer is a multiple of `window`, and doubles with each transfer.
     pub(crate) fn note(&mut self, now: Instant, window: Duration, count: u8) {
         *self = Self { count: count.max(self.recent(now, window)).min(COUNT_MAX), last: now };
     }
@@ -56,8 +57,9 @@ impl TransferPause {
     }
 }
 
-/// Returns the backoff before the next leader transfer, after `count` transfers by leaders that
-/// missed the clients' requests. It is a multiple of `window`, and doubles with each transfer.
+/// Returns the backoff before the next leader transfer. `count` is the number of transfers so far
+/// that happened because the leader was not receiving client requests. The backoff is a multiple of
+/// `window`, and doubles with each transfer.
 fn pause(count: u8, window: Duration) -> Duration {
     count.checked_sub(1).map_or(Duration::ZERO, |doublings| window.saturating_mul(FIRST_WINDOWS << doublings))
 }

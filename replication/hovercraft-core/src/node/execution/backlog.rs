@@ -45,8 +45,8 @@ const PACE_STEP: u64 = 50_000;
 /// The work that the applier has not finished, and whether the node has a standing queue.
 #[derive(Debug)]
 pub(crate) struct Backlog {
-    /// The unfinished batches (rounds) given to the applier that contain requests which this node
-    /// answers, oldest first.
+    /// Batches of requests that were handed over for execution and are not finished yet, oldest
+    /// first. A batch is listed only if this node must reply to one of its requests.
     rounds: VecDeque<Round>,
     /// Number of all requests that the applier was given to execute.
     requests: u64,
@@ -65,8 +65,8 @@ pub(crate) struct Backlog {
     /// is often idle.
     pace: u64,
     queue: StandingQueue,
-    /// Whether the applier has been out of unfinished batches at some time since the last request
-    /// was checked for a congestion mark.
+    /// Whether the applier has at some point finished all its work since this node last checked a
+    /// request for congestion.
     has_caught_up: bool,
     /// Number of recent operations that have met a persistent queue on this node: for each client
     /// credential (key number), and in total.
@@ -80,8 +80,9 @@ struct Round {
     last: LogIndex,
     /// Total number of requests that were handed over for execution before this batch of requests.
     before: u64,
-    /// Total number of requests given to the applier up to the entry `last`. The batch's direct
-    /// reads (reads without an entry) come after it, and are not included.
+    /// Running total of the requests handed over for execution, up to and including the log entry
+    /// `last`. It excludes this batch's reads that have no log entry, because they run after that
+    /// entry.
     until: u64,
 }
 
@@ -172,7 +173,9 @@ impl Backlog {
         self.rounds.front().filter(is_queue).map_or(Duration::ZERO, |round| now.since(round.at))
     }
 
-    /// Returns the congestion mark for a request that has waited in this node since `queued`.
+    /// Returns the congestion signal for the reply to `request`, which has waited in this node
+    /// since `queued`. Like an ECN mark, it makes the client slow down if the node's queue does not
+    /// drain.
     ///
     /// `has_passed` says that the request may have overtaken others that have waited longer. A
     /// short wait then does not show that the queue has drained.
@@ -189,10 +192,13 @@ impl Backlog {
         Mark::of(self.queue.observe(now, wait).filter(|_| self.has_its_share(request.key, request.operations().into())))
     }
 
-    /// Adds `operations` that met a standing queue to the count of the client credential `key`.
-    /// Returns whether that count is at least half the mean of all credentials, so that its
-    /// requests get congestion marks. Without this rule, one client could ignore its marks while
-    /// the others slow down until they send nothing.
+    /// Returns whether the requests of the client credential `key` should get congestion marks,
+    /// which tell a client to slow down. First adds `operations`, which met a standing queue, to
+    /// that credential's count. The result is true if this count is at least half the mean over all
+    /// credentials.
+    ///
+    /// Without this rule, one client could ignore its marks while the others slow down until they
+    /// send nothing.
     fn has_its_share(&mut self, key: u32, operations: u32) -> bool {
         let (counts, total) = &mut self.shares;
         if *total >= SHARES_OVER {
@@ -205,8 +211,8 @@ impl Backlog {
         2 * count * counts.len() as u32 >= *total
     }
 
-    /// Number of batches of committed entries that this node has handed over for execution and that
-    /// are not finished. Each ends with a different entry that has not been executed yet.
+    /// Number of batches of committed entries that this node has handed over for execution, and
+    /// whose last entry has not been executed yet. No two batches end with the same entry.
     pub(super) fn len(&self) -> usize {
         self.rounds.len()
     }

@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 
 use crate::id::LogIndex;
 
-/// The bundles (entries with several operations) that the applier has received and not executed
-/// yet. The applier's window of unapplied operations limits their number.
+/// Tracks the log entries that contain several client operations, from their hand-over for
+/// execution until they are executed. The limit on unapplied operations also bounds the number of
+/// these entries.
 #[derive(Debug, Default)]
 pub(super) struct Bundles {
     /// For each unapplied entry with several operations: its log index, and its number of

@@ -30,8 +30,8 @@ use crate::node::output::{ChangedReplies, Outbox, StopReason};
 use crate::node::status::Difference;
 use crate::storage::hashes::Outcome;
 
-/// Log time between two hashes of the replicated state. It is not configurable, because it must be
-/// equal on all nodes.
+/// Interval at which replicas hash their state to compare it, measured by the timestamps of log
+/// entries. It is not configurable, because it must be equal on all nodes.
 const PERIOD: Duration = Duration::from_millis(250);
 
 /// Time for which a node waits for further state hashes before it reports that no quorum of
@@ -148,8 +148,9 @@ impl Divergence {
         self.difference.as_ref()
     }
 
-    /// Whether the leader's state counts as right because no quorum agrees on a state hash. Only
-    /// the leader's state may then replace that of this replica.
+    /// Whether the replicas' state hashes differ without a quorum for any of them, and the leader's
+    /// state is therefore taken as correct. This replica may then be repaired only from the
+    /// leader's state.
     pub(crate) fn defers(&self) -> bool {
         self.defers
     }
@@ -185,8 +186,8 @@ impl Divergence {
         }
     }
 
-    /// Whether the next entry, whose log time is `time`, begins a new hashing period. The state is
-    /// hashed once in each period.
+    /// Returns whether the next log entry, with the timestamp `time`, is the first of a new period,
+    /// and if so starts that period. Replicas hash their state once per period, to compare it.
     pub(super) fn begins_period(&mut self, time: Instant) -> bool {
         let begins = time >= self.period_end;
         if begins {
@@ -203,8 +204,9 @@ impl Divergence {
         out.apply(Work::Digest);
     }
 
-    /// Asks the applier for a state hash after the entries up to `dispatched`, if they include
-    /// `index` and no hash was requested at or after `index`.
+    /// Ensures that this replica hashes its state at or after the log entry `index`. `dispatched`
+    /// is the last entry handed over for execution. If `dispatched` has reached `index` and no such
+    /// hash was requested yet, requests a hash at `dispatched`.
     pub(super) fn request_digest_from(&mut self, index: LogIndex, dispatched: LogIndex, out: &mut Outbox) {
         if self.requested < index && index <= dispatched {
             self.request_digest(dispatched, out);
@@ -277,9 +279,10 @@ impl Divergence {
         }
     }
 
-    /// Compares the replicas' state hashes, and stops all use of this replica's state if it differs
-    /// from that of a quorum. Only snapshots from the index `untouched` on are trusted then.
-    /// Returns a hash to store, for comparison with the replay after the next restart.
+    /// Compares the replicas' state hashes. If this replica's hash differs from that of a quorum,
+    /// stops all use of its state. Only a snapshot at or after the index `untouched` may then
+    /// replace that state. Returns a hash to persist, against which the log replay after the next
+    /// restart is checked.
     pub(super) fn judge(&mut self, untouched: LogIndex, cx: &mut Context<'_>) -> Option<(StateHash, Outcome)> {
         let (me, members) = (self.config.me, cx.raft.membership());
         if self.is_repair_held {
@@ -384,9 +387,10 @@ impl Divergence {
         self.confirmed = self.confirmed.max(index);
     }
 
-    /// Marks this replica's state as diverged from a quorum, but keeps it instead of replacing it,
-    /// because it may be the right one. Called when the log replay after a restart reproduces, at
-    /// `index`, a state that was kept for this reason before.
+    /// Marks this replica's state as different from a quorum's at `index`, but does not replace it,
+    /// because it may be the correct state. Called when the log replay after a restart reproduces a
+    /// state that was kept for this reason before. Snapshots below the index `untouched` are no
+    /// longer trusted.
     pub(super) fn note_held(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
         let difference = Difference::before_restart(self.confirmed.max(self.installed) + 1);
         tracing::error!(
@@ -397,9 +401,9 @@ impl Divergence {
         self.quarantine(index, untouched, out);
     }
 
-    /// Stops using this replica's state, because replaying the log after a restart gave other
+    /// Stops using this replica's state, because replaying the log after a restart gave different
     /// replies than before, although the program is the same. The node then tries to fetch a fresh
-    /// state.
+    /// state, and trusts only snapshots at the log index `untouched` or later.
     pub(super) fn note_changed(
         &mut self,
         now: Instant,
@@ -413,9 +417,12 @@ impl Divergence {
         self.quarantine(changed.index(), untouched, out);
     }
 
-    /// Stops the node if replaying its log gave different hashes than before the restart, and none
-    /// of the other `members` has a state to fetch. Only a member with a verified state sends
-    /// hashes.
+    /// Stops the node if its state is suspect and none of the other `members` can supply a good
+    /// one. The state is suspect if replaying the log after a restart gave other state hashes than
+    /// before.
+    ///
+    /// A member counts as a source once it has sent a state hash, which it does only with a
+    /// verified state. If `members` is not empty, the node first waits for a timeout.
     pub(super) fn stop_without_source(&self, now: Instant, members: &[MemberId], out: &mut Outbox) {
         if let Some((changed, at)) = self.changed
             && (now >= at || members.is_empty())
@@ -438,8 +445,9 @@ impl Divergence {
         out.withhold_work(true);
     }
 
-    /// Periodically logs an error while this node has lost the service's on-disk tables and no
-    /// member can supply a copy. `is_in_vain` says whether that is the case.
+    /// Periodically logs an error if this node has lost the service's on-disk tables and
+    /// `is_in_vain` is true. `is_in_vain` means that no other member can supply a copy of the
+    /// tables.
     pub(super) fn report_lost(&mut self, now: Instant, is_in_vain: bool) {
         if let Some(due) = self.lost.as_mut().filter(|due| is_in_vain && now >= **due) {
             *due = now + LOST_REPORT_PAUSE;
@@ -451,8 +459,8 @@ impl Divergence {
         }
     }
 
-    /// Stops all use of this replica's state, which has diverged at log index `index`. Snapshots
-    /// below the index `untouched` are no longer trusted either.
+    /// Stops all use of this replica's state, which has diverged at log index `index`. From now on,
+    /// only a snapshot at the index `untouched` or later is trusted to replace the state.
     fn quarantine(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
         verify!(untouched >= index, "a snapshot from before the difference repairs nothing");
         out.counters_mut().states_diverged += 1;

@@ -52,16 +52,18 @@ pub(super) struct Execution {
     dispatched: LogIndex,
     /// Highest index that the applier has executed.
     applied: LogIndex,
-    /// Highest index that was in the log before this process started and has not been replaced.
-    /// Such an entry is executed without a reply.
+    /// Highest index of the log entries that were loaded at this process's start and have not been
+    /// overwritten since. This node executes the entries up to here without replying to their
+    /// clients.
     restored: LogIndex,
     /// Highest index that the applier was ever given. Unlike `dispatched`, it does not go back when
     /// the state is restored.
     reached: LogIndex,
     /// The log position at which the service has panicked on this node, if it has.
     halt: Option<Halt>,
-    /// The index of the entry on which the service had panicked before its state was restored. With
-    /// it, the operations and callbacks of that entry that an operator had chosen to skip by then.
+    /// Set when the service's state is restored after a panic. Holds the index of the log entry
+    /// that caused the panic, and the parts of that entry that an operator had by then chosen to
+    /// skip.
     revived: Option<(LogIndex, Skip)>,
     /// By log index, the operations and callbacks of that entry that the applier (which executes
     /// entries) was told to skip. Skipping gets a group past an entry on which the service panics.
@@ -70,14 +72,15 @@ pub(super) struct Execution {
     bundles: Bundles,
     /// Index of the snapshot that the applier is installing.
     installing: Option<LogIndex>,
-    /// Range of the indexes of the snapshots that the applier was told to install since it last had
-    /// none pending.
+    /// Lowest and highest log index of the snapshots that the applier was told to install. The
+    /// range starts anew when an installation is requested while no other is pending.
     installs: RangeInclusive<LogIndex>,
     /// The entries that this node must reply to, and that the applier has not reported as applied
     /// yet. Each is (index, number of operations).
     owed: VecDeque<(LogIndex, u8)>,
-    /// Index and body length of the unapplied entries that were read from the journal, and the sum
-    /// of these lengths. The limits of the log do not cover them.
+    /// Index and body length of each unapplied entry that was read back from the log on disk, and
+    /// the sum of these lengths. These entries do not count towards the size limits of the
+    /// in-memory log.
     from_journal: (VecDeque<(LogIndex, usize)>, usize),
     backlog: Backlog,
     reads_alone: ReadsAlone,
@@ -132,7 +135,8 @@ impl Execution {
         last.saturating_sub(self.applied) + self.bundles.surplus()
     }
 
-    /// The number of operations in each entry that this node has yet to answer.
+    /// Iterates over the log entries whose clients this node has yet to answer, and yields the
+    /// number of operations in each.
     pub(super) fn owed(&self) -> impl Iterator<Item = usize> {
         self.owed.iter().map(|(_, operations)| usize::from(*operations))
     }
@@ -153,7 +157,8 @@ impl Execution {
         self.reads_alone.contains(head)
     }
 
-    /// The applier's unfinished work, which decides the congestion marks of requests.
+    /// Returns the tracker of committed requests that still wait for execution. This backlog
+    /// determines the congestion signal that replies carry to clients.
     pub(super) fn backlog_mut(&mut self) -> &mut Backlog {
         &mut self.backlog
     }
@@ -171,8 +176,8 @@ impl Execution {
         self.installing
     }
 
-    /// Range of the indexes of the snapshots that the applier may still have to open; `None` if it
-    /// is installing none.
+    /// Returns the range of log indexes of the snapshots that this node may still have to open in
+    /// order to install them. `None` if it is installing no snapshot.
     pub(super) fn installs(&self) -> Option<RangeInclusive<LogIndex>> {
         self.installing.map(|_| self.installs.clone())
     }
@@ -203,8 +208,9 @@ impl Execution {
         &self.divergence
     }
 
-    /// Whether replaying the log after a restart has passed all state hashes stored before it.
-    /// Until then, nothing that depends on the state may leave the node.
+    /// Returns whether the replay of the log after a restart has been checked against all state
+    /// hashes that the node stored before the restart. Until then, nothing that depends on the
+    /// state may leave the node.
     pub(super) fn is_verified(&self) -> bool {
         self.replay.next().is_none()
     }
@@ -277,8 +283,9 @@ impl Execution {
         self.lag.reached(self.applied).filter(|_| self.is_verified())
     }
 
-    /// Records that another leader's entries replace the log from `first` on. They no longer count
-    /// as restored from disk, so this node sends the replies assigned to it.
+    /// Records that a new leader has overwritten the log from the index `first` on. A node does not
+    /// reply for entries that it has restored from disk at startup. The new entries are not among
+    /// those, so the node sends the replies that are assigned to it.
     pub(super) fn replace_from(&mut self, first: LogIndex) {
         assert!(first > self.dispatched, "a committed entry is never replaced");
         self.restored = self.restored.min(first - 1);
@@ -296,8 +303,9 @@ impl Execution {
         ]
     }
 
-    /// Checks that the applier has only committed entries, and that replies are pending only for
-    /// unapplied entries.
+    /// Checks that only committed log entries were handed over for execution. Also checks that this
+    /// node owes replies to clients only for entries that it has not executed yet. The error
+    /// describes the violated invariant.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let Self { applied, dispatched, .. } = *self;
         invariant!(applied <= dispatched, "entry {applied} is applied, but the applier has only {dispatched}");
@@ -389,7 +397,8 @@ impl Execution {
         }
     }
 
-    /// Gives the applier the next entry in mode `unreplicated`, which has no log.
+    /// Hands `entry` and its `body` to the applier, which executes them on the service. This is for
+    /// the mode `unreplicated`, in which entries are executed without being stored in a log.
     pub(super) fn dispatch_alone(
         &mut self,
         now: Instant,
@@ -425,8 +434,10 @@ impl Execution {
         out.apply(Work::Apply(committed));
     }
 
-    /// Whether the applier can be given entries. If the service has panicked on an entry that is
-    /// skipped now, its state is restored first.
+    /// Whether log entries can be handed over for execution. They cannot after the service has
+    /// panicked on an entry, until the cluster has decided to skip that entry. This call then first
+    /// has the service's state restored, from one of the `kept` snapshots or from the start of the
+    /// log.
     fn may_execute(&mut self, kept: impl Iterator<Item = SnapshotInfo>, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let log = raft.log();
@@ -479,7 +490,8 @@ impl Execution {
         stop_unless(self.config.service.check(in_force), out)
     }
 
-    /// Whether this program can execute the settings entry at `index`. If not, the node stops.
+    /// Whether this program supports the service version that the cluster changes to with the log
+    /// entry at `index`, and that change itself. If not, tells the node through `out` to stop.
     fn can_change_at(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let from = log.settings_at(index - 1).service_version();
         stop_unless(self.config.service.check_change(from, &log.settings_at(index).service), out)
@@ -508,8 +520,8 @@ impl Execution {
         stop_unless(self.config.service.check_log(&log.services()), out)
     }
 
-    /// Records that a received snapshot at `index` replaces the log. Returns the highest index
-    /// among the old log's entries that were already stored when this process started.
+    /// Records that a received snapshot at `index` replaces the log. Returns the index up to which
+    /// the replaced log had been loaded from disk when this process started.
     pub(super) fn replace_log(&mut self, index: LogIndex) -> LogIndex {
         let restored = self.restored;
         self.restored = restored.min(index);
@@ -610,9 +622,11 @@ impl Execution {
     }
 
     /// Compares the state hashes of all members, and stops using this replica's state if it has
-    /// diverged. `newest_snapshot` is the index of the newest snapshot that this node has begun.
-    /// Returns a state hash that the caller must persist, if any, with the outcome of its
-    /// comparison.
+    /// diverged. Only a snapshot later than `newest_snapshot`, the index of the newest one that
+    /// this node has begun, may then replace the state.
+    ///
+    /// Returns the state hash that the caller must persist, if there is one, together with the
+    /// outcome of its comparison.
     pub(super) fn judge_state(
         &mut self,
         newest_snapshot: LogIndex,
@@ -638,18 +652,18 @@ impl Execution {
         }
     }
 
-    /// Whether this replica's state must not be replaced by a snapshot. Either it differs from that
-    /// of other replicas but may be the correct one, or a check is still pending. That check
-    /// replays the log after a restart, to show whether this executable computes the same as the
-    /// previous one.
+    /// Whether this replica's state must not be replaced by a snapshot. This holds if the state
+    /// differs from that of other replicas, but may be the correct one. It also holds while the
+    /// node replays its log after a restart, to check that a new executable computes the same
+    /// results as the old.
     pub(super) fn keeps_state(&self) -> bool {
         let is_replaying = self.halt.is_none() && self.divergence.diverged_at().is_none();
         self.divergence.is_repair_held() || is_replaying && self.replay.expects_other_program()
     }
 
-    /// Accepts the leader's state as the right one, because an operator has chosen it. This settles
-    /// a dispute in which no state hash has a quorum. It also allows this node's diverged state to
-    /// be replaced, if it was being kept.
+    /// Accepts the leader's state as correct, on an operator's command. This settles a disagreement
+    /// between replicas in which no state hash has a quorum. If this node has diverged but was
+    /// keeping its state, a snapshot may now replace that state.
     pub(super) fn defer_to_leader(&mut self) {
         self.divergence.release_repair();
         if self.divergence.disputed_at().is_some() {

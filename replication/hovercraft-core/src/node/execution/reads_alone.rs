@@ -37,9 +37,9 @@ impl ReadsAlone {
         !self.by_index.is_empty() && self.identities.contains_key(&head.identity)
     }
 
-    /// Removes the reads up to `index`, which have been executed, from the set that filters
-    /// duplicate reads. A later retransmission shows that the reply was lost, so the read must be
-    /// executed again.
+    /// Stops filtering duplicates of the reads up to `index`, which have now been executed. If a
+    /// client retransmits such a read later, its reply was lost, so the read must be executed
+    /// again.
     #[inline]
     pub(super) fn applied(&mut self, index: LogIndex) {
         while let Some((_, identity)) = self.by_index.front().filter(|(read, _)| *read <= index) {

@@ -36,9 +36,9 @@ pub(super) enum Comparison {
     None,
     /// The state hash after replaying the log equals the one that was stored before the restart.
     Equal,
-    /// The state hash after replaying the log equals the one that this node stored before its
-    /// restart. But at that time a quorum had a different hash, and this node kept its state
-    /// because that quorum ran another program.
+    /// Replaying the log has reproduced this node's state hash from before its restart, but a
+    /// quorum had disagreed with that hash. The node had kept its state anyway, because the quorum
+    /// ran a different program.
     Held,
     /// The hashes differ, and an operator has accepted that. The stored hashes up to this index are
     /// obsolete.
@@ -68,16 +68,17 @@ impl Replay {
         self.expected.iter().next().map(|(hash, _)| hash.index)
     }
 
-    /// Whether the replay of the log has yet to check a stored state hash that involves another
-    /// build of the program. Either another build computed the hash, or a quorum running another
-    /// build contradicted it.
+    /// Whether the log replay after a restart has yet to reach a stored state hash that involves
+    /// another build of the executable. That is a hash that another build has computed, or that a
+    /// quorum running another build has contradicted.
     pub(super) fn expects_other_program(&self) -> bool {
         self.expected.iter().any(|(hash, outcome)| hash.program != self.config.program() || outcome == Outcome::Held)
     }
 
-    /// Whether a state hash stored before the restart proves that a quorum has executed the entry
-    /// at `index`. The replay of the log has yet to pass that entry. False if an operator accepts
-    /// different results from that entry on.
+    /// Whether a quorum is known to have executed the entry at `index`, which this restarted node
+    /// has yet to replay. The proof is a state hash for that or a later entry, stored before the
+    /// restart. Returns false if an operator has allowed the replay to give different results from
+    /// that entry on.
     pub(super) fn covers(&self, index: LogIndex) -> bool {
         let is_given_up = self.is_accepted || self.config.accept_changed_replies == Some(index);
         !is_given_up && self.expected.iter().next_back().is_some_and(|(last, _)| last.index >= index)

@@ -10,7 +10,8 @@ use crate::node::changes::{Change, Changes, CommandError};
 use crate::node::context::context;
 use crate::node::parts::Parts;
 
-/// Carries out a change. Returns the identity of an added member, once it is committed.
+/// Carries out a change of the membership, the cluster's settings or the leader. Returns a member
+/// id only if a node has asked to join and the membership that adds it is already committed.
 pub(crate) fn carry_out(parts: &mut Parts, change: Change) -> Result<Option<MemberId>, CommandError> {
     match change {
         Change::None => {}

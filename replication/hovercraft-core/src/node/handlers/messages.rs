@@ -129,7 +129,8 @@ fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &H
     }
 }
 
-/// Takes the bodies in the reply to a Fetch, or a session update that a follower passes on.
+/// Handles a `Bodies` message from the member `from`. It has either request bodies that this node
+/// has asked for, or a client's session update (such as a keep-alive) that a follower forwards.
 fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
     parts.bodies.note_unavailable(parts.now, from, &bodies.missing, &mut parts.out);
     let mut is_any_new = false;
@@ -157,9 +158,9 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
 
 /// Handles a request body that this node has fetched from another member.
 ///
-/// On the leader it may belong to a request that only a follower has received, and is then treated
-/// like any other request. On a follower an entry waits for it, so it is stored even if the
-/// unordered set is full. The number of fetched bodies is limited anyway.
+/// On the leader, the request may be one that only a follower has received. It is then treated like
+/// any other client request. On a follower, a log entry needs the body, so the body is stored even
+/// if the buffer for unordered requests is full. The number of fetched bodies is limited anyway.
 fn take_fetched(parts: &mut Parts, head: RequestHead, body: Bytes) {
     let (now, is_known) = (parts.now, parts.bodies.has(&head.identity, parts.raft().log()));
     match parts.leader {

@@ -80,7 +80,8 @@ pub(crate) fn carry_out(parts: &mut Parts, repair: &mut Repair, change: &Change)
     }
 }
 
-/// Acts on all inputs since the last call. Returns whether the repair is complete.
+/// Advances the repair of this node's damaged storage, using the inputs received since the last
+/// call. Returns whether the repair is complete.
 pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
     if repair.advance(parts.now, &parts.peers, &parts.replica, &mut parts.transfer, &mut parts.out) {
         return true;

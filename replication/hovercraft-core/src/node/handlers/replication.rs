@@ -269,8 +269,8 @@ pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> b
     is_accepted
 }
 
-/// Appends the buffered Appends that have become acceptable, because an earlier Append or a missing
-/// body has arrived.
+/// On a follower: retries the received Append messages that had to wait for an earlier Append or
+/// for a missing request body. Adds the entries of those that are now ready to the log.
 pub(super) fn retry_pending_appends(parts: &mut Parts) {
     let Some(leader) = parts.raft().leader() else { return };
     while let Some(append) = parts.follower.take_ready(parts.replica.raft()) {
@@ -280,8 +280,8 @@ pub(super) fn retry_pending_appends(parts: &mut Parts) {
     }
 }
 
-/// Appends the longest prefix of `append` whose bodies this node has. Returns whether Raft was given
-/// anything.
+/// Appends the entries of the leader's `append` to this follower's log, up to the first entry whose
+/// request body this node lacks. Returns whether any part of the message was passed to Raft.
 fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     // The log is compacted here too, and not only after entries were applied: a service that hangs
     // must not keep old entries. A node that has lost its service's tables also drops unapplied
@@ -374,8 +374,9 @@ fn waits_for_room(parts: &Parts) -> bool {
     parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0 || parts.reads.need_entry())
 }
 
-/// Handles an AggCommit from the aggregator. The leader counts the members' indexes in it as
-/// acknowledgements; a follower treats it as a commit notice.
+/// Handles an AggCommit, the message in which the aggregator merges the members' acknowledgements.
+/// The leader treats each member's index in it as an acknowledgement from that member. A follower
+/// learns the commit index from it.
 pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommit) {
     parts.is_unsettled = true;
     let Some(leader) = &mut parts.leader else {

@@ -72,8 +72,9 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
     }
 }
 
-/// Ends the transfer of a completely received snapshot, keeps the snapshot, and calls `use_it`. The
-/// node stops if that call fails.
+/// Finishes the download of the snapshot `info`, which has arrived completely, and adds it to the
+/// node's snapshots. Then calls `use_it`, the caller's action on the new snapshot, and stops the
+/// node if that fails.
 pub(super) fn take_snapshot(
     parts: &mut Parts,
     info: SnapshotInfo,
@@ -93,7 +94,8 @@ fn replace_journal(parts: &mut Parts, error: &StorageError) {
     }
 }
 
-/// Continues from a received snapshot, if it goes beyond the commit index of this node.
+/// Installs a snapshot that this node has received, if the snapshot's index is above the node's
+/// commit index.
 fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let (SnapshotInfo { index, term, .. }, raft, out) = (info, parts.replica.raft(), &mut parts.out);
     let divergence = parts.execution.divergence();
@@ -164,8 +166,9 @@ pub(super) fn repair_state(parts: &mut Parts) {
     parts.execution.report_lost_tables(now, parts.transfer.is_in_vain(now));
 }
 
-/// Sends the members a disk report, which says what log this node needs them to keep, and frees
-/// disk space for a snapshot if necessary. Called at every tick.
+/// Sends the other members a disk report if one is due, which says what part of the log they must
+/// keep for this node. Also frees disk space for an incoming snapshot if necessary. Called at every
+/// tick of Raft's clock.
 pub(super) fn report_disk(parts: &mut Parts) {
     let cx = context!(parts);
     parts.snapshots.await_tables(parts.execution.tables_lost_at().map(|_| parts.transfer.received_bytes()));

@@ -23,8 +23,8 @@ pub(crate) fn next_rare(parts: &Parts) -> Deadline {
         .or(parts.transfer.next_due(), "ask again for a snapshot")
 }
 
-/// Returns the earlier of `deadline` and the timers that client operations set and clear, such as
-/// the retransmission of Appends.
+/// Returns the earliest of `deadline` and the timers that start and stop as client operations are
+/// processed, such as the timer for retransmitting an Append.
 pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline {
     let Some(leader) = &parts.leader else {
         return deadline

@@ -6,7 +6,8 @@ use crate::node::deadline::Deadline;
 use crate::node::intake::{ClientRequest, Incoming};
 use crate::node::parts::Parts;
 
-/// Hands each complete message of a client to the applier.
+/// Processes all client messages that have arrived completely: hands requests and session updates
+/// over for execution, and acknowledges handshakes.
 pub(crate) fn take_requests(parts: &mut Parts) {
     while let Some(incoming) = parts.intake.poll(&parts.bodies, context!(parts)) {
         match incoming {
@@ -19,7 +20,8 @@ pub(crate) fn take_requests(parts: &mut Parts) {
     }
 }
 
-/// Executes a request, unless it is a copy of a waiting read, or the applier has too much work.
+/// Hands a client request over for execution. Does not do so if it duplicates a read that is
+/// already queued, if its deadline has passed, or if the execution queue is full.
 fn execute(parts: &mut Parts, request: ClientRequest) {
     let Parts { now, intake, execution, time, out, .. } = parts;
     let (head, deadline) = (&request.head, request.arrival.deadline);
@@ -45,8 +47,8 @@ pub(crate) fn accept_time(parts: &mut Parts) {
     parts.unsettle();
 }
 
-/// Acts on all inputs since the last call. Returns whether the node has found no change in
-/// progress, so that later calls may do only the work of ordinary client operations.
+/// Does the work that results from all inputs since the last call. Returns whether the node is in a
+/// steady state, in which later calls need to handle only ordinary client operations.
 pub(crate) fn settle(parts: &mut Parts) -> bool {
     let is_checked = parts.steady.is_none();
     if is_checked {

@@ -44,8 +44,8 @@ pub(super) struct Intake {
     version: u32,
     /// Maximum length of a request in bytes, by the latest settings in the log.
     request_max: usize,
-    /// Id of the cluster whose requests the node accepts. Until the log's first entry with cluster
-    /// settings is committed, it is the id in that entry.
+    /// Id of the cluster whose requests the node accepts. The log's first entry with cluster
+    /// settings provides this id, even before that entry is committed.
     serves: ClusterId,
     forwarders: Forwarders,
     /// Time at which the latest datagram arrived in its socket.
@@ -53,8 +53,8 @@ pub(super) struct Intake {
     /// Time from which the queueing delay of the last received client datagram is measured. That
     /// delay helps decide whether its request gets a congestion mark, as in ECN.
     queued: Instant,
-    /// Queueing delay state of the socket that receives the requests that clients address to all
-    /// nodes. The field `own` has that of the socket for requests to this node alone.
+    /// State for measuring the queueing delay in the socket for requests that clients send to all
+    /// nodes. The field `own` does the same for the socket for requests to this node alone.
     shared: SocketQueue,
     own: SocketQueue,
 }
@@ -71,10 +71,11 @@ struct SocketQueue {
 }
 
 impl SocketQueue {
-    /// Records that a datagram is read, and returns the time since which it counts as queued.
+    /// Records that the node reads a datagram from its socket at `now`. Returns the time from which
+    /// the datagram's queueing delay is measured.
     ///
-    /// If it `arrived` after the previous datagram was read, the node had caught up. The waits of
-    /// this datagram and of the following ones then count from `now`.
+    /// If the datagram `arrived` after the previous one was read, the node had emptied its socket.
+    /// The delays of this datagram and of the following ones then count from `now` at the earliest.
     fn read(&mut self, now: Instant, arrived: Instant) -> Instant {
         self.queued = if arrived > self.read { now } else { self.queued.max(arrived) };
         self.read = now;
@@ -98,13 +99,14 @@ impl ClientRequest {
     }
 }
 
-/// A message of a client that has passed all checks.
+/// A client's message that this node has received and validated.
 #[derive(Debug)]
 pub(super) enum Incoming {
     /// A request that needs a log entry, and whether it was sent to the group or to this node
     /// alone.
     Request(Via, ClientRequest),
-    /// A read that this node answers without an entry of its own (§5.8).
+    /// A read that this node answers from its local state, without creating a log entry for the
+    /// read (§5.8).
     DirectRead(ClientRequest),
     /// A keep-alive or the end of a session (§5.9).
     SessionUpdate { via: Via, head: RequestHead, body: Bytes },
@@ -115,8 +117,9 @@ pub(super) enum Incoming {
 
 /// Handling of the datagrams that clients send to this node.
 impl Intake {
-    /// Creates the node's endpoint for client requests. It accepts requests that carry a cluster id
-    /// only after a call of [`Self::follow_settings`].
+    /// Creates the node's endpoint for client requests. `classify` tells reads from writes.
+    /// Requests that carry a cluster id are accepted only after [`Self::follow_settings`] has been
+    /// called.
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, classify: fn(u32, &[u8]) -> Class) -> Self {
         Self {
             config: Arc::clone(config),
@@ -182,9 +185,10 @@ impl Intake {
         self.server.handle_timeout(now);
     }
 
-    /// Returns the next message of a client. Requests that fail a check are counted and skipped.
-    /// Requests of operators go to the driver, and pulls (requests for more of a long reply) go to
-    /// the applier.
+    /// Returns the next message received from a client. Requests that fail a check are counted and
+    /// skipped. Two kinds of requests are passed on instead of returned. Requests of operators go
+    /// to the driver, the code that does the node's I/O. Requests for more packets of a long reply
+    /// go to the applier, which executes entries and sends replies.
     #[inline]
     pub(super) fn poll(&mut self, bodies: &Bodies, cx: &mut Context<'_>) -> Option<Incoming> {
         loop {
@@ -262,8 +266,8 @@ impl Intake {
         Some(Incoming::Request(via, ClientRequest { arrival, head, body: message.body }))
     }
 
-    /// Whether this node answers a request by itself, without an entry for it. The client may only
-    /// ask for that; the service decides whether the request is a read.
+    /// Whether a request is a read that this node answers alone, without a log entry. The client
+    /// must have asked for that, and the service must classify the request as a read.
     fn is_direct_read(&self, head: &RequestHead, message: &Message) -> bool {
         message.policy == Policy::Fixed
             && self.config.mode != Mode::Unreplicated
@@ -272,8 +276,8 @@ impl Intake {
             && (self.is_read(head, &message.body) || mutated!(PolicyBelieved))
     }
 
-    /// Whether the service classifies the request as a read. For a bundle, all its operations must
-    /// be reads.
+    /// Whether the service classifies the request as a read. A request with several operations is a
+    /// read only if all of them are reads.
     pub(super) fn is_read(&self, head: &RequestHead, body: &[u8]) -> bool {
         self.classify(head, body).0.count_ones() == u32::from(head.operations())
     }
@@ -298,7 +302,9 @@ impl Intake {
         }
     }
 
-    /// Makes the entry that orders a request.
+    /// Creates the log entry for a client request. `replier` is the node that is to answer the
+    /// client, and `time` is the entry's timestamp. `body` is examined to classify the request, for
+    /// example as read-only, but is not stored in the entry.
     pub(super) fn entry_for(&self, head: &RequestHead, body: &[u8], replier: NodeId, time: Instant) -> Entry {
         let kind = if head.opens_session() { EntryKind::SessionOpen } else { EntryKind::Request };
         let ((reads, refused), mut request) = (self.classify(head, body), *head);
@@ -339,7 +345,9 @@ impl Intake {
         self.server.set_acknowledging(acknowledges);
     }
 
-    /// Tells the client of a [handshake](Incoming::Handshake) to send the rest of its request.
+    /// Acknowledges the first packet of a multi-packet request (a
+    /// [handshake](Incoming::Handshake)), so that the client at `to` sends the rest. `rid` is the
+    /// request's id.
     pub(super) fn acknowledge(&mut self, to: Address, rid: u16, extensions: &Extensions) {
         self.server.acknowledge(to, rid, extensions);
     }
@@ -373,8 +381,8 @@ impl Intake {
         ]
     }
 
-    /// Checks that this node takes the requests of its `cluster`, up to the length in its
-    /// `settings`.
+    /// Checks that this node accepts requests for the cluster id `cluster`, and that its maximum
+    /// request length equals `settings.request_max`. Also checks the invariants of its R2P2 server.
     pub(super) fn check(&self, cluster: ClusterId, settings: &Settings) -> Result<(), String> {
         invariant!(!cluster.is_complete() || self.serves == cluster, "a node of {cluster} serves {}", self.serves);
         let (ours, agreed) = (self.server.reassembler().limits().message_max, settings.request_max);
@@ -436,8 +444,8 @@ impl Intake {
         queued
     }
 
-    /// Returns the log index of a request that was unicast to this follower, if the follower has
-    /// already `applied` it.
+    /// Returns the log index of a request that was unicast to this follower, if that index is at
+    /// most `applied`. Returns `None` on a leader, and for a request without a session.
     ///
     /// A client retransmits to single nodes only after two timeouts. The leader may not be
     /// receiving client requests, and would then never react. So the follower answers such a
@@ -498,9 +506,9 @@ impl Intake {
 
     /// Refuses a request with a DROP message, which means "not accepted now".
     ///
-    /// A sessionless client interprets a DROP of its only copy as "certainly not executed". In a
-    /// group that is not true: a follower may have the request, and the next leader may order it.
-    /// So such a client gets no reply, and waits for its timeout.
+    /// In a replicated group, a client without a session gets no DROP, and waits for its timeout.
+    /// If it has sent the request only once, it would take a DROP to mean "certainly not executed".
+    /// But a follower may have the request, and the next leader may still append it to the log.
     pub(super) fn refuse(&mut self, head: &RequestHead, out: &mut Outbox) {
         self.forwarders.finished(head);
         if head.session.is_some() || self.config.mode == Mode::Unreplicated {
@@ -521,7 +529,7 @@ impl Intake {
     }
 }
 
-/// Gateways and routers.
+/// Methods that deal with the gateways and routers that forward client requests to this node.
 impl Intake {
     /// Sets the addresses of the gateways and routers, for this node and its applier.
     pub(super) fn set_forwarders(&mut self, addresses: Vec<Address>, out: &mut Outbox) {
@@ -572,8 +580,8 @@ fn server_config(config: &NodeConfig) -> ServerConfig {
     server
 }
 
-/// Answers a client that has a session or is opening one. The reply names the epoch of the
-/// membership.
+/// Sends a reply to a client that has a session or is opening one. Adds the epoch (version number)
+/// of the committed membership to the reply's header `extensions`.
 fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Context<'_>) {
     let epoch = Some(cx.raft.committed_membership().epoch);
     let extensions = Extensions { epoch, key: ClientKey::of_reply(head.key), ..extensions };

@@ -46,9 +46,10 @@ const LENIENT_FOR: Duration = Duration::from_secs(1);
 /// from it, before it suspects that multicast is broken.
 const FRUITLESS_MAX: u32 = 3;
 
-/// Number of consecutive waits for an AggCommit that may be cancelled by Appends which bypass the
-/// aggregator. The leader then sets up (arms) the aggregator again, because among many reads it
-/// would never notice that the aggregator has failed.
+/// Number of times in a row that the leader may stop waiting for the aggregator's commit message
+/// because a later Append bypasses the aggregator. The aggregator is the process that merges the
+/// followers' acknowledgements. At this limit the leader sets it up again. Otherwise, under many
+/// reads, the leader would never notice that the aggregator has failed.
 const EXEMPT_MAX: u32 = 4;
 
 /// Time after which the leader tries multicast to the aggregator again. A failed attempt delays one
@@ -85,8 +86,8 @@ pub(crate) struct Aggregation {
     /// Estimate of the time from sending an Append until the aggregator reports it as acknowledged,
     /// in an AggCommit message.
     rtt: RttEstimator,
-    /// Last index that was sent for acknowledgement through the aggregator since it was last set up
-    /// (armed).
+    /// Last log index that the leader has sent in an Append whose acknowledgements go to the
+    /// aggregator. It restarts at 0 whenever the leader sets up the aggregator.
     sent: LogIndex,
     /// Highest persisted index of this leader that it has reported to the aggregator.
     persisted_told: LogIndex,
@@ -107,8 +108,9 @@ pub(crate) struct Aggregation {
     /// Until when the group counts as busy. During that time even single entries are acknowledged
     /// through the aggregator.
     busy_until: Instant,
-    /// Number of times since the aggregator's last commit message (AggCommit) that the leader has
-    /// stopped waiting for one, because an Append bypassed the aggregator.
+    /// Number of times that the leader gave up waiting for the aggregator's summary of
+    /// acknowledgements (AggCommit), because an Append bypassed the aggregator. Each AggCommit
+    /// resets it to 0.
     exempt: u32,
 }
 
@@ -131,7 +133,8 @@ enum State {
     /// Followers acknowledge to the leader. The leader tries to set up (arm) the aggregator at
     /// `ask_at`.
     Off { ask_at: Instant },
-    /// The leader has sent an Arm message, and retransmits it at `again_at`.
+    /// The leader has asked the aggregator, with an Arm message, to merge the followers'
+    /// acknowledgements. It repeats the request at `again_at` unless an answer arrives.
     Asked { again_at: Instant },
     /// The aggregator is set up for this leader, and followers send their acknowledgements to it.
     /// `id` is the id that it gave this setup.
@@ -184,9 +187,12 @@ impl Aggregation {
         self.unicast
     }
 
-    /// Sets up (arms) the aggregator, or continues without it if it does not answer. Returns
-    /// whether unacknowledged entries must be retransmitted now, for direct acknowledgement to the
-    /// leader.
+    /// Sets up the aggregator, the process that merges the followers' acknowledgements, or
+    /// continues without it if it does not answer. With `has_deaf_follower`, multicast does not
+    /// reach some follower, so the aggregator is asked to use unicast.
+    ///
+    /// Returns whether the leader must retransmit its unacknowledged entries now, so that followers
+    /// acknowledge them directly.
     pub(crate) fn maintain(&mut self, has_deaf_follower: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let now = cx.now;
         let may_arm = may_arm(cx.raft);
@@ -233,7 +239,9 @@ impl Aggregation {
         false
     }
 
-    /// Time at which the leader sends the next Arm message, or the awaited AggCommit is overdue.
+    /// Time of the leader's next timer for the aggregator, the process that merges the followers'
+    /// acknowledgements. Then the leader must send the next setup request (Arm), or the
+    /// aggregator's awaited commit announcement is overdue.
     pub(crate) fn next_due(&self, raft: &Consensus) -> Option<Instant> {
         match self.state {
             _ if !may_arm(raft) => None,
@@ -306,11 +314,13 @@ impl Aggregation {
     }
 }
 
-/// Appends that followers acknowledge to the aggregator instead of the leader, and the aggregator's
-/// resulting commit notices (AggCommits).
+/// Methods for Appends that followers acknowledge to the aggregator, a process that merges
+/// acknowledgements for the leader. They also handle the AggCommit messages in which the aggregator
+/// announces the commit index.
 impl Aggregation {
-    /// Returns the arm id for the Append of the new entries up to `last`: nonzero if followers
-    /// acknowledge to the aggregator, 0 if to the leader. `is_direct` forces 0.
+    /// Decides where followers acknowledge the Append of the new entries up to `last`, and returns
+    /// the id that tells them. With 0 they acknowledge to the leader, and otherwise to the
+    /// aggregator, a process that merges acknowledgements. `is_direct` forces 0.
     ///
     /// The aggregator adds a hop, so an idle group does without it. A group is idle if, for the
     /// time `Timing::fresh`, each entry was committed before the next was sent.
@@ -346,7 +356,9 @@ impl Aggregation {
         self.announced
     }
 
-    /// Tells the aggregator this leader's persisted index, unless an Append has told it already.
+    /// Tells the aggregator, which merges acknowledgements, up to which index this leader has
+    /// persisted its log. Does nothing if an Append has already carried that index. The message
+    /// also reports `applied`, the leader's applied index.
     pub(crate) fn report_persisted(&mut self, applied: LogIndex, peers: &Peers, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let persisted = raft.persisted();
@@ -386,9 +398,10 @@ impl Aggregation {
         true
     }
 
-    /// Checks a follower's match index and applied index from an AggCommit (the aggregator's
-    /// summary of acknowledgements). Records them and returns true if they are new, lie within the
-    /// leader's log, and are authenticated by the follower's tag.
+    /// Records a follower's match index and applied index, as relayed by the aggregator that merges
+    /// acknowledgements. Returns whether they were accepted and are new. Both must lie within the
+    /// leader's log. A higher match index must also carry the follower's valid authentication tag
+    /// for `arm`, the id of the aggregator's setup.
     pub(crate) fn takes_figures(&mut self, arm: u64, member: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let last = cx.raft.log().last();
         if member.matched > last || member.applied > last {
@@ -403,9 +416,12 @@ impl Aggregation {
         self.raise_figures(member.id, member.matched, member.applied)
     }
 
-    /// Records the commit index of an AggCommit, after Raft has counted the acknowledgements in it.
-    /// If the cluster has keys, only the part that Raft has committed counts. An aggregator that
-    /// announces more than it proves thus appears late, and the leader does without it.
+    /// Records the commit index that the aggregator announces in `commit`, after Raft has processed
+    /// the acknowledgements in that message. Does nothing unless the cluster uses authentication
+    /// keys.
+    ///
+    /// The index is capped at Raft's own commit index. An aggregator that announces more than the
+    /// acknowledgements prove therefore appears to be late, and the leader stops using it.
     pub(crate) fn counted(&mut self, now: Instant, commit: &AggCommit, raft: &Consensus) {
         if self.config.has_keys() {
             self.announce(now, commit.commit.min(raft.commit()));

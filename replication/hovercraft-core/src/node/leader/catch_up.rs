@@ -45,7 +45,8 @@ pub(super) struct CatchUp {
     congested_at: Option<Instant>,
     /// When each gap in the follower's log was last retransmitted, by the last index of the gap.
     repairs: BTreeMap<LogIndex, Instant>,
-    /// Send time of the latest retransmission of a gap that the follower has acknowledged.
+    /// Latest time at which the leader retransmitted entries for a gap in the follower's log, among
+    /// the retransmissions that the follower has acknowledged.
     acknowledged_repair: Instant,
     /// When a gap last made the leader retransmit all entries from that gap on.
     restarted_at: Option<Instant>,
@@ -97,7 +98,8 @@ impl CatchUp {
         self.flow.room().min(held_max.saturating_sub(self.unacknowledged_len))
     }
 
-    /// Time after which the Appends in flight count as lost, if none arrives.
+    /// Time after which the Appends in flight count as lost, unless the follower reports that one
+    /// of them has arrived.
     pub(super) fn timeout(&self) -> Duration {
         self.round_trip.map_or(WAIT_FIRST, |round_trip| WAIT_MIN.max(round_trip * 2))
     }
@@ -108,7 +110,8 @@ impl CatchUp {
         !self.unacknowledged.is_empty()
     }
 
-    /// Latest round trip of an Append, or zero if none has arrived.
+    /// Latest round-trip time of an Append to this lagging follower, or zero if none has been
+    /// measured.
     pub(super) fn round_trip(&self) -> Duration {
         self.round_trip.unwrap_or_default()
     }
@@ -119,7 +122,8 @@ impl CatchUp {
         self.congested_at
     }
 
-    /// The index before the first entry in flight; `None` if no Append is in flight.
+    /// The log index that precedes the oldest entry still in flight to this follower; `None` if no
+    /// Append is in flight.
     pub(super) fn flying_after(&self) -> Option<LogIndex> {
         self.flying.front().map(|sent| sent.prev)
     }
@@ -167,10 +171,10 @@ impl CatchUp {
         count > 0
     }
 
-    /// Records that the follower has received an Append out of order: the one whose previous log
-    /// index is `index`. If that Append is in flight and no other report covers its arrival, it has
-    /// overtaken all earlier Appends. Those no longer count as in flight, so that they can be
-    /// retransmitted.
+    /// Records that the follower has received an Append out of order. `index` is the log index just
+    /// before that Append's entries. If the Append is in flight and not yet reported as arrived, it
+    /// has overtaken all earlier Appends. Those then no longer count as in flight, so that they can
+    /// be retransmitted.
     pub(super) fn note_gap(&mut self, index: LogIndex) {
         let found = self.flying.binary_search_by_key(&index, |sent| sent.prev).ok();
         let Some(at) = found.filter(|at| !self.flying[*at].is_reported) else { return };
@@ -178,10 +182,11 @@ impl CatchUp {
         self.flow.forget(self.flying.drain(..at).map(|sent| sent.len).sum());
     }
 
-    /// Returns whether to retransmit the gap that ends at `last`. The follower reports a gap
-    /// repeatedly, so the last retransmission or [restart](Self::note_restart) gets the time `wait`
-    /// to arrive. A retransmission counts as lost at once if a later one was acknowledged, as in
-    /// RACK (RFC 8985).
+    /// Returns whether to retransmit the missing entries up to the index `last` that a follower has
+    /// reported, and if so records the retransmission. The follower repeats its report, so the
+    /// result is false for the time `wait` after the previous retransmission or a
+    /// [restart](Self::note_restart) of sending. A retransmission counts as lost at once if a later
+    /// one was acknowledged, as in RACK (RFC 8985).
     pub(super) fn begin_repair(&mut self, now: Instant, last: LogIndex, wait: Duration) -> bool {
         let repaired_at = self.repairs.get(&last).copied().filter(|at| *at >= self.acknowledged_repair);
         let is_due = repaired_at.max(self.restarted_at).is_none_or(|at| now.since(at) >= wait);

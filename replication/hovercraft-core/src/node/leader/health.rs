@@ -36,10 +36,11 @@ pub(super) struct Health {
     /// authentication key.
     by_forward_ids: BTreeMap<u32, u64>,
     losses: Losses,
-    /// Limits the warnings that the requests of a single client reach only followers.
+    /// Rate limiter for the warning that one client's requests reach the followers, but not this
+    /// leader.
     doubted: Recurring,
-    /// Limits the warnings that this leader misses the clients' multicast, but must wait for the
-    /// pause between leader transfers.
+    /// Rate limit for the warning that a leader transfer is postponed. This leader does not receive
+    /// the clients' multicast, but the required pause between transfers has not ended.
     postponed: Recurring,
     /// The last follower that has forwarded the id of a request or retransmission that this leader
     /// missed.
@@ -50,10 +51,11 @@ pub(super) struct Health {
     /// The index of an entry that is committed but not persisted on this leader, and since when
     /// that holds.
     unpersisted: Option<(LogIndex, Instant)>,
-    /// Total time that committed entries have waited for this disk. One short wait resets it.
+    /// Total time that committed entries have waited to be persisted on this leader's own disk,
+    /// summed over consecutive long waits. One short wait resets the total to zero.
     lagged: Duration,
-    /// The commit index at the last Raft tick, if the leader's own disk had persisted the log up to
-    /// it by then.
+    /// The commit index at the last Raft tick. `None` if the leader's own disk had not persisted
+    /// all committed entries at that tick.
     in_time: Option<LogIndex>,
     /// The last commit index, and the time that its entry needed to commit.
     committed: (LogIndex, Duration),
@@ -90,8 +92,8 @@ struct Losses {
     /// Total packet count of the client requests that the leader missed, and added to the log only
     /// because followers reported them. It covers the current measuring interval.
     packets_by_forward_ids: u64,
-    /// Value of the node's counter of client packets addressed to all nodes, when the leader first
-    /// missed a request in the current measurement period.
+    /// Number of client packets addressed to all nodes that this node had received when the current
+    /// measurement period began. A period begins when the leader misses a request.
     packets_before: u64,
     /// Time until which the leader blames overload, and not broken multicast, for requests that it
     /// has missed and that followers report to it.
@@ -100,9 +102,13 @@ struct Losses {
 
 impl Losses {
     /// Ends a period of counting the requests that reached followers but not this leader. Returns
-    /// whether overload, rather than broken multicast, explains these misses. `packets` is the
-    /// node's count of client packets addressed to all nodes. Followers keep requests without a log
-    /// entry for `kept_for`.
+    /// true if the leader missed them because it is overloaded, and not because multicast is
+    /// broken.
+    ///
+    /// `packets` is the running total of multicast client packets that this node has received. If
+    /// it has grown enough meanwhile, multicast works, and the cause is overload. The result then
+    /// stays true for `kept_for`, the time for which followers keep the missed requests and may
+    /// report them.
     fn end_window(&mut self, now: Instant, packets: u64, kept_for: Duration) -> bool {
         let arrived = packets - self.packets_before;
         if self.missed.min(arrived) >= DEAF_MIN && arrived * 2 > self.packets_by_forward_ids {
@@ -189,16 +195,17 @@ impl Health {
         *longest = wait.max(*longest);
     }
 
-    /// Returns whether the disk or the service of this leader hangs. The whole group would stop,
-    /// because the heartbeats go on while the window fills. A disk that hangs briefly at each sync
-    /// limits the group in the same way. `time` is the log time.
+    /// Detects that this leader's disk or service hangs, or that its disk stalls briefly at each
+    /// sync. Returns `None` if neither is the case. Such a leader holds up the whole group, because
+    /// its heartbeats continue while its window of unapplied entries fills. `time` is the current
+    /// time on the clock that timestamps log entries.
     ///
     /// This node has executed the log up to `applied`, and the fastest follower up to `ahead`. Only
-    /// entries that the follower has executed count as waiting. A service that is merely busy needs
-    /// as long on every node.
+    /// entries up to `ahead` count as waiting, because a service that is merely busy takes equally
+    /// long on every node.
     ///
-    /// Equally slow disks stall at different times. So a wait counts only if it lasts twice as long
-    /// as any recent wait of the `successor` for its own disk.
+    /// Equally slow disks stall at different times. So a wait counts only if it is twice as long as
+    /// any recent disk wait of `successor`, the follower that would take over.
     pub(super) fn standstill(
         &mut self,
         time: Instant,
@@ -233,9 +240,12 @@ impl Health {
         self.stood_still.occurs(now)
     }
 
-    /// Ends a time window. If this leader has missed most client requests in it, returns the
-    /// follower that should lead instead. `is_exempt` says that overload explains the missed
-    /// requests.
+    /// Ends a period of counting the client requests that reached followers but not this leader. If
+    /// the leader has missed most requests, returns the follower that should lead instead.
+    ///
+    /// Returns `None` if `is_exempt`, which means that overload explains the misses. `has_keys`
+    /// means that clients are authenticated. Misses that a single client could have caused on
+    /// purpose then do not count.
     fn deaf(&mut self, now: Instant, has_keys: bool, is_exempt: bool) -> Option<MemberId> {
         let by_forward_ids: u64 = self.by_forward_ids.values().sum();
         let is_deaf_without =
@@ -253,17 +263,20 @@ impl Health {
         id_sender.filter(|_| is_deaf)
     }
 
-    /// Number of the missed requests that do not prove a multicast failure, because one client may
-    /// have withheld them from the leader. These are all requests without a client key, and those
-    /// of the key with the most misses. The key of the cluster's owner is trusted, because the
-    /// owner could transfer leadership anyway.
+    /// Counts the requests that reached followers but not this leader, and that a single client
+    /// could have withheld on purpose. Such misses do not prove a multicast failure.
+    ///
+    /// The count covers all unauthenticated requests, plus those of the client credential with the
+    /// most misses. The cluster owner's credential is left out, because the owner could transfer
+    /// leadership anyway.
     fn of_one_client(&self) -> u64 {
         let limited = self.by_forward_ids.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
         self.by_forward_ids.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
     }
 
-    /// Returns the total time for which committed entries have waited for this node's disk. Only
-    /// consecutive waits of at least `long` count.
+    /// Returns for how long, in total, committed entries have waited to be persisted on this node's
+    /// disk. The total covers an unbroken series of waits that each lasted at least `long`; a
+    /// shorter wait resets it to zero. `persisted` and `commit` are this node's current indexes.
     fn lag(&mut self, now: Instant, persisted: LogIndex, commit: LogIndex, long: Duration) -> Duration {
         if let Some((_, since)) = self.unpersisted.take_if(|(index, _)| *index <= persisted) {
             let waited = now.since(since);

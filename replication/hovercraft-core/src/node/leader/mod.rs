@@ -67,8 +67,9 @@ pub(super) struct Leader {
     config: Arc<NodeConfig>,
     /// Time of the election.
     elected: Instant,
-    /// Log time (the clock written into entries) at the election. It is the time of the last
-    /// heartbeat plus the time since then, and at least the time of the last entry.
+    /// Value of the clock that timestamps log entries, at the moment when this leader was elected.
+    /// It continues from the timestamp in the last received heartbeat, plus the time elapsed since.
+    /// It is never earlier than the last entry's timestamp.
     log_time: Instant,
     orderer: Orderer,
     replicator: Replicator,
@@ -77,7 +78,8 @@ pub(super) struct Leader {
     /// The requests, by log index, whose replies were assigned to a node that has failed. This
     /// leader answers them instead.
     inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
-    /// The service version, format and fingerprint that this node's program offers for an upgrade.
+    /// What this node's executable could upgrade the cluster to: a version of the service, with its
+    /// hash, and a version of the message and file format.
     program: Offer,
     /// The pending upgrade of the service's version that was logged last, and when it was logged.
     logged_upgrade: (Option<Upgrade>, Instant),
@@ -172,10 +174,10 @@ impl Leader {
 
     /// Whether the leader may append client requests to the log.
     ///
-    /// It must classify each as a read or a write, by the service version that the log has set. It
-    /// cannot if there is no version yet, or a later one than this program has. In the latter case
-    /// the node stops when it executes the entry that sets the version. The same holds if the log
-    /// has set a later data format.
+    /// The leader must classify each request as a read or a write, using the service version that
+    /// the log has set. So the result is false if the log has set no version yet. It is also false
+    /// if the log has set a newer service version or data format than this program knows. In that
+    /// case the node stops when it executes the entry with that setting.
     pub(super) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
         peers.has_own_settings(replica.raft())
             && replica.raft().settings().service_version() <= self.config.service.version()
@@ -183,8 +185,8 @@ impl Leader {
             && replica.is_term_safe()
     }
 
-    /// Adopts the latest membership: `members` are the followers, and all voters may be chosen to
-    /// send replies.
+    /// Updates the leader after a membership change. It now replicates its log to `members`, and
+    /// chooses among the voters in `raft` when it assigns a node to answer a client.
     pub(super) fn set_members(&mut self, now: Instant, members: &[MemberId], raft: &Consensus) {
         let voters: Vec<NodeId> = raft.membership().incoming().map(MemberId::node).collect();
         self.replicator.set_members(now, members);
@@ -201,7 +203,8 @@ impl Leader {
         self.orderer.queues()
     }
 
-    /// Checks the invariants of all parts. `members` are the other members.
+    /// Checks the invariants of the leader's components for ordering requests, replicating the log
+    /// and using the aggregator. `members` are the members of the group other than this leader.
     pub(super) fn check(&self, members: &[MemberId], raft: &Consensus) -> Result<(), String> {
         self.orderer.check(raft.log().last())?;
         self.replicator.check(members, raft)?;
@@ -217,9 +220,13 @@ impl Leader {
         self.orderer.pending()
     }
 
-    /// Returns the next entries to propose. The limits on each node's outstanding replies and on
-    /// the leader's unapplied entries bound their number. Each entry already names the node that
-    /// will reply, so [`Self::ordered`] or `Orderer::retract` must follow.
+    /// Returns log entries for the next waiting client requests, to be proposed to Raft. Their
+    /// number is bounded by the limits on each node's outstanding replies and on the leader's
+    /// unapplied entries.
+    ///
+    /// Each returned entry is already assigned to the node that will reply to the client. So the
+    /// caller must call [`Self::ordered`] if Raft appends the entries, or `Orderer::retract` if
+    /// Raft refuses them.
     pub(super) fn next_batch(
         &mut self,
         intake: &Intake,
@@ -259,8 +266,9 @@ impl Leader {
         }
     }
 
-    /// Chooses the replying node for the next log entry, which carries only the time and session
-    /// updates. `None` if every node already has its maximum of entries to reply to.
+    /// Chooses the node that replies to clients for the next log entry, an entry with only a
+    /// timestamp and session updates such as keep-alives. `None` if every node already has the
+    /// maximum number of entries to reply to.
     pub(super) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
         let at = Position { last: raft.log().last(), applied, time: self.time(now) };
         self.orderer.announce(now, orderer::Need::TICK_ENTRY, at, &self.replicator)
@@ -297,9 +305,9 @@ impl Leader {
         }
     }
 
-    /// Whether to fetch a request whose id the follower `by` has forwarded. The leader may need it
-    /// even if its own log has the request, because the follower's copy has the client's present
-    /// address.
+    /// Whether the leader should fetch a client request from the follower `by`, which has reported
+    /// the request's id, `identity`. This may be needed even if the request is in the leader's log,
+    /// because the follower's copy has the client's current address.
     fn wants_forwarded_id(
         &self,
         now: Instant,
@@ -328,10 +336,13 @@ impl Leader {
         has_applied && now.since(record.at) >= self.config.timing.order_age_max
     }
 
-    /// Takes over the replies that the failed member `gone` may not have sent. A node never has
-    /// more pending replies than its queue holds, so only its last entries count. Replies that a
-    /// later request of the same client acknowledges are left out. Entries from before a recovery
-    /// do not belong to this node's `cluster`, and get no reply (protocol.md §3.7).
+    /// Makes this leader send the client replies that were assigned to the failed member `gone`,
+    /// which may not have sent them.
+    ///
+    /// Only the newest entries assigned to `gone` are considered, because a node's number of
+    /// outstanding replies is limited. A reply is skipped if a later request of the same client has
+    /// acknowledged it. Entries from before a disaster recovery have a cluster id other than
+    /// `cluster`, and get no reply (protocol.md §3.7).
     pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log, cluster: ClusterId) {
         if !self.config.mode.is_spread() {
             return;
@@ -360,9 +371,9 @@ impl Leader {
         }
     }
 
-    /// Removes and returns an `applied` request whose reply this leader has taken over from a
-    /// failed member. The leader answers it like a retransmission, which the client would send
-    /// later anyway. A client that already has its reply ignores the second one.
+    /// Removes and returns a request that a failed member should have answered, and whose log index
+    /// is at most `applied`. The leader answers it like a retransmission, which the client would
+    /// send later anyway. A client that already has its reply ignores the duplicate.
     pub(super) fn take_inherited(&mut self, applied: LogIndex, out: &mut Outbox) -> Option<(RequestHead, Bytes)> {
         loop {
             let (head, body) = self.inherited.first_entry().filter(|first| *first.key() <= applied)?.remove();
@@ -377,7 +388,9 @@ impl Leader {
 
 /// Replication of the leader's log to the followers.
 impl Leader {
-    /// Sends the followers and the aggregator everything that is new since the last call.
+    /// Sends the followers what is new since the last call, such as log entries and the commit
+    /// index. Also reports this leader's persisted index and `applied` index to the aggregator (a
+    /// process that merges acknowledgements), if necessary.
     pub(super) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &mut Reads, cx: &mut Context<'_>) {
         let (time, replies) = (self.time(cx.now), reads.take_replies());
         let Self { config, orderer, replicator, aggregation, .. } = self;
@@ -399,8 +412,8 @@ impl Leader {
         }
     }
 
-    /// Whether this leader has committed an entry of its term, is not transferring leadership, and
-    /// has no pending replies taken over from a failed member.
+    /// Whether this leader has committed an entry of its term and is not transferring leadership.
+    /// It must also owe clients no replies that it has taken over from a failed member.
     pub(super) fn is_steady(&self, raft: &Consensus) -> bool {
         raft.commit_is_current() && !raft.is_transferring() && self.inherited.is_empty()
     }
@@ -414,8 +427,8 @@ impl Leader {
     }
 
     /// Decides at every tick whether to slow clients down, so that a lagging follower can catch up.
-    /// `is_pressed` asks for that too: a member is running out of disk space for the data that it
-    /// keeps for a transfer.
+    /// `is_pressed` also calls for slowing down. It means that the data that a member retains for a
+    /// snapshot transfer is filling its disk.
     pub(super) fn watch_catching_up(&mut self, now: Instant, is_pressed: bool, raft: &Consensus) {
         self.orderer.throttle_mut().press(now, is_pressed);
         self.orderer.throttle_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
@@ -426,8 +439,9 @@ impl Leader {
         self.replicator.retransmit_unacknowledged(&self.aggregation, cx);
     }
 
-    /// Notes an acknowledgement of this term. Returns the acknowledgement that Raft must count;
-    /// `None` if it is beyond the log, or its sender is no follower.
+    /// Records an Append acknowledgement that `from` has sent in the current term. Returns the
+    /// acknowledgement to pass on to Raft. `None` if `ack` names an index beyond the leader's log,
+    /// or `from` is not a follower.
     pub(super) fn note_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> Option<AppendAck> {
         let now = cx.now;
         if ack.matched.max(ack.applied) > cx.raft.log().last() {
@@ -487,9 +501,10 @@ impl Leader {
         &mut self.aggregation
     }
 
-    /// Records a member's matched and applied index from the aggregator's commit announcement
-    /// (AggCommit). `arm` identifies the setup of the aggregator to which the announcement belongs.
-    /// Returns whether Raft must count the indexes as an acknowledgement.
+    /// Records a member's match index and applied index (`figures`), as reported by the aggregator,
+    /// the process that merges the followers' acknowledgements. `arm` identifies the leader's setup
+    /// of the aggregator to which the report belongs. Returns whether Raft must count the indexes
+    /// as an acknowledgement.
     pub(super) fn note_figures(&mut self, arm: u64, figures: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
         if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, peers, cx) {
             return false;
@@ -504,9 +519,10 @@ impl Leader {
 
 /// Methods for upgrading the version of the service that the cluster runs.
 impl Leader {
-    /// Returns the upgrade of the service's version that the members' programs offer. `None` if no
-    /// member is known to have a newer version than the one in force. `agrees` says whether this
-    /// node agrees to an upgrade.
+    /// Returns the pending upgrade of the service, judged by the versions that the members'
+    /// programs support. `None` if no member is known to support a newer version than the cluster
+    /// runs. If `agrees` is false, this leader counts as a member that is not ready for the
+    /// upgrade.
     pub(super) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
         let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
         let fingerprint = if agrees { self.program.fingerprint } else { 0 };
@@ -517,7 +533,8 @@ impl Leader {
     }
 
     /// Returns whether the service's version can be upgraded now. Otherwise logs what the upgrade
-    /// waits for, if that has changed. The node calls this at every tick.
+    /// waits for, if that has changed. `agrees` is whether this node itself agrees to an upgrade.
+    /// The node calls this at every tick.
     pub(super) fn watch_upgrade(&mut self, now: Instant, agrees: bool, raft: &Consensus) -> bool {
         let Some(upgrade) = self.upgrade(now, agrees, raft) else { return false };
         if upgrade.is_ready() {
@@ -584,8 +601,9 @@ impl Leader {
         (!raft.is_transferring() && (was_sound || applied > own || is_stuck())).then_some(to)
     }
 
-    /// Returns a successor for a leader whose disk is full: a follower that keeps up, and whose
-    /// disk `has_room`.
+    /// Chooses the target of a leader transfer when this leader's disk is full. Returns a follower
+    /// that keeps up with the log and has free disk space according to `has_room`. `None` if there
+    /// is no such follower, or a transfer is already under way.
     pub(super) fn make_way(
         &self,
         now: Instant,

@@ -27,19 +27,19 @@ use crate::requests::unordered::Waiting;
 #[derive(Debug)]
 pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
-    /// Requests that wait for a log entry, in order of arrival. Each item has the request's
-    /// identifying hash, and the serial number of its insertion into the node's set of unordered
-    /// requests. A request that has left the set and returned is queued again under its new number,
-    /// so no request is ordered twice.
+    /// Requests that wait for a log entry, in order of arrival. Each item has the hash that
+    /// identifies the request, and the serial number under which the node has buffered the request.
+    /// A request that is dropped and buffered again is queued under a new number, so no request
+    /// gets two entries.
     pending: FairQueue<(Digest, u64)>,
     /// Requests whose multicast this leader has missed. It knows them only because a follower has
     /// reported their ids in a ForwardIds message.
     by_forward_ids: BTreeSet<Digest>,
     window: ByteWindow,
     repliers: Repliers,
-    /// Time that must remain until a client's deadline for the service to reach its request in
-    /// time. It is estimated for a request that is appended to the log now, behind the entries not
-    /// yet executed.
+    /// Estimated time until the service would execute a request that is appended to the log now,
+    /// behind the entries not yet executed. A request needs this much time before its client's
+    /// deadline.
     time_needed: Duration,
     throttle: CatchUpThrottle,
 }
@@ -64,9 +64,10 @@ pub(super) struct Need {
     writer: Option<Address>,
     operations: u8,
     reads: u8,
-    /// Whether the leader learned of the request only from a follower (by a ForwardIds message). It
-    /// might then also miss the client's requests for the rest of a long reply, so it replies only
-    /// if no follower can.
+    /// Whether the leader did not receive the request itself, and learned of it only from a
+    /// follower's ForwardIds message. The leader might then also miss the packets in which the
+    /// client asks for the rest of a long reply. So the leader is chosen to reply only if no
+    /// follower can.
     is_unheard: bool,
     is_link_full: bool,
 }
@@ -91,8 +92,9 @@ enum Unorderable {
 }
 
 impl Orderer {
-    /// Creates the state after an election. All requests that have no log entry are queued, and the
-    /// replies of unapplied entries count as pending at their assigned nodes.
+    /// Creates the request-ordering state of a newly elected leader. It queues all received
+    /// requests that have no log entry yet. Each entry after `applied` counts towards the load of
+    /// the node that is assigned to answer its client.
     pub(super) fn new(config: &Arc<NodeConfig>, raft: &Consensus, applied: LogIndex, bodies: &Bodies) -> Self {
         let mut repliers = Repliers::new(
             config.me.node(),
@@ -165,12 +167,13 @@ impl Orderer {
         }
     }
 
-    /// Drops requests from the front of the leader's queue if they are [`Unorderable`], or no
-    /// longer in the unordered set (the received requests without a log entry).
+    /// Drops requests from the front of the leader's queue if they must not get a log entry
+    /// ([`Unorderable`]). Also drops those that are no longer among the stored requests that wait
+    /// for an entry.
     ///
-    /// A client that still waits gets a refusal. A request whose client has given up gets none, and
-    /// stays in the unordered set. Otherwise a follower's report of that request, a ForwardIds
-    /// message still in flight, could bring it back without its deadline.
+    /// A client that still waits gets a refusal. If the client has given up, no refusal is sent,
+    /// and the request leaves the queue but stays stored. Otherwise a follower's delayed report of
+    /// that request (ForwardIds) could queue it again without its deadline.
     pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
@@ -200,9 +203,10 @@ impl Orderer {
         }
     }
 
-    /// Creates the entries for the requests at the front of the queue, and assigns each reply to a
-    /// node. The bool says whether the batch ended because the window of unapplied entries was
-    /// full, or no node had room to reply.
+    /// Creates log entries for the requests at the front of the queue, and chooses for each the
+    /// node that will answer the client. The returned bool is true if a limit has cut the batch
+    /// short. Either too many entries were unapplied, or every node already had its maximum of
+    /// requests to answer.
     pub(super) fn next_batch(
         &mut self,
         at: Position,
@@ -251,11 +255,12 @@ impl Orderer {
         (entries, false)
     }
 
-    /// Returns why a request must not be ordered any more; `None` if it may be ordered.
+    /// Returns why a waiting request must no longer be appended to the log; `None` if it still may
+    /// be.
     ///
-    /// The estimated time until the service reaches a request is capped at four times its wait so
-    /// far. So a wrong estimate never drops a request that has just arrived, or whose client has a
-    /// distant deadline.
+    /// One reason is that its execution is estimated to begin after its client's deadline. The
+    /// estimated delay is capped at four times the request's wait so far. So a wrong estimate never
+    /// drops a request that has just arrived, or whose deadline is distant.
     #[inline]
     fn unorderable(&self, now: Instant, waiting: &Waiting, raft: &Consensus) -> Option<Unorderable> {
         let waited = now.since(waiting.at);
@@ -269,8 +274,9 @@ impl Orderer {
         }
     }
 
-    /// Chooses the node that replies to the next entry, and adds the entry to that node's reply
-    /// queue (§5.3). `None` if no node has room.
+    /// Chooses the node that will send the client the reply for the next log entry, and counts the
+    /// entry among that node's outstanding replies (§5.3). Returns `None` if no node can take on
+    /// another reply now.
     pub(super) fn announce(
         &mut self,
         now: Instant,
@@ -307,9 +313,9 @@ impl Orderer {
         self.window.retract(first);
     }
 
-    /// Returns the usage and the limits of three queues of the leader. They hold the request bodies
-    /// of unapplied entries, counted by number and by bytes, and the requests that it knows only
-    /// from followers' reports.
+    /// Returns three pairs of usage and limit for the leader's queues. The first is the number of
+    /// request bodies of unapplied entries, and the second is their size in bytes. The third is the
+    /// number of requests that the leader knows only from followers' reports.
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits;
         let longest_alone = self.window.bodies.front().map_or(0, |(_, len)| *len);

@@ -6,8 +6,8 @@ use crate::message::AppendAck;
 /// unicast. Those must begin before it suspects its leader, which under load takes three
 /// heartbeats.
 const DOUBTED: u32 = 1;
-/// Number of heartbeats to the group without a reply from which a follower counts as unreachable
-/// by multicast.
+/// Threshold of consecutive unanswered multicast heartbeats. Beyond it, the leader considers the
+/// follower unreachable by multicast.
 const LOST: u32 = 5;
 /// Number of consecutive heartbeats that a follower must answer only as unicast copies before the
 /// leader concludes that unicast reaches it better than multicast. A congested link drops
@@ -27,14 +27,15 @@ pub(super) struct Reach {
     has_worked: bool,
     /// Number of heartbeats since the follower's last acknowledgement of any kind.
     since_any: u32,
-    /// Number of consecutive replies to unicast copies of heartbeats.
+    /// Number of consecutive replies that the follower has sent to heartbeats that reached it by
+    /// unicast rather than by multicast.
     copies_answered: u32,
 }
 
 impl Reach {
-    /// Creates the state at the beginning of a term, in which the follower gets unicast copies.
-    /// Without copies of the first heartbeats, a follower that multicast does not reach would start
-    /// the next election.
+    /// Creates the state for one follower at the start of a term. Initially the leader sends the
+    /// follower a unicast copy of each multicast heartbeat. Otherwise a follower that multicast
+    /// does not reach would start another election.
     pub(super) fn new() -> Self {
         Self { since_group: LOST, has_worked: false, since_any: 0, copies_answered: 0 }
     }

@@ -55,7 +55,8 @@ pub(crate) struct Replicator {
     next: LogIndex,
     /// Highest index that this node has executed.
     applied: LogIndex,
-    /// Whether the service has panicked on this node, which then takes no snapshot.
+    /// Whether the replicated service has panicked on this node. After a panic the node takes no
+    /// snapshots.
     is_halted: bool,
     /// Highest commit index announced to the followers that are in step (caught up).
     commit_told: LogIndex,
@@ -101,8 +102,9 @@ impl Replicator {
         now.since(heard) <= self.config.timing.election_min()
     }
 
-    /// Each follower with the service version and format that its program offers; `None` if it has
-    /// reported none within an election timeout. A silent member may return with another program.
+    /// Iterates over the followers, each with the service version and data format that its binary
+    /// supports. The value is `None` for a follower that has reported none within an election
+    /// timeout, because it may restart with another binary.
     pub(super) fn programs(&self, now: Instant) -> impl Iterator<Item = (NodeId, Option<Offer>)> + Clone {
         let within = self.config.timing.election_min();
         self.followers.iter().map(move |follower| {
@@ -161,12 +163,12 @@ impl Replicator {
     }
 
     /// Returns the node whose reply would reach the client first in an idle group (§5.3). `before`
-    /// is the previous choice. `service_wait` is the time for which entries wait for this node's
-    /// service.
+    /// is the previous choice, which is slightly favoured. `service_wait` is how long entries wait
+    /// for execution on this leader, which would delay its own reply.
     ///
-    /// With three voters, a follower commits an entry when its Append arrives, half a round trip
-    /// before the leader does. On a durable node it would have to wait for the leader's persisted
-    /// index.
+    /// With three voters, a follower can commit an entry as soon as the Append arrives, half a
+    /// round trip before the leader. With durable nodes the leader is always chosen, because a
+    /// follower would first have to learn that the leader has persisted the entry.
     pub(super) fn first_to_answer(
         &self,
         now: Instant,
@@ -188,8 +190,9 @@ impl Replicator {
         own.map(|delay| (me, delay)).into_iter().chain(others).min_by_key(favoured).map_or(me, |(node, _)| node)
     }
 
-    /// The lowest index after which the log must be kept for a follower that is receiving a
-    /// snapshot. Only followers that were heard within an election timeout count.
+    /// Returns the index after which the leader must keep its log, so that followers that are
+    /// receiving a snapshot can catch up afterwards. `None` if no follower needs that. Only
+    /// followers that were heard within an election timeout count.
     pub(crate) fn held(&self, now: Instant) -> Option<LogIndex> {
         let heard = self.followers.iter().filter(|follower| follower.is_fresh(now, self.config.timing.election_min()));
         heard.filter_map(|follower| follower.hold).min()
@@ -201,11 +204,12 @@ impl Replicator {
         self.followers.iter().filter(|follower| follower.in_step).count()
     }
 
-    /// The followers that are catching up from the log. They must have been heard within four
-    /// election timeouts, because a congested link delays their acknowledgements.
+    /// Returns the followers that are catching up from the log, and that the leader has heard
+    /// within four election timeouts. The limit is generous because a congested link delays
+    /// acknowledgements.
     ///
-    /// A follower that receives the shared Append counts too while it lacks an entry that is two
-    /// election timeouts old. It may have many bodies to fetch.
+    /// This includes a follower that was sent all entries, but still lacks one that is two election
+    /// timeouts old. It may have many request bodies to fetch.
     pub(super) fn lagging(&self, now: Instant, log: &Log) -> impl Iterator<Item = Lagging> + Clone {
         let timeout = self.config.timing.election_min();
         let is_lagging = move |follower: &&Progress| {
@@ -243,10 +247,11 @@ impl Replicator {
     }
 }
 
-/// Changes of the followers, and their acknowledgements.
+/// Methods that update the leader's set of followers, and process the followers' acknowledgements.
 impl Replicator {
-    /// State after an election. `last` is the index of the first entry of the new term, and this
-    /// node has executed the log up to `applied`.
+    /// Creates the replication state of a newly elected leader, whose followers are `members`.
+    /// `last` is the index of the leader's last log entry, which is the first entry of its term.
+    /// The leader has executed the log up to `applied`.
     pub(crate) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -316,9 +321,10 @@ impl Replicator {
         }
     }
 
-    /// Notes a follower's applied index, clock and program from an acknowledgement, which arrives
-    /// at the log time `time`. Returns the acknowledgement that Raft must count; `None` if the
-    /// sender is no follower.
+    /// Records the applied index, wall-clock reading and service version that the follower `from`
+    /// reports in `ack`. `time` is the arrival time on the clock with which the leader timestamps
+    /// log entries. Returns the acknowledgement to pass to Raft, or `None` if `from` is not a
+    /// follower.
     pub(crate) fn note_ack(
         &mut self,
         now: Instant,
@@ -372,10 +378,10 @@ impl Replicator {
         Some(AppendAck { reject: ack.reject.filter(|_| !is_gap), ..*ack })
     }
 
-    /// Updates the leader's view of a follower after Raft has counted its acknowledgement. Tells
-    /// the follower if it needs a snapshot, or that its log matches. Repairs a gap that the
-    /// follower has reported in its log. Returns whether the leader has sent the follower all
-    /// entries.
+    /// Updates the leader's record of the follower `from`, after Raft has counted `ack`. Where
+    /// necessary, tells the follower that it needs a snapshot, or that its log matches the
+    /// leader's. Repairs a gap that the follower has reported in its log. Returns whether all
+    /// entries have been sent to the follower.
     pub(crate) fn follow_up_on_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let Some((matched, is_replicating)) = raft.peer(from) else { return false };
@@ -411,9 +417,10 @@ impl Replicator {
         self.follower(from).is_some_and(|follower| follower.in_step)
     }
 
-    /// Records the applied index that the aggregator reports for a follower. Returns whether
-    /// `matched` is new, so that Raft must count it; `None` if `from` is not a follower. The report
-    /// has no timestamp, so it is no sign that the follower is alive.
+    /// Records the `applied` index of the follower `from`, as relayed by the aggregator (the
+    /// process that merges acknowledgements). Returns whether `matched` exceeds the follower's
+    /// known match index, so that Raft must count it. Returns `None` if `from` is not a follower.
+    /// The relayed indices may be old, so they do not show that the follower is alive.
     pub(crate) fn note_figures(&mut self, from: MemberId, matched: LogIndex, applied: LogIndex) -> Option<bool> {
         let follower = self.follower_mut(from)?;
         follower.applied = follower.applied.max(applied);
@@ -446,14 +453,14 @@ impl Replicator {
         cx.send(to.node(), &Message::Behind(Behind { min }));
     }
 
-    /// Returns the minimum index of a snapshot from which a follower can continue. A follower with
-    /// an empty log needs a snapshot unless this is 0. `held` is the index after which the log is
-    /// kept for this follower.
+    /// Returns the lowest log index that a snapshot must cover so that a follower can continue from
+    /// it. If this is 0, even a follower with an empty log needs no snapshot. `held` is the index
+    /// after which log entries are retained for this follower.
     ///
-    /// The snapshot must not precede the last change of the service's version, because the
-    /// follower's program may have dropped the previous version. A change counts only if this node
-    /// has executed it and its service has not panicked. After a failed migration or a panic, no
-    /// node can take such a snapshot.
+    /// The snapshot must not precede the last upgrade of the service, because the follower's
+    /// program may no longer support the previous version. An upgrade counts only if this node has
+    /// executed it and the service has not panicked. After a failed migration or a panic, no node
+    /// can take such a snapshot.
     fn snapshot_min(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
         let changed = if self.is_halted { 0 } else { log.settings_at(self.applied).version_since };
@@ -464,8 +471,9 @@ impl Replicator {
         self.followers.iter_mut().find(|follower| follower.member == member)
     }
 
-    /// Checks that the followers are the other `members`, and that nothing beyond the log counts as
-    /// sent or acknowledged.
+    /// Checks the invariants of the leader's replication state. The tracked followers must be
+    /// exactly `members`. No follower's sent or acknowledged index may exceed the leader's last log
+    /// index.
     pub(crate) fn check(&self, members: &[MemberId], raft: &Consensus) -> Result<(), String> {
         let are_members =
             self.followers.len() == members.len() && members.iter().all(|id| self.follower(*id).is_some());
@@ -575,7 +583,8 @@ impl Replicator {
         membership.members.len() == 3 && membership.has_three_voters()
     }
 
-    /// Sends a heartbeat with the log time `time`, if one is due.
+    /// Sends a heartbeat to the followers, if one is due. It carries `time`, the current time on
+    /// the clock with which the leader timestamps log entries.
     fn send_heartbeat(&mut self, time: Instant, cx: &mut Context<'_>) {
         // Heartbeats that reach some followers, but bring back no acknowledgements, would keep
         // these followers from electing a leader that does have a quorum (§7.7).
@@ -683,8 +692,9 @@ impl Replicator {
         }
     }
 
-    /// Retransmits the entries of a gap that a follower reports. If they exceed its window, the
-    /// follower catches up from its last acknowledgement instead.
+    /// Retransmits the entries that the follower `to` reports as a gap in its log. If they exceed
+    /// the congestion window for that follower, the leader instead resends the log from the
+    /// follower's last acknowledgement on.
     fn repair(&mut self, to: MemberId, gap: Reject, cx: &mut Context<'_>) {
         let now = cx.now;
         let Some(at) = self.followers.iter().position(|follower| follower.member == to) else { return };
@@ -772,8 +782,9 @@ impl Replicator {
         self.retransmit_unacknowledged(aggregation, cx);
     }
 
-    /// Sends entries to the followers that `is_receiver` accepts: by one shared Append, or in mode
-    /// `raft`, the baseline without multicast, by one copy each.
+    /// Sends the log entries in `range` to the followers for which `is_receiver` returns true.
+    /// Normally all of them share each Append. In mode `raft`, the baseline without multicast, each
+    /// follower gets its own copy.
     fn send_entries(
         &self,
         is_receiver: impl Fn(&Progress) -> bool,
@@ -808,12 +819,14 @@ impl Replicator {
         }
     }
 
-    /// Builds the Append messages for the follower at position `at` of `followers`. Entries
-    /// normally travel without their request bodies, but these Appends include the short bodies
-    /// that the follower probably lacks. Fetching them would cost it another round trip.
+    /// Builds the Append messages with the entries in `range` for the follower at position `at` of
+    /// `followers`. Entries normally travel without their request bodies, but these Appends include
+    /// the short bodies that the follower probably lacks. That saves the follower a round trip to
+    /// fetch them.
     ///
-    /// The follower fetches long bodies in pieces. Only it knows which of them it lacks. A wrong
-    /// guess would fill the congested link that made the follower look silent in the first place.
+    /// Long bodies are left for the follower to fetch in pieces, because only the follower knows
+    /// which ones it lacks. Sending them needlessly would fill a link that may already be
+    /// congested.
     fn appends_for(
         &mut self,
         now: Instant,
@@ -843,8 +856,9 @@ impl Replicator {
         appends
     }
 
-    /// Whether retransmissions of this entry carry its body too, and not only the first Append.
-    /// That holds for short bodies in mode `raft`.
+    /// Whether the leader includes the request body when it retransmits this log entry. That is so
+    /// for short bodies in mode `raft`. Otherwise at most the first Append of the entry carries the
+    /// body.
     fn is_retransmitted_with(&self, record: &LogRecord) -> bool {
         self.config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
     }
@@ -982,7 +996,8 @@ pub(crate) struct Progress {
     acknowledged_less: bool,
     /// The follower's time of day, as it last reported.
     clock: Option<Reading>,
-    /// The service version and format that the follower's program offers, as it last reported.
+    /// The versions that the follower's executable could upgrade to, as it last reported: a version
+    /// of the service, and a version of the message and file format.
     program: Option<Offer>,
     /// The index at which Raft wants to probe the follower's log. The probe leaves with the next
     /// batch.
@@ -1058,9 +1073,9 @@ impl Progress {
         self.fetched > self.matched
     }
 
-    /// Stops treating the follower as up to date, so that it is no longer a receiver of the Append
-    /// that the leader sends to all such followers. It catches up separately from its last
-    /// acknowledgement, because later entries may have been lost.
+    /// Marks the follower as lagging, so that it no longer gets the shared Append that the leader
+    /// sends to all up-to-date followers. The leader instead catches it up individually from its
+    /// last acknowledged entry, because later entries may have been lost.
     fn fall_out_of_step(&mut self) {
         (self.in_step, self.sent) = (false, self.matched);
         (self.retransmit_at, self.timed) = (None, None);

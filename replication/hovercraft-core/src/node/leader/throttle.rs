@@ -23,12 +23,14 @@ use crate::id::{LogIndex, MemberId};
 
 /// Time over which the progress of a follower is compared with that of the log.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Factor by which the clients' rate is reduced for a follower that cannot catch up. The follower
-/// then gains a third of a second in each second, if the clients had filled its link.
+/// Factor by which the leader reduces the clients' request rate so that a lagging follower can
+/// catch up. If the clients had saturated the follower's link, its lag then shrinks by a third of a
+/// second per second.
 const SLOWDOWN: u32 = 3;
-/// While the leader throttles clients so that a follower can catch up, their rate limit is at least
-/// the follower's receive rate divided by this factor. It is twice the ratio that [`SLOWDOWN`]
-/// yields, so that one good measurement period does not raise the limit.
+/// Sets a floor on the clients' rate limit while the leader throttles them so that a follower can
+/// catch up. The floor is the follower's receive rate divided by this factor. The factor is twice
+/// the ratio of the two rates that [`SLOWDOWN`] yields, so that one good measurement period does
+/// not raise the limit.
 const LEAD_MAX: u32 = 4;
 /// Number of successive periods in which the follower gains too little, after which the leader
 /// stops throttling clients for it.
@@ -61,8 +63,8 @@ pub(super) struct Lagging {
     pub(super) congested_at: Option<Instant>,
 }
 
-/// Slows clients down so that a lagging follower can catch up. Requests pass a virtual link with a
-/// limited rate, whose virtual queue causes congestion marks.
+/// Slows clients down so that a lagging follower can catch up. It computes how long requests would
+/// queue on a rate-limited link, and that delay is signalled to the clients as congestion.
 #[derive(Debug, Default)]
 pub(super) struct CatchUpThrottle {
     /// Start of the current period over which the progress of lagging followers is measured, and
@@ -79,8 +81,8 @@ pub(super) struct CatchUpThrottle {
     /// Time at which the throttle's virtual link will have transmitted all requests so far. That
     /// link only simulates a rate limit; its queueing delay makes clients slow down.
     free_at: Instant,
-    /// End and length of the period during which clients are not throttled. Such a period begins
-    /// when throttling them has failed to let a lagging follower catch up.
+    /// End and length of a pause in the throttling of clients. The leader pauses when slowing the
+    /// clients down has not helped a lagging follower to catch up.
     rest: (Instant, Duration),
 }
 

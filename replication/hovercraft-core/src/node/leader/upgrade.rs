@@ -33,21 +33,24 @@ impl Offer {
 /// displayed as a sentence that says what the upgrade waits for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Upgrade {
-    /// The first member that offers the newest service version and data format, together with that
-    /// offer.
+    /// The target of the upgrade: the newest service version and data format that any member's
+    /// program supports, and the first member that has reported them.
     newest: (NodeId, Offer),
     /// The members that do not run the newest program of the rolling upgrade yet, each with the
     /// program that it reports. `None` for a member that is silent.
     lacking: BTreeMap<NodeId, Option<Offer>>,
     is_held: bool,
-    /// Whether the pending upgrade changes only the format of messages and files. The newest
-    /// program among the members then has no later service version than the one that the cluster
-    /// runs.
+    /// Whether the pending upgrade leaves the version of the service unchanged, and changes only
+    /// the format of messages and files. That is so if even the newest program among the members
+    /// has no later service version than the cluster runs.
     keeps_version: bool,
 }
 
 impl Upgrade {
-    /// Compares the programs of all `members`; `None` if none is newer than the one `in_force`.
+    /// Finds a possible upgrade: the newest service version and data format that any of the
+    /// `members` supports, and the members that lack it. Returns `None` if no member supports
+    /// anything newer than `in_force`, which the cluster runs now. `is_held` is whether an operator
+    /// has put upgrades on hold.
     pub(super) fn find(
         in_force: &Descriptor,
         is_held: bool,

@@ -8,7 +8,8 @@ use r2p2::wire::{ClientKey, Extensions};
 
 use crate::admin::{AdminCommand, AdminReply, RefusalReason};
 
-/// A request about the node itself or its group.
+/// An operator's request that this node has received. It concerns the node or its Raft group, and
+/// not the replicated service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AdminRequest {
     /// Address of the sender.

@@ -17,9 +17,10 @@ pub struct ChangedReplies {
 }
 
 impl ChangedReplies {
-    /// Creates the report that a replay of the log gives different results somewhere after the
-    /// entry `equal_at`, up to `index`. The program `before` has stored the state hash, and the
-    /// program `now` replays the log.
+    /// Creates the report that replaying the log gives other results than the original execution
+    /// did. The difference arises after the log index `equal_at`, and no later than `index`.
+    /// `before` is the program that originally executed the log and stored its state hash. `now` is
+    /// the program that replays the log.
     pub(crate) fn new(equal_at: LogIndex, index: LogIndex, before: Program, now: Program) -> Self {
         Self { equal_at, index, before, now }
     }
@@ -36,8 +37,8 @@ impl ChangedReplies {
         self.index
     }
 
-    /// Whether the state hash that the log replay fails to reproduce was stored by another program
-    /// version or build than the running one.
+    /// Whether an upgrade may explain why replaying the log gave a different state hash. It is true
+    /// if the expected hash was stored by another version or build of the program.
     pub fn is_by_upgrade(&self) -> bool {
         self.before != self.now
     }

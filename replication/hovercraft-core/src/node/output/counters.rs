@@ -16,18 +16,19 @@ r2p2::counters! {
     requests_answered_from_cache,
     /// Retransmitted reads that had already been executed, and were given another log entry.
     reads_ordered_again,
-    /// Direct reads: reads that were sent to this node alone.
+    /// Reads that a client has sent to this node alone, to be answered without a log entry.
     direct_reads_received,
     /// Direct reads (reads that one node answers without a log entry) dropped because too many were
     /// waiting.
     direct_reads_dropped_full,
-    /// Reads without a log entry that needed a new read index, because another leader's entry was
-    /// written at their first one.
+    /// Reads that had to ask for a new Raft read index, because a different leader's entry turned
+    /// up at their first read index.
     direct_reads_displaced,
     /// Requests for a read index that this node has sent to the leader. Each covers all direct
     /// reads (reads without a log entry) that arrived since the previous request.
     read_indexes_requested,
-    /// Read indexes that were ignored, because an earlier process of this node has asked for them.
+    /// Read index replies from the leader that were ignored, because they answer a request that
+    /// this node sent before it restarted.
     read_indexes_outdated,
     /// Empty entries that this node proposed as leader, only to provide a read index for reads that
     /// have no log entry of their own.
@@ -91,8 +92,9 @@ r2p2::counters! {
     /// Requests that this node, as leader, gave a log entry after a follower had reported them,
     /// because it had not received them itself.
     requests_ordered_by_forward_ids,
-    /// Times that the leader had to wait before it proposed requests. Either no node had room to
-    /// reply, too many entries were not applied yet, or no quorum was heard.
+    /// Times that the leader had to wait before it proposed requests. Either every node already
+    /// owed clients its maximum number of replies, too many entries were unapplied, or the leader
+    /// had not heard from a quorum.
     ordering_stalls,
     /// Proposals that Raft dropped during a leader transfer.
     proposals_dropped,
@@ -125,7 +127,7 @@ r2p2::counters! {
     acks_sent_to_aggregator,
     /// Acknowledgements ignored because they named entries beyond the leader's log.
     acks_ignored_beyond_log,
-    /// Commit notices sent.
+    /// Messages sent that carry only the commit index, and no log entries.
     commit_notices_sent,
     /// Arm messages sent, with which a leader sets up the aggregator to merge its followers'
     /// acknowledgements.
@@ -138,9 +140,9 @@ r2p2::counters! {
     /// The aggregator's replies to activation requests (Arm messages) that arrived too late, or
     /// while this node was not the leader.
     aggregator_arms_confirmed_late,
-    /// Times that this node, as leader, stopped using the aggregator (which merges the followers'
-    /// acknowledgements). It counts only the stops because the membership changed or a member was
-    /// heard for the first time.
+    /// Times that this node, as leader, stopped using the aggregator because the membership changed
+    /// or a member was heard for the first time. The aggregator is the process that merges the
+    /// followers' acknowledgements.
     aggregator_disarmed_for_membership,
     /// Times that a leader stopped using the aggregator, the process that merges the followers'
     /// acknowledgements, because its commit announcement (AggCommit) did not arrive in time.
@@ -151,10 +153,11 @@ r2p2::counters! {
     /// AggCommits (the followers' acknowledgements, merged by the aggregator) that were ignored
     /// because they belong to another term.
     agg_commits_ignored_other_term,
-    /// AggCommits with another arm id or epoch than the leader's, ignored.
+    /// AggCommits (acknowledgements merged by the aggregator) that the leader has ignored, because
+    /// they belong to another setup of the aggregator or to another membership version.
     agg_commits_ignored_other_arm,
-    /// AggCommits (acknowledgements merged by the aggregator) that a follower has ignored, because
-    /// they name another membership version than its log does.
+    /// Commit announcements of the aggregator (AggCommits) that this follower has ignored, because
+    /// they are for another version of the membership than its log has.
     agg_commits_ignored_other_epoch,
     /// Log indexes that the aggregator reported for a member (in an AggCommit), and that were
     /// ignored because they are beyond the end of the leader's log.
@@ -186,13 +189,14 @@ r2p2::counters! {
     bodies_unexpected,
     /// Missing bodies that were not asked for, because too many were missing.
     fetches_skipped,
-    /// Client packets addressed to all nodes that carried a new request for the log, or a part of a
-    /// multi-packet one.
+    /// Client packets addressed to all nodes that carried either a new request for the log, or a
+    /// part of a multi-packet request.
     client_packets_for_all,
     /// ForwardIds messages sent, in which a follower tells the leader of requests that have had no
     /// log entry for too long.
     forward_ids_sent,
-    /// ForwardIds messages received as leader.
+    /// ForwardIds messages that this node has received as the leader. In such a message, a follower
+    /// reports client requests that the leader may have missed.
     forward_ids_received,
     /// ForwardIds messages that the leader has ignored, because requests were waiting in its own
     /// socket. In such a message, a follower reports requests that the leader may have missed.
@@ -216,13 +220,14 @@ r2p2::counters! {
     holds_given_up,
     /// Snapshots not taken, because the service could not write its state.
     snapshots_failed,
-    /// Checkpoints of the tables written.
+    /// Checkpoints written. A checkpoint saves the changes to the service's key-value tables, and
+    /// the rest of the replicated state, to disk.
     checkpoints_saved,
     /// Checkpoints not written, because the disk was full or the service could not write its
     /// fields.
     checkpoints_failed,
-    /// Times that execution waited for a checkpoint, because the tables changed faster than the disk
-    /// took them.
+    /// Times that execution waited for the service's tables to be saved to disk, because they
+    /// changed faster than the disk could write them.
     waits_for_checkpoints,
     /// Snapshots in the snapshot store that could not be read. The node replaces each by a new one.
     snapshots_damaged,
@@ -235,7 +240,8 @@ r2p2::counters! {
     /// Replies ignored when this node asked other members for entries or a snapshot that its disk
     /// had lost. They came late or twice, or did not fit.
     repair_replies_ignored,
-    /// Runs of entries read from the journal, after a restart or for a follower that catches up.
+    /// Reads of a range of log entries from the on-disk journal, after a restart or for a follower
+    /// that catches up.
     journal_reads,
     /// Complete checks of the newest snapshot and the journal.
     scrub_passes,
@@ -300,8 +306,8 @@ r2p2::counters! {
     elections_won,
     /// Leader transfers begun because client multicast did not reach this node.
     leadership_transferred_multicast_lost,
-    /// Times that this leader seemed to miss the clients' multicast, but postponed a leader
-    /// transfer because another leader had just handed over.
+    /// Times that this leader postponed a leader transfer, although the clients' multicast seemed
+    /// not to reach it. It waited because it had only just taken over from another leader.
     leadership_transfers_postponed,
     /// Leader transfers begun because the disk or the service of this node hung.
     leadership_transferred_hang,
@@ -337,10 +343,10 @@ r2p2::counters! {
     states_diverged,
     /// Times that this replica's diverged state was replaced with the snapshot of another member.
     states_repaired,
-    /// Versions of the service proposed by this leader.
+    /// Log entries proposed by this leader that set the version of the service.
     versions_proposed,
-    /// Messages between nodes that were ignored because they came from another process than the
-    /// first one heard under the same member id.
+    /// Messages from other nodes that were ignored because a different process had already used the
+    /// sender's member id.
     peer_messages_ignored_other_process,
     /// Messages from other nodes that were ignored because the sender runs on a stale store: a data
     /// directory that has returned to an earlier state.

@@ -77,7 +77,8 @@ pub enum Destination {
     },
     /// All other nodes and, if there is one, the aggregator: by IP multicast, or one copy each.
     Group,
-    /// The aggregator.
+    /// The datagram goes to the aggregator, the process that merges the followers' acknowledgements
+    /// for the leader.
     Aggregator {
         /// Address of the aggregator.
         at: Address,
@@ -95,8 +96,8 @@ pub enum StopReason {
          receives a copy of everything. Keep the present data until you know that nothing is missing"
     )]
     OtherProcess {
-        /// The member that has already heard from this node with other data, as after a second
-        /// restore from a backup.
+        /// The member that knows this node with a different data directory. That happens, for
+        /// example, if this node is restored from a backup a second time.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,
@@ -158,7 +159,8 @@ pub enum StopReason {
         /// Index of the log entry that the group skips, because the service has panicked on it.
         index: LogIndex,
     },
-    /// This node has executed an entry that the group skips.
+    /// The cluster has decided to skip a log entry that this node has already executed, so this
+    /// node's state differs from that of the other replicas.
     #[error(
         "the group skips entry {index}, but this node has executed it, so its state differs from that of the others. \
          Keep its data directory for an investigation, and start it with another directory, so that it \

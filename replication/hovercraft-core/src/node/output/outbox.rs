@@ -171,9 +171,9 @@ impl Outbox {
         self.withholds_work = withholds;
     }
 
-    /// Sets whether to drop work that would answer clients without a log entry, such as reads that
-    /// this node serves alone. That is necessary until the replica's state is verified after a
-    /// restart. Clients then retransmit.
+    /// Sets whether this node drops work that answers clients outside the log, such as reads served
+    /// from its local state. After a restart, the node must drop such work until its state has been
+    /// verified. The affected clients retransmit their requests.
     pub(crate) fn withhold_replies(&mut self, withholds: bool) {
         self.withholds_replies = withholds;
     }
@@ -258,7 +258,8 @@ impl Outbox {
         request.respond(epoch, body, packet_max, &mut |packet| self.outputs.push_back(Output::Client { to, packet }));
     }
 
-    /// Checks that only a stopped node tells its driver to stop, and before any other output.
+    /// Checks that an `Output::Stop` is queued only if the node has stopped, and that it is then
+    /// the first output in the queue.
     pub(crate) fn check(&self) -> Result<(), String> {
         let stop = self.outputs.iter().position(|output| matches!(output, Output::Stop(_)));
         invariant!(stop.is_none() || self.is_stopped && stop == Some(0), "output {stop:?} tells the driver to stop");

@@ -21,8 +21,8 @@ use crate::storage::Stored;
 /// Maximum number of foreign clusters about which a node logs a warning.
 const NEIGHBOURS_MAX: usize = 16;
 
-/// Pseudo member id under which the cluster id is stored in the list of members' boot ids. Like
-/// those, the cluster id must never be forgotten.
+/// Pseudo member id under which a node persists the cluster id. This reuses the stored list of each
+/// member's random storage id (boot id), because the cluster id too must never be forgotten.
 const CLUSTER: MemberId = MemberId::from_raft(0);
 
 /// The id of the cluster to which this node belongs, and the filter for messages of other clusters.
@@ -77,7 +77,8 @@ impl Belonging {
         self.enter(ClusterId::UNKNOWN.drawn(random), replica, out);
     }
 
-    /// Makes this node a part of a cluster, and stores that.
+    /// Sets `cluster` as the id of the cluster to which this node belongs, for outgoing messages
+    /// and in the node's storage.
     fn enter(&mut self, cluster: ClusterId, replica: &mut Replica, out: &mut Outbox) {
         tracing::info!(node = %self.config.me.node(), %cluster, "cluster");
         self.id = cluster;

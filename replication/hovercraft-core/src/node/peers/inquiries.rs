@@ -17,8 +17,9 @@ pub(super) struct Inquiries {
     led_at: Instant,
     /// Number of times that this node has asked for the membership because it heard no leader.
     searches: usize,
-    /// The last unknown node (not a known member) that has refused this process, until this node
-    /// has asked it for the membership.
+    /// The latest node that has rejected this node's messages and is not in the membership that
+    /// this node knows. This node will ask it for the current membership, and then clears the
+    /// field.
     refuser: Option<(NodeId, Address)>,
     /// Earliest time at which this node may again ask for the membership at a node that has refused
     /// this process and is not a known member.
@@ -49,7 +50,8 @@ impl Inquiries {
         Some(sources[self.searches % sources.len()])
     }
 
-    /// Records that a node which is not a known member has refused this process.
+    /// Records that `node`, which is not a known member, has refused this process's messages. This
+    /// node later asks for the current membership at that node's address `at`.
     pub(super) fn refused_by(&mut self, node: NodeId, at: Address) {
         self.refuser = Some((node, at));
     }

@@ -49,8 +49,9 @@ use crate::snapshot::CHUNK_LEN;
 use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
 
-/// Domain separator for the tag that authenticates an acknowledgement: the first word of its hash
-/// input. The first words for digests and request identities end in the byte 0 or 1.
+/// First word of the hash input when the authentication tag of an acknowledgement is computed. It
+/// separates this use of the hash function from the hashes of requests, whose first word ends in
+/// the byte 0 or 1.
 const ACKNOWLEDGEMENT: u64 = 2;
 
 /// A node's knowledge of the other members and their processes.
@@ -61,8 +62,8 @@ pub(super) struct Peers {
     /// Reassembles multi-packet messages from other nodes, and holds those that are still
     /// incomplete.
     packets: Reassembler,
-    /// The maximum request length from the cluster's settings for which `packets` is configured; 0
-    /// before the first settings.
+    /// Maximum length of a client request, last copied from the cluster's settings to configure the
+    /// reassembler `packets`. It is 0 until the settings are known.
     request_max: usize,
     /// Limits the warnings about messages from addresses that no member has.
     strangers: Recurring,
@@ -73,8 +74,8 @@ pub(super) struct Peers {
     moves: Moves,
     path_mtu: PathMtu,
     stale_stores: StaleStores,
-    /// When this node next tells the other members how much it has stored, and stores how much they
-    /// have.
+    /// When this node next reports to the other members how far its write-ahead log has been
+    /// persisted. It then also persists the positions that they have reported.
     exchange_at: Instant,
     /// Number of the last batch in this node's write-ahead log that it has reported to the other
     /// members as stored. They remember it, to detect a later rollback of this node's data.
@@ -100,7 +101,8 @@ pub(super) enum Received {
     /// The datagram may have told this node of a new membership or address, so its list of members
     /// and addresses may need an update.
     News,
-    /// A member has accepted this process.
+    /// Another member has confirmed that it accepts this node's current process as a member of the
+    /// group.
     PeerHelloAck,
     /// A message of the aggregator, with the term in its envelope.
     Aggregator(Term, Message),
@@ -110,9 +112,9 @@ pub(super) enum Received {
 
 /// Methods that track the other members, and the cluster to which this node belongs.
 impl Peers {
-    /// Creates this node's knowledge of the other members, and restores from `stored` which of
-    /// their processes it has seen (boot ids and process starts). It accepts no member's messages
-    /// before the first call of [`Self::follow_membership`].
+    /// Creates this node's record of the other members. Restores from `stored` the ids by which it
+    /// recognises their data and their processes. No member's messages are accepted before the
+    /// first call of [`Self::follow_membership`].
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -155,8 +157,8 @@ impl Peers {
         self.roster.peers()
     }
 
-    /// The members that can be asked for bodies and snapshots: those of the latest membership that
-    /// this node knows, even if its log lacks that one.
+    /// The members from which this node can fetch request bodies and snapshots. They come from the
+    /// latest membership that this node knows of, even if that membership is not in its log yet.
     pub(super) fn sources(&self) -> &[MemberId] {
         self.roster.sources()
     }
@@ -166,14 +168,15 @@ impl Peers {
         self.members().iter().copied().find(|member| self.roster.address(member.node()) == Some(address))
     }
 
-    /// The boot id (random id of a process or its store) in the first message that this node
-    /// received from `member`.
+    /// Returns the boot id that `member` stated in its first message to this node. A boot id is a
+    /// random number that a node draws when it starts without data.
     pub(super) fn boot_id(&self, member: MemberId) -> Option<u64> {
         self.roster.boot_id(member)
     }
 
-    /// Whether a reported process exit concerns the process that this node knows as `member`. A
-    /// report about any other process is counted as outdated.
+    /// Whether a report that a process of `member` has exited is current. That is so if `boot_id`,
+    /// the random id of that process or its stored data, matches the id that this node knows for
+    /// `member`. Otherwise the report is counted as outdated.
     pub(super) fn accepts_exit(&self, member: MemberId, boot_id: u64, out: &mut Outbox) -> bool {
         let is_known = self.boot_id(member) == Some(boot_id);
         out.counters_mut().process_exits_outdated += u64::from(!is_known);
@@ -186,7 +189,8 @@ impl Peers {
         self.roster.heard()
     }
 
-    /// The number of members whose boot id this node remembers.
+    /// Number of members whose boot id this node remembers. A boot id is the random number that a
+    /// member draws when it starts without data.
     pub(super) fn boot_id_count(&self) -> usize {
         self.roster.boot_id_count()
     }
@@ -215,8 +219,8 @@ impl Peers {
         self.belonging.id()
     }
 
-    /// Whether the settings in the log are complete and belong to this node's cluster. A leader
-    /// orders no requests until then.
+    /// Whether the replicated settings in the log name a service version and this node's cluster.
+    /// Until they do, a leader appends no client requests to the log.
     pub(super) fn has_own_settings(&self, raft: &Consensus) -> bool {
         let (settings, cluster) = (raft.settings(), self.cluster());
         settings.is_complete() && (settings.cluster == cluster || !cluster.is_complete())
@@ -264,8 +268,9 @@ impl Peers {
         true
     }
 
-    /// Tells a member that it was removed, so that it stops. If this message is lost, that node
-    /// will ask later, but by then all members that it knows may have left the group.
+    /// Tells the member `removed`, at `to`, that it is no longer in the group, so that it stops.
+    /// Without this message, that node would have to ask the members that it knows, and by then
+    /// they may all have left.
     fn notify_removed(&self, removed: MemberId, to: Destination, cx: &mut Context<'_>) {
         let committed = self.shareable_membership(cx.raft);
         if committed.was_removed(removed) {
@@ -274,8 +279,9 @@ impl Peers {
         }
     }
 
-    /// Returns the reason to stop, after the node `by` has sent the membership `members`, which no
-    /// longer includes this node's identity.
+    /// Returns why this node must stop, after the node `by` has sent a membership (`members`) that
+    /// excludes it. Either this node was removed, or another instance with the same node id has
+    /// replaced it.
     fn reason_to_leave(&self, by: NodeId, members: &Membership) -> StopReason {
         let me = self.config.me;
         match members.of_node(me.node()) {
@@ -284,8 +290,8 @@ impl Peers {
         }
     }
 
-    /// Begins another cluster with the present data, because an operator lets this node continue
-    /// alone.
+    /// Founds a new cluster from this node's current data, because an operator has told the node to
+    /// continue without the other members.
     pub(super) fn continue_alone(&mut self, replica: &mut Replica, out: &mut Outbox) {
         if !mutated!(RecoveryKeepsCluster) {
             self.belonging.found(replica, out);
@@ -309,8 +315,9 @@ impl Peers {
         ]
     }
 
-    /// Checks that the roster (this node's list of members and addresses) matches the log, and that
-    /// messages go to the roster's addresses.
+    /// Checks that this node's list of the other members matches the membership in its log, and
+    /// that each of them has an address. Also checks that `out` sends messages to the addresses in
+    /// that list.
     pub(super) fn check(&self, raft: &Consensus, out: &Outbox) -> Result<(), String> {
         let others = raft.membership().members.keys().filter(|member| **member != self.config.me);
         invariant!(others.eq(self.members()), "the roster has other members than the log: {:?}", self.members());
@@ -447,8 +454,8 @@ impl Peers {
         Ok(whole.map(|whole| Message::parse(&whole.body)))
     }
 
-    /// Handles the messages of a member that are about processes and addresses, and returns all
-    /// others.
+    /// Handles a member's message if it concerns the peers themselves, such as their addresses,
+    /// their restarts or the path MTU. Returns any other message to the caller.
     #[inline]
     fn handle_member(
         &mut self,
@@ -538,11 +545,11 @@ impl Peers {
         false
     }
 
-    /// Whether this node may handle a message of a member.
+    /// Whether this node may handle `message`, which comes from another member.
     ///
-    /// A restarted node neither gives nor counts votes until all members have accepted its process,
-    /// or until an election timeout has passed. So its vote is never delayed by more than an
-    /// election timeout.
+    /// After a restart, a node ignores vote requests and vote replies until all members have
+    /// accepted its new process, or until an election timeout has passed. So its vote is never
+    /// delayed by more than an election timeout.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
         if matches!(message, Message::Vote(_) | Message::VoteReply(_)) && !self.has_confirmed_data(now) {
             out.counters_mut().votes_unconfirmed += 1;
@@ -551,11 +558,13 @@ impl Peers {
         self.stale_stores.may_handle(message, out)
     }
 
-    /// Sends a refusal to the process that has sent `message`. `stored` is the number of the last
-    /// journal batch that the member had stored.
+    /// Tells the sender of `message` that this node does not accept it as a member, and the
+    /// `reason`. The refusal includes `stored`, the number of the last write-ahead log batch that
+    /// this member is known to have persisted.
     ///
-    /// The process still gets the replies that any unknown sender gets. It believes a refusal only
-    /// from a member at that member's address, and it may know neither.
+    /// Queries for members or their addresses are still answered, as for any unknown sender. The
+    /// sender may need those answers, because it trusts a refusal only from a known member at that
+    /// member's address.
     fn refuse(
         &self,
         from: Address,
@@ -765,9 +774,9 @@ impl Peers {
         }
     }
 
-    /// Confirms the introductions (PeerHellos) of other members' processes, once this node has
-    /// persisted their starts. So after a restart this node still knows every process that it has
-    /// accepted.
+    /// Acknowledges the PeerHello messages with which other members announce a newly started
+    /// process. It does so only once this node has persisted a record of these processes. So after
+    /// a restart this node still knows every process that it has accepted.
     fn send_peer_hello_acks(&mut self, replica: &Replica, out: &mut Outbox) {
         while replica.are_starts_safe()
             && let Some(member) = self.peer_hellos.take_owed()
@@ -791,10 +800,10 @@ impl Peers {
         Received::PeerHelloAck
     }
 
-    /// Whether the current leader has accepted this process as the member that it claims to be, and
-    /// no member has refused its data as stale.
+    /// Whether the current leader has accepted this process as the member that it claims to be.
+    /// Also false if any member has refused this node because its stored data is outdated.
     ///
-    /// Only then may this node's copy of an entry count towards a quorum that the leader does not
+    /// Only an accepted node's copy of an entry may count towards a quorum that the leader does not
     /// check itself. Such quorums are counted by a follower that commits on its own, and by the
     /// aggregator, which merges acknowledgements.
     pub(super) fn is_accepted_by_leader(&self, raft: &Consensus) -> bool {
@@ -826,8 +835,9 @@ impl Peers {
         self.roster.take_news()
     }
 
-    /// Periodically tells the other members how much this node has stored, and stores how much they
-    /// have. The messages of a leader reach all members anyway.
+    /// Periodically tells the other members how far this node has written its write-ahead log, and
+    /// persists what they have reported about their own logs. A leader sends no such report,
+    /// because its regular messages reach all members anyway.
     fn exchange_storage_news(&mut self, now: Instant, replica: &mut Replica, out: &mut Outbox) {
         if now < self.exchange_at {
             return;
@@ -856,8 +866,9 @@ impl Peers {
         self.moves.set_host_name(name);
     }
 
-    /// As the leader, returns the membership that records new addresses or names of members, if
-    /// there are any and it `may_change` the membership now.
+    /// Returns a new membership for the leader to propose, which records changed addresses or host
+    /// names of members. `None` if there are no such changes, or if `may_change` is false because
+    /// the leader cannot change the membership now.
     pub(super) fn moved_membership(&mut self, now: Instant, may_change: bool, raft: &Consensus) -> Option<Membership> {
         self.moves.next_membership(now, may_change, &self.roster, raft)
     }
@@ -877,9 +888,10 @@ impl Peers {
 /// Tags that authenticate the acknowledgements which pass through the aggregator (protocol.md §8).
 /// Only nodes can compute them, so a compromised aggregator cannot invent a majority.
 impl Peers {
-    /// Returns the authentication tag for the member `id` acknowledging `matched` in this node's
-    /// term and membership. `None` if the cluster has no keys, or if this node has never heard the
-    /// member.
+    /// Returns the tag that authenticates an acknowledgement of the log index `matched` by the
+    /// member `id`. The tag also covers this node's term and membership, and `arm`, which
+    /// identifies the leader's activation of the acknowledgement aggregator. `None` if the cluster
+    /// has no cryptographic keys, or if this node has never heard from the member.
     pub(super) fn ack_tag(&self, id: MemberId, arm: u64, matched: LogIndex, raft: &Consensus) -> Option<u64> {
         if !self.config.has_keys() {
             return None;
@@ -895,15 +907,18 @@ impl Peers {
         !self.config.has_keys()
     }
 
-    /// Whether the authentication tag in `figures` proves that a member has really acknowledged the
-    /// match index that the aggregator reports for it. Always true if the cluster has no keys.
+    /// Whether a member has really acknowledged the match index that the aggregator reports for it
+    /// in `figures`, as proved by the authentication tag. The tag must be valid for `arm`, the id
+    /// of the leader's current use of the aggregator. Always true if the cluster has no encryption
+    /// keys.
     pub(super) fn is_genuine(&self, arm: u64, figures: &Figures, raft: &Consensus) -> bool {
         self.trusts_aggregator() || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
     }
 }
 
-/// Maximum length of a message between nodes, in bytes. Settings must fit, however short the
-/// requests of the cluster are.
+/// Returns the maximum length in bytes of a message between nodes, given the maximum request length
+/// `request_max`. Even if `request_max` is small, the result leaves room for a snapshot chunk or
+/// the cluster's settings.
 fn message_max(request_max: usize) -> usize {
     request_max.max(CHUNK_LEN).max(SETTINGS_LEN_MAX) + 4096
 }

@@ -26,8 +26,9 @@ use crate::message::{Envelope, Located, Message, Refusal, Refused};
 use crate::node::context::Context;
 use crate::node::output::{Destination, Outbox};
 
-/// Flag in the challenge number of a Locate message. It marks a second attempt, after the member's
-/// reply (Located) had a wrong number.
+/// Flag in the challenge number of a Locate message, which tests whether a member is reachable at
+/// an address. The flag marks a second attempt, made after the member has replied with a wrong
+/// number.
 const SECOND_ATTEMPT: u64 = 1;
 
 /// A node's state for tracking the addresses and host names of members.
@@ -60,8 +61,9 @@ impl Moves {
         }
     }
 
-    /// Records the addresses that the configuration or a name server gives for a node. For other
-    /// nodes they are only hints where to look.
+    /// Records the addresses that the configuration or DNS gives for `node`. If `node` is this
+    /// node, the first one becomes its own address. Otherwise they are stored in `roster` only as
+    /// hints where to look for that node.
     pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses], roster: &mut Roster) {
         if node == self.config.me.node() {
             self.own_addresses = addresses.first().copied().or(self.own_addresses);
@@ -75,9 +77,9 @@ impl Moves {
         self.own_name = name;
     }
 
-    /// Periodically checks whether members have moved to other addresses. Looks for the members
-    /// that `is_silent` names or that were never heard, and compares the addresses in the
-    /// membership with those in use.
+    /// Checks whether members have moved to other addresses, if the periodic check is due. Tries to
+    /// locate each member that was never heard from, or for which `is_silent` returns true. Also
+    /// compares the addresses in the membership with those in use.
     pub(super) fn check_addresses(
         &mut self,
         is_silent: impl Fn(MemberId) -> bool,
@@ -221,9 +223,9 @@ impl Moves {
         }
     }
 
-    /// As the leader, returns the next membership with the new addresses or host names of members,
-    /// if there are any. Unless `may_change`, returns `None` and drops the reported names, which
-    /// the members will send again.
+    /// Returns the membership that the leader should propose because members have new addresses or
+    /// host names; `None` if none has. If `may_change` is false, returns `None` and discards the
+    /// host names that members have reported. The members will report them again.
     pub(super) fn next_membership(
         &mut self,
         now: Instant,

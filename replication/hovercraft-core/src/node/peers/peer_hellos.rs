@@ -22,14 +22,16 @@ pub(super) struct PeerHellos {
     /// The process starts that are recorded in this node's store. The last one is the start of this
     /// process.
     starts: Starts,
-    /// When this process became able to introduce itself. A durable node must store its start
-    /// first.
+    /// Time since which this process may introduce itself to the other members with a PeerHello
+    /// message. `None` while a durable node has not yet recorded on disk that this process has
+    /// started.
     ready_at: Option<Instant>,
     /// When this process next introduces itself to the members that have not accepted it.
     due_at: Instant,
     accepted_by: BTreeSet<MemberId>,
-    /// Members whose introduction this node confirms (with a PeerHelloAck) as soon as it has stored
-    /// which process they run.
+    /// Members to which this node owes a PeerHelloAck, the reply to the PeerHello with which a
+    /// process introduces itself. The node sends the reply once it has stored the identity of the
+    /// member's process.
     owed: BTreeSet<MemberId>,
 }
 
@@ -66,8 +68,9 @@ impl PeerHellos {
         is_due
     }
 
-    /// Makes the next introduction (PeerHello) due at once if `member` has not accepted this
-    /// process. The member has just started, so it may have missed the last one.
+    /// Schedules this process's next introduction message (PeerHello) immediately, unless `member`
+    /// has already accepted this process. Called when `member` has just started, and so may have
+    /// missed the previous introduction.
     pub(super) fn hurry_for(&mut self, member: MemberId) {
         if !self.is_accepted_by(member) {
             self.due_at = Instant::ZERO;
@@ -80,7 +83,8 @@ impl PeerHellos {
         self.accepted_by.insert(by);
     }
 
-    /// Notes that a member does not know this process, so that it gets another PeerHello.
+    /// Records that `member` does not know this process, and schedules another introduction message
+    /// (PeerHello) immediately.
     pub(super) fn unknown_to(&mut self, member: MemberId) {
         self.accepted_by.remove(&member);
         self.hurry_for(member);

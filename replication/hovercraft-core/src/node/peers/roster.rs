@@ -18,9 +18,9 @@ use crate::message::Envelope;
 use crate::storage::PeerStorage;
 use crate::storage::starts::Starts;
 
-/// Maximum number of remembered members that are in no known membership, and not known to be
-/// removed. For a node that has lost its snapshot, these are all the members that it has ever
-/// heard, so the limit is generous.
+/// Maximum number of remembered peers that this node has heard from, but that are neither in a
+/// membership that it knows nor known to be removed. The limit is generous, because after the loss
+/// of its snapshot this is true of every peer that the node has ever heard from.
 pub(super) const UNLISTED_MAX: usize = 1024;
 
 /// The members with which a node communicates.
@@ -47,9 +47,11 @@ pub(super) struct Roster {
     /// A committed membership that this node has learnt from another node. It is dropped when the
     /// log has a later committed one.
     told: Option<Membership>,
-    /// Epoch of the latest committed membership in the log at the last update.
+    /// Sequence number (epoch) of the latest committed membership in the log, as of the last time
+    /// that this list of members was updated.
     committed_epoch: u64,
-    /// Whether this node has learnt a membership or a member's new address since the last update.
+    /// Whether this list of members needs an update, because the node has since learnt of a
+    /// membership or of a member's new address.
     is_outdated: bool,
 }
 
@@ -66,7 +68,7 @@ struct Relocated {
     is_confirmed: bool,
 }
 
-/// A member that this node has heard.
+/// What this node remembers about a member from which it has received a message.
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     /// The boot id in the member's first message: a random number that identifies one copy of the
@@ -91,20 +93,21 @@ pub(super) enum Process {
     New,
     /// The message comes from a process of the member that this node already knows and accepts.
     Known,
-    /// The message comes from a process of the member that this node accepts. This node has only
-    /// now learnt that this process has started.
+    /// This node accepts the process that sent the message as that member. The message is also the
+    /// first sign to this node that the process has started.
     Started,
     /// Another process of a durable member, started before or after the one that this node
     /// remembers. It has not yet introduced itself with a PeerHello message, which lists the
     /// processes that have written the member's data.
     NoPeerHello,
-    /// A process with a different boot id, which thus lacks the state of the process that this node
-    /// remembers.
+    /// The sender has another boot id, the random number that a node draws when it starts without
+    /// data. So the sender lacks the data of the member's known process.
     Other,
     /// A process whose data directory has returned to an earlier state than this node remembers (a
     /// stale store).
     Outdated {
-        /// Number of the last journal batch that the member had stored.
+        /// Sequence number of the last batch that the member is known to have written to its
+        /// write-ahead log.
         stored: u64,
     },
 }
@@ -146,9 +149,9 @@ impl Roster {
         &self.peers
     }
 
-    /// Members that can be asked for bodies, snapshots and the membership. They come from the
-    /// latest membership that this node knows, because all members that its log names may have left
-    /// the group.
+    /// Members that this node can ask for request bodies, snapshots and the membership. They are
+    /// taken from the latest membership that this node has learnt of. The membership in its own log
+    /// would not do, because all those members may have left the group.
     pub(super) fn sources(&self) -> &[MemberId] {
         &self.sources
     }
@@ -180,7 +183,8 @@ impl Roster {
         self.addresses.values().any(|known| *known == address)
     }
 
-    /// The boot id that this node remembers of a member.
+    /// Returns the boot id that this node has recorded for `member`. A boot id is a random number
+    /// that a node draws when it starts without data.
     pub(super) fn boot_id(&self, member: MemberId) -> Option<u64> {
         self.heard.get(&member).map(|heard| heard.boot_id)
     }
@@ -191,12 +195,14 @@ impl Roster {
         self.heard.get(&member)?.process
     }
 
-    /// The members whose boot id this node remembers.
+    /// The members whose boot id this node remembers. A boot id is the random number that a process
+    /// draws when it starts without data.
     pub(super) fn heard(&self) -> impl Iterator<Item = MemberId> {
         self.heard.keys().copied()
     }
 
-    /// The number of members whose boot id this node remembers.
+    /// Returns the number of members whose boot id this node remembers. A boot id is the random
+    /// number that a node draws when it starts without data.
     pub(super) fn boot_id_count(&self) -> usize {
         self.heard.len()
     }
@@ -224,8 +230,8 @@ impl Roster {
         self.relocated.iter().map(|(id, relocated)| (*id, relocated.addresses))
     }
 
-    /// Returns the address to which a member has moved, and whether it has answered there since the
-    /// last call.
+    /// Returns the new address of `member`, and whether the member has answered from that address
+    /// since the last call. `None` if no change of its address is recorded.
     pub(super) fn check_move(&mut self, member: MemberId) -> Option<(Address, bool)> {
         self.relocated.get_mut(&member).map(|moved| (moved.at, std::mem::take(&mut moved.is_confirmed)))
     }
@@ -248,19 +254,21 @@ impl Roster {
         self.hints.insert(node, at);
     }
 
-    /// Other addresses than the known one, at which a member may be.
+    /// Returns alternative addresses at which `member` may be reachable, such as its previous
+    /// address. The address that this node currently uses for the member is left out.
     pub(super) fn hints(&self, member: MemberId) -> impl Iterator<Item = Address> {
         let stated = self.hints.get(&member.node()).into_iter().flatten().copied();
         let left = self.relocated.get(&member).map(|moved| moved.was);
         stated.chain(left).filter(move |at| self.address(member.node()) != Some(*at))
     }
 
-    /// Compares the sender of a message with the process that this node remembers for that member.
-    /// The first process is remembered, and so is the number of its last stored journal batch.
+    /// Checks whether a message comes from the process that this node remembers for the sending
+    /// member. The first process heard is remembered, together with the number of the last batch
+    /// that it has written to its journal.
     ///
-    /// Another process replaces the remembered one only if its data has the last batch that this
-    /// node knows of. `starts` shows that, if the message is the process's introduction
-    /// (PeerHello). Messages of one process may arrive out of order.
+    /// A new process replaces the remembered one only if its journal contains that batch. `starts`
+    /// is the evidence for this, and comes only with the message in which a process introduces
+    /// itself (PeerHello). Messages of one process may arrive out of order.
     pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
         let Envelope { boot_id, process, stored, .. } = *sender;
         let heard = match self.heard.entry(sender.from) {
@@ -299,14 +307,14 @@ impl Roster {
         news.collect()
     }
 
-    /// Notes that messages from an address have a foreign format version. Returns whether that is
-    /// new.
+    /// Records that `from` sends messages in the wire format `version`, which this node does not
+    /// use. Returns `true` unless the same version was already recorded for that address.
     pub(super) fn note_foreign_version(&mut self, from: Address, version: u8) -> bool {
         self.foreign_versions.insert(from, version) != Some(version)
     }
 
-    /// The latest committed membership that this node knows, given the latest committed one in its
-    /// log.
+    /// Returns the latest committed membership that this node knows. That is `in_log`, the latest
+    /// committed one in its log, unless another member has reported a newer one.
     pub(super) fn latest_committed<'a>(&'a self, in_log: &'a Membership) -> &'a Membership {
         self.told.as_ref().filter(|told| told.epoch > in_log.epoch).unwrap_or(in_log)
     }
@@ -324,12 +332,12 @@ impl Roster {
         self.is_outdated || committed_epoch != self.committed_epoch
     }
 
-    /// Updates the members with which this node communicates, from the latest membership in the log
-    /// and the latest committed one. Returns the members that this node has heard from and whose
-    /// messages it no longer accepts, with their last addresses.
+    /// Updates the list of members with which this node communicates, from the `latest` membership
+    /// in the log and the latest `committed` one. Returns the members that were heard before but
+    /// whose messages are no longer accepted, each with its last address.
     ///
-    /// The roster forgets a member when it knows of its removal. Until then it remembers up to
-    /// [`UNLISTED_MAX`] members whose messages it does not accept.
+    /// A member is forgotten once this node knows of its removal. Until then, the node remembers up
+    /// to [`UNLISTED_MAX`] members whose messages it does not accept.
     pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<(MemberId, Address)> {
         self.is_outdated = false;
         self.committed_epoch = committed.epoch;

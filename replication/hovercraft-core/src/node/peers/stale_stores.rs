@@ -23,8 +23,9 @@ use crate::node::output::{Outbox, StopReason};
 /// operator can continue without one.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Number of ticks that must pass, in addition to `TIMEOUT`, before a node with a stale store logs
-/// that there is no leader. So a jump of the clock causes no such message.
+/// Minimum number of Raft ticks before a node whose stored data was refused as outdated logs that
+/// it has found no leader. `TIMEOUT` must have passed too. Counting ticks keeps a jump of the clock
+/// from triggering the message.
 const TICKS_MIN: u32 = 100;
 
 /// Tracks whether this node's store is stale: older than the data that another member remembers of
@@ -32,13 +33,16 @@ const TICKS_MIN: u32 = 100;
 #[derive(Debug)]
 pub(super) struct StaleStores {
     me: MemberId,
-    /// Number of the last journal batch in the storage when this process started.
+    /// Sequence number of the last write batch that this node's write-ahead log contained when this
+    /// process started.
     loaded: u64,
-    /// Set if a member remembers a later journal batch of this node than its storage had.
+    /// Set if this node's storage has reverted to an earlier state. The proof is that another
+    /// member remembers a write of this node that the storage lacked at startup.
     outdated: Option<Outdated>,
 }
 
-/// The proof that the store of this node is stale, and since when the node knows that.
+/// The proof that this node's storage has reverted to an earlier state, and the time at which the
+/// node learned of that.
 #[derive(Clone, Copy, Debug)]
 struct Outdated {
     proof: StaleStore,

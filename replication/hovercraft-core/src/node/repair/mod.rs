@@ -107,7 +107,8 @@ impl Repair {
         })
     }
 
-    /// The contents of the storage, with the terms of all entries that it had.
+    /// Returns the durable state that this node found in its damaged storage. It includes the term
+    /// of every log entry, even of the lost entries.
     pub(super) fn stored(&self) -> &Stored {
         self.restoration.stored()
     }
@@ -163,7 +164,9 @@ impl Repair {
         false
     }
 
-    /// Takes the records that the journal has returned from the index `first` on.
+    /// Handles the result of reading the on-disk journal from the log index `first` on. Appends the
+    /// readable records to the log that is being repaired. If there are none, starts to ask other
+    /// members for the entry.
     pub(super) fn handle_read(
         &mut self,
         now: Instant,
@@ -249,8 +252,8 @@ impl Repair {
         Ok(())
     }
 
-    /// Whether the repair of this node's damaged log was abandoned, so that [`Self::give_up`] has
-    /// dropped entries.
+    /// Whether this node has abandoned the repair of its damaged log, and dropped log entries with
+    /// [`Self::give_up`].
     pub(super) fn is_given_up(&self) -> bool {
         self.is_given_up
     }
@@ -295,15 +298,16 @@ impl Repair {
         Ok(())
     }
 
-    /// Returns the complete log, and the contents of the storage.
+    /// Ends the repair of this node's damaged storage. Returns the log, which must be complete
+    /// again, and the other data loaded from the storage.
     pub(super) fn finish(self) -> (Restored, Stored) {
         assert!(self.restoration.needed().is_none(), "a repair ends only with a complete log");
         tracing::info!(node = %self.config.me.node(), last = self.restoration.log().last(), "the log is complete again");
         self.restoration.finish()
     }
 
-    /// Checks an invariant: if the node is asking other members for a lost entry or snapshot, it is
-    /// the one that the storage repair needs next.
+    /// Checks that any ongoing search among the other members is for the log entry or snapshot that
+    /// the repair needs next.
     pub(super) fn check(&self) -> Result<(), String> {
         let searched = self.search.as_ref().map(Search::index);
         invariant!(searched.is_none_or(|index| index == self.position()), "entry {searched:?} is searched in vain");

@@ -35,8 +35,8 @@ const POLLS: u32 = 2;
 pub(super) enum Outcome {
     /// The search continues.
     Open,
-    /// The entry was found. The fields are the complete records from the requested one on, and the
-    /// first bytes of the next record.
+    /// A member has supplied the lost log entry. The first field has the complete journal records,
+    /// starting with the requested one. The second has the first bytes of the next record.
     Found(Vec<StoredRecord>, Vec<u8>),
     /// No other member has the entry that this node's disk has lost, and none can still receive it.
     Nowhere,
@@ -134,8 +134,10 @@ impl Search {
         RepairFetch { offset: self.partial.len() as u32, ..self.fetch }
     }
 
-    /// Takes a reply; `None` if it belongs to another request. `membership` is that of the log
-    /// before the entry.
+    /// Handles a member's reply about the entry or snapshot that this node has lost, and returns
+    /// the state of the search. `None` if the reply does not answer the current request.
+    /// `membership` is the membership in force before the lost entry; it determines whose replies
+    /// count.
     pub(super) fn handle_reply(
         &mut self,
         now: Instant,

@@ -34,9 +34,10 @@ impl RepairSource {
         Self { config: Arc::clone(config), waiting: None, run: None }
     }
 
-    /// Answers a member's repair request, or starts a journal read for it. While this node repairs
-    /// its own storage, `damaged` has the contents of that storage, because Raft's log is
-    /// incomplete until then. The node offers a snapshot only if it `has_state`.
+    /// Answers a member that asks for log entries to repair its storage, or starts to read those
+    /// entries from disk. `damaged` is `Some` while this node repairs its own storage. The answer
+    /// then relies on those stored contents, because Raft's log is incomplete. The node offers a
+    /// snapshot instead of entries only if `has_state` is true.
     pub(in crate::node) fn handle_fetch(
         &mut self,
         from: MemberId,
@@ -81,10 +82,11 @@ impl RepairSource {
         self.waiting.as_ref().is_some_and(|(_, fetch, _)| fetch.index == first)
     }
 
-    /// Answers the waiting request with the result of the read.
+    /// Handles the result of a journal read, and answers the member that has requested a log entry
+    /// to repair its storage.
     ///
     /// # Errors
-    /// The error of the read.
+    /// The error in `read`, if the read has failed.
     pub(in crate::node) fn handle_read(
         &mut self,
         read: Result<Vec<StoredRecord>, StorageError>,
@@ -112,7 +114,9 @@ impl RepairSource {
     }
 }
 
-/// The requested bytes of `records`, of which the first is the requested entry.
+/// Returns the next piece of encoded log records for a member that repairs its damaged log.
+/// `records` begins with the entry that `fetch` asks for. The piece begins `fetch.offset` bytes
+/// into that record, and has at most `PIECE_LEN` bytes.
 fn piece(fetch: &RepairFetch, records: impl Iterator<Item = StoredRecord>) -> Holding {
     let (mut piece, mut skipped) = (Vec::new(), fetch.offset as usize);
     for record in records {

@@ -195,11 +195,12 @@ impl Replica {
         self.raft.reuse(messages);
     }
 
-    /// Sends a message of the `raft` crate in this protocol's format. If the leader or follower
-    /// component must send it instead, returns it as a `Duty`.
+    /// Sends a message of the `raft` crate in this protocol's format. If the node's leader or
+    /// follower logic must build the message instead, returns a `Duty` that says what to send.
     ///
-    /// `process_of` returns the boot id and the process number of a member. A vote names them, so
-    /// that it counts only for the process that has requested it.
+    /// `process_of` returns two random ids of a member, which identify its stored data and its
+    /// running process. A vote carries both, so that it counts only for the process that has
+    /// requested it.
     pub(super) fn translate(
         &mut self,
         message: RaftMessage,
@@ -268,9 +269,10 @@ impl Replica {
         Some(std::mem::replace(&mut self.last_role, (term, role)))
     }
 
-    /// Replaces the log with the empty `log` that follows a received snapshot. Returns the
-    /// uncommitted records of the old log, the last one first. The caller must then process Raft's
-    /// pending output, as after any Raft step.
+    /// Replaces the log with the empty `log` that follows a received snapshot. `known_in` is a term
+    /// in which the snapshot's last entry was known to be committed. Returns the uncommitted
+    /// records of the old log, the last one first. The caller must then process Raft's pending
+    /// output, as after any Raft step.
     pub(super) fn restore(&mut self, log: Log, known_in: Term) -> Vec<LogRecord> {
         let (commit, base) = (self.raft.commit(), log.last());
         assert!(self.raft.log().term_at(base) != log.term_at(base), "a log that continues a snapshot is kept");
@@ -311,8 +313,8 @@ impl Replica {
         self.raft.applied(index);
     }
 
-    /// Ends the probing of a follower that has acknowledged `matched` again, so that its log is
-    /// known to match.
+    /// Takes a follower out of Raft's probe state. The follower has acknowledged the index
+    /// `matched` again, which shows that its log matches the leader's up to there.
     pub(super) fn confirm(&mut self, follower: MemberId, matched: LogIndex) {
         self.raft.confirm(follower, matched);
     }
@@ -333,9 +335,11 @@ impl Replica {
         self.raft.exempt_leader();
     }
 
-    /// Drops applied entries from memory, as far as the log's limits demand. A follower that is
-    /// receiving a snapshot needs the entries after `held`, so higher limits apply to those, unless
-    /// the journal has them.
+    /// Drops entries up to `applied` from memory, as far as the log's size limits demand.
+    ///
+    /// If `held` is given, a follower that is receiving a snapshot will need the entries after that
+    /// index. Higher limits then apply to these entries, unless the node is durable and can read
+    /// them from disk.
     pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {
         let (limits, log) = (&self.config.limits, self.raft.log_mut());
         let held = held.filter(|_| !self.config.durable);
@@ -389,7 +393,8 @@ impl Replica {
         self.persistence.repair(first, records)
     }
 
-    /// Number of the last batch that is persisted.
+    /// Number of the last batch of storage writes (log entries, term and vote) that has been
+    /// persisted.
     pub(super) fn persisted_batch(&self) -> u64 {
         self.persistence.persisted()
     }
@@ -436,20 +441,22 @@ impl Replica {
         self.persistence.is_term_safe()
     }
 
-    /// Whether this node has persisted all process starts that it knows of: its own, and those of
-    /// other members.
+    /// Whether every record of a process start that this node knows of is on its disk. That covers
+    /// the starts of this node and of the other members.
     pub(super) fn are_starts_safe(&self) -> bool {
         self.persistence.are_starts_safe()
     }
 
-    /// Number of the last persisted journal batch of this process on which other nodes rely; 0
-    /// until the start of the process is persisted.
+    /// Number of the last write-ahead log batch that this process has persisted and on which other
+    /// nodes rely, such as one with a vote or entries. It is 0 until the record of this process's
+    /// start is persisted.
     pub(super) fn promised(&self) -> u64 {
         self.persistence.promised()
     }
 
-    /// Persists the boot id (random id of a process or its store) of a member that was heard for
-    /// the first time.
+    /// Persists the boot id of `member`, from which this node has just received the first message.
+    /// A boot id is a random number that identifies a member's storage, or its process if it has no
+    /// disk.
     pub(super) fn store_boot_id(&mut self, member: MemberId, boot_id: u64) {
         self.persistence.heard_first(member, boot_id);
     }
@@ -467,12 +474,13 @@ impl Replica {
         self.persistence.note_peers(news);
     }
 
-    /// Persists a state hash that a quorum has confirmed. It waits for a journal batch with other
-    /// contents, at most until the next [`Self::store_news`] or [`Self::hurry_hashes`].
+    /// Persists a hash of the replicated state that a quorum has confirmed. The write is deferred
+    /// to the next journal batch, at the latest until the next [`Self::store_news`] or
+    /// [`Self::hurry_hashes`].
     ///
-    /// After a restart, the hash makes its entry count as committed. So `news`, which says how much
-    /// each member has stored, is written with it. This node can then recognise a member that has
-    /// lost that entry.
+    /// After a restart, the log entry at which the hash was taken counts as committed. So `news`,
+    /// which says how much each member has stored, is written together with the hash. This node can
+    /// then recognise a member that has lost that entry.
     pub(super) fn store_hash(&mut self, hash: (StateHash, Outcome), news: &[PeerStorage]) {
         self.persistence.note_hash(hash, news);
     }
@@ -483,7 +491,8 @@ impl Replica {
         self.persistence.hurry_hashes();
     }
 
-    /// The messages that wait for the disk, and their limit.
+    /// Returns the number of outgoing messages that are held back until a disk write is durable,
+    /// and the limit on that number.
     pub(super) fn queue(&self) -> Queue {
         self.persistence.queue()
     }

@@ -37,21 +37,24 @@ pub(super) struct Persistence {
     durable: bool,
     /// Number of the last batch of changes that was given to the driver to persist.
     number: u64,
-    /// First index whose record has changed since the last batch.
+    /// Lowest log index whose entry was added or replaced since the last batch of writes went to
+    /// the disk; `None` if there is none.
     changed: Option<LogIndex>,
-    /// Boot ids of the members from which this node has received its first message since the last
-    /// batch.
+    /// Members that this node has newly heard from, to be recorded in the next disk write. Each
+    /// comes with its boot id, the random number that it drew when it started without data.
     boot_ids: Vec<(MemberId, u64)>,
-    /// The record of this node's process starts, until the first batch of this process persists it.
+    /// The history of the processes that were started on this node's data. It is held here until
+    /// the current process persists it with its first write to the journal.
     starts: Starts,
-    /// Number of the storage write batch that records the latest start of a process, of this node
-    /// or of another member. If that start is in no batch yet, this is the number of the next
-    /// batch.
+    /// Sequence number of the disk write batch that records the latest process start, of this node
+    /// or of another member. While that record still waits for a batch, this is the number of the
+    /// next batch.
     start_in: u64,
     /// The current term and vote.
     hard_state: HardState,
-    /// Number of the batch that contains the current term and vote. If they have changed since the
-    /// last batch, this is the next one.
+    /// Number of the batch of storage writes that contains the current term and vote. If term or
+    /// vote have changed since the last batch was handed to the storage, this is the number of the
+    /// next batch.
     hard_state_in: u64,
     /// Number of the last batch that is persisted.
     persisted: u64,
@@ -65,8 +68,8 @@ pub(super) struct Persistence {
     peers: Vec<PeerStorage>,
     /// State hashes that a quorum has confirmed, to be persisted with the next batch.
     hashes: ConfirmedHashes,
-    /// Whether the pending updates in `peers` or `hashes` have waited long enough for another
-    /// journal write, and are now written on their own.
+    /// Whether the updates in `peers` and `hashes` now trigger a write to the write-ahead log. They
+    /// normally wait to be included in another write, but none has come in time.
     is_overdue: bool,
     /// Whether the next write begins a fresh part of the journal, because the earlier part is
     /// damaged or its disk space is needed. See [`Persist::starts_afresh`].
@@ -139,8 +142,9 @@ impl Persistence {
         }
     }
 
-    /// Notes the boot id of a member whose first message has arrived, so that the next batch
-    /// persists it.
+    /// Queues the boot id of `member` for the next write to disk, after the first message from that
+    /// member has arrived. A boot id is a random number that identifies a member's storage, or its
+    /// process if it has no disk.
     pub(super) fn heard_first(&mut self, member: MemberId, boot_id: u64) {
         if self.durable {
             self.boot_ids.push((member, boot_id));
@@ -156,14 +160,15 @@ impl Persistence {
         }
     }
 
-    /// Whether this node has persisted its records of all process starts that it knows of, its own
-    /// and those of other members.
+    /// Whether every process start that this node knows of is durably recorded on its disk. That
+    /// covers the starts of this node and of other members.
     pub(super) fn are_starts_safe(&self) -> bool {
         self.start_in <= self.persisted
     }
 
-    /// Queues updates on how much other members have stored. If earlier updates or a state hash are
-    /// still queued, the next batch is written even if it has nothing else.
+    /// Queues `news`, which says how much other members have stored, for this node's next journal
+    /// write. If earlier such news or a state hash is still queued, that write happens even if
+    /// there is nothing else to store.
     pub(super) fn note_peers(&mut self, news: &[PeerStorage]) {
         if self.durable {
             self.is_overdue = !self.peers.is_empty() || !self.hashes.is_empty();
@@ -171,8 +176,9 @@ impl Persistence {
         }
     }
 
-    /// Queues a state hash that a quorum has confirmed, and updates on how much other members have
-    /// stored. They are persisted with the next batch, but do not trigger one.
+    /// Queues two things for the write-ahead log: `hash`, a state hash that a quorum has confirmed,
+    /// and `news`, the other members' reports of how much they have stored. Both are persisted with
+    /// the next write, but do not trigger one.
     pub(super) fn note_hash(&mut self, (hash, outcome): (StateHash, Outcome), news: &[PeerStorage]) {
         if self.durable {
             PeerStorage::update(&mut self.peers, news);
@@ -180,7 +186,8 @@ impl Persistence {
         }
     }
 
-    /// Forces a batch for the queued state hashes, if there are any, because the node is stopping.
+    /// Makes a disk write due at once if hashes of the replicated state are waiting to be
+    /// persisted. Called when the node is stopping.
     pub(super) fn hurry_hashes(&mut self) {
         self.is_overdue |= !self.hashes.is_empty();
     }
@@ -199,13 +206,15 @@ impl Persistence {
         self.number + 1
     }
 
-    /// Number of the last batch that is persisted.
+    /// Number of the last batch of storage writes (log entries, term and vote) that has been
+    /// persisted.
     pub(super) fn persisted(&self) -> u64 {
         self.persisted
     }
 
-    /// Number of the last persisted batch of this process on which other nodes rely; 0 until the
-    /// start of this process is persisted. The storage must still have that batch after a restart.
+    /// Sequence number of the last persisted write batch on which other nodes rely. The storage
+    /// must still have that batch after a restart. Returns 0 until this process has persisted the
+    /// record of its own start.
     ///
     /// A batch that only records how much other members have stored does not count. Otherwise the
     /// members would record each other's batch numbers in an endless loop.
@@ -232,9 +241,10 @@ impl Persistence {
         self.await_new_base();
     }
 
-    /// Notes that the next batch records the new start of the log, after a snapshot.
-    /// Acknowledgements wait for that batch, as they do for a new term. Otherwise a restart would
-    /// not notice that a damaged snapshot is missing.
+    /// Notes that the next write to the write-ahead log records that the log now begins after a
+    /// snapshot. Acknowledgements to the leader wait for that write, as they do for a new term.
+    /// Otherwise a restarted node whose snapshot is damaged would not notice that it lacks the
+    /// snapshot.
     pub(super) fn await_new_base(&mut self) {
         if self.durable {
             self.hard_state_in = self.number + 1;
@@ -257,8 +267,8 @@ impl Persistence {
         }
     }
 
-    /// Sends the queued messages whose term and vote are persisted by now. If `may_promise` is
-    /// false, drops them instead.
+    /// Sends the queued votes and vote requests for which this node's term and vote have now been
+    /// persisted. If `may_promise` is false, drops those messages instead.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
         while self.promises.front().is_some_and(|promise| promise.after <= self.persisted) {
             if let Some(Promise { to, term, message, .. }) = self.promises.pop_front().filter(|_| may_promise) {
@@ -366,7 +376,9 @@ impl Persistence {
         }
     }
 
-    /// Checks that batches are persisted in order, and that no message waits for a persisted one.
+    /// Checks the invariants of the numbered batches in which changes are written to disk. Batches
+    /// must be persisted in order. A batch that is already persisted must not count as in flight,
+    /// and no message may still be waiting for it.
     pub(super) fn check(&self) -> Result<(), String> {
         let Self { promised, persisted, number, .. } = *self;
         invariant!(

@@ -97,11 +97,11 @@ impl Restoration {
         self.stored.log.term_at(next).filter(|_| next <= self.last).map(|term| Needed::Entry(next, term))
     }
 
-    /// Index up to which the complete log is known to be committed: that of the last stored state
-    /// hash within the log, or 0.
+    /// Index up to which the stored log is known to be committed. It is the highest index in the
+    /// log for which a state hash is stored, or 0.
     ///
-    /// A quorum has executed the entry of each stored hash. So the node can replay these entries
-    /// and compare its hashes without a leader (protocol.md §7.13).
+    /// A hash is stored only for an entry that a quorum has executed. So the node can replay the
+    /// log up to this index and compare its hashes without a leader (protocol.md §7.13).
     pub(crate) fn confirmed(&self) -> LogIndex {
         self.stored.hashes.iter().map(|(hash, _)| hash.index).rfind(|index| *index <= self.last).unwrap_or(0)
     }
@@ -122,19 +122,20 @@ impl Restoration {
         Ok(())
     }
 
-    /// Returns the records in `read`, the result of a journal read from `index` on. Logs an error,
-    /// and returns no records for it.
+    /// Returns the records in `read`, which is the result of reading the write-ahead log from
+    /// `index` on. If the read has failed, logs the error and returns an empty list.
     pub(crate) fn readable(&self, index: LogIndex, read: Result<Vec<StoredRecord>, StorageError>) -> Vec<StoredRecord> {
         let node = self.config.me.node();
         read.inspect_err(|error| tracing::debug!(%node, index, reason = error.detail(), "an entry cannot be read"))
             .unwrap_or_default()
     }
 
-    /// Appends `records` as long as each is the [needed](Self::needed) one. Returns their number.
+    /// Appends `records` to the log being restored, and stops at the first record that is not the
+    /// entry [needed](Self::needed) next. Returns the number of records appended.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if no node can have written a record, and
-    /// [`StorageError::Version`] if a later release may have.
+    /// [`StorageError::Damaged`] if a record is invalid, so that no node can have written it.
+    /// [`StorageError::Version`] if a record may come from a later release.
     pub(crate) fn append(&mut self, now: Instant, records: &[StoredRecord]) -> Result<usize, StorageError> {
         let first = self.log().last() + 1;
         for record in records {
@@ -171,8 +172,8 @@ impl Restoration {
         if found > known { StorageError::Version { found: found.into(), known: known.into() } } else { damage }
     }
 
-    /// Cuts the log off after the last restored entry, and so discards all entries that are still
-    /// missing.
+    /// Truncates the log after the last entry that was restored from storage. This gives up all
+    /// later entries, which could not be restored so far.
     pub(crate) fn truncate(&mut self) {
         self.last = self.log().last();
         self.stored.log.truncate(self.last + 1);

@@ -26,7 +26,8 @@ use crate::storage::Room;
 /// Interval at which a node tells the other members the state of its disk and which log entries it
 /// needs them to keep. It reports only while that is needed.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
-/// Time for which a member's disk report is valid. Its request to keep log entries may last longer.
+/// Time for which another member's report on its disk space stays valid. If the report asks this
+/// node to retain log entries, that request may stay in effect for longer.
 const REPORT_VALID: Duration = Duration::from_secs(1);
 
 /// Tracks a node's free disk space, and how much of it may hold data for other members. See the
@@ -87,8 +88,8 @@ impl Budget {
         was_full && !self.is_full() || was_short && self.missing_for(0) == 0
     }
 
-    /// Subtracts `bytes` of journal growth from the free disk space, except for the part that
-    /// `spend_ahead` has already subtracted.
+    /// Deducts `bytes`, by which the write-ahead log grows, from the estimated free disk space.
+    /// Bytes that `spend_ahead` has deducted in advance are not deducted again.
     #[inline]
     pub(super) fn spend(&mut self, bytes: usize) {
         if let Some(room) = &mut self.room {
@@ -116,8 +117,8 @@ impl Budget {
         })
     }
 
-    /// Reserves `bytes` for a snapshot of this node, on top of twice the minimum free space
-    /// (`Room::floor`). `None` ends the reservation.
+    /// Reserves `bytes` of disk space for a snapshot that this node takes. The reservation is in
+    /// addition to twice the minimum free space (`Room::floor`). `None` ends the reservation.
     pub(super) fn keep_for_snapshot(&mut self, bytes: Option<u64>) {
         self.for_snapshot = bytes;
     }
@@ -135,8 +136,8 @@ impl Budget {
     }
 
     /// Bytes of disk space to keep free for changes of the service's tables that are not saved to
-    /// disk yet. They come on top of twice `Room::floor`, the free space below which a node accepts
-    /// no entries.
+    /// disk yet. This reserve is in addition to the general reserve of twice `Room::floor`. A node
+    /// accepts no log entries while less than `Room::floor` is free.
     pub(super) fn headroom(&self) -> u64 {
         let unsaved = self.config.limits.snapshots.for_checkpoints().after_bytes as u64 * UNSAVED_MAX;
         self.room.map_or(0, |room| unsaved.min(room.size / 16))
@@ -150,7 +151,8 @@ impl Budget {
         self.room.map_or(0, missing)
     }
 
-    /// Bytes of journal growth that justify a snapshot while the node is short of disk space.
+    /// Number of bytes by which the journal must have grown to justify a new snapshot while the
+    /// node is short of disk space.
     pub(super) fn worth_freeing(&self) -> u64 {
         self.room.map_or(u64::MAX, |room| room.floor() / 2)
     }
@@ -179,7 +181,8 @@ impl Budget {
         self.refusal.is_some()
     }
 
-    /// The lowest index after which this node keeps the log for another member.
+    /// Returns the index after which this node retains all log entries because another member still
+    /// needs them. With several such members, it is the lowest of their indexes.
     #[inline]
     pub(crate) fn held(&self) -> Option<LogIndex> {
         self.held
@@ -208,8 +211,8 @@ impl Budget {
         self.reports.keys().filter_map(move |member| self.report_of(now, *member))
     }
 
-    /// Whether the leader should slow clients down, because this node or another member is running
-    /// out of disk space for data that it keeps for others.
+    /// Whether any member, including this node, is running out of disk space while it retains data
+    /// for other members or backups. The leader should then slow clients down.
     pub(crate) fn is_any_pressed(&self, now: Instant) -> bool {
         self.is_pressed() || self.reports(now).any(|report| report.is_pressed)
     }
@@ -230,9 +233,11 @@ impl Budget {
         self.lends_from = available.map(|available| available.max(self.lends_from.unwrap_or(0)));
     }
 
-    /// Returns whether to send `report`, on this node's disk space and the log that it needs, to
-    /// the other members now. If so, records it as sent. Unless a member asks for reports, they
-    /// stop after the first one that states no need or shortage.
+    /// Returns whether to send `report` to the other members now, and if so records it as sent. The
+    /// report describes this node's disk space and the log entries that it needs from them.
+    ///
+    /// A change in need or shortage is reported at once. Reports repeat periodically while this
+    /// node needs entries or lacks space, or while a member asks for reports.
     pub(super) fn is_due(&mut self, now: Instant, report: DiskReport) -> bool {
         let news = |of: DiskReport| (of.needs_after.is_some(), of.asks, of.is_full, of.is_pressed);
         let is_needed = news(report) != Default::default() || self.reports(now).any(|report| report.asks);

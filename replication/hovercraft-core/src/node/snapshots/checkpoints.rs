@@ -23,7 +23,7 @@ use crate::snapshot::SnapshotInfo;
 /// triggers a checkpoint.
 pub(super) const UNSAVED_MAX: u64 = 4;
 /// Amount of on-disk log that is kept for lagging followers although a checkpoint (saved state)
-/// covers it. It is a multiple of the log growth that triggers a checkpoint.
+/// covers it. The unit is the amount of log growth that triggers one checkpoint.
 const JOURNAL_KEPT: usize = 8;
 /// Maximum number of checkpoints that are remembered as points up to which the journal may be
 /// compacted. At this limit, every second one is forgotten.
@@ -36,7 +36,8 @@ const UNSAVED_FOR_MAX: Duration = Duration::from_secs(60);
 /// [module](self).
 #[derive(Debug)]
 pub(super) struct Checkpoints {
-    /// The limits after which a checkpoint is due.
+    /// The thresholds, in bytes and log entries, at which the next checkpoint (an incremental save
+    /// of the state to disk) is due.
     limits: SnapshotLimits,
     is_durable: bool,
     saved: Option<SnapshotInfo>,
@@ -56,9 +57,9 @@ pub(super) struct Checkpoints {
     /// Total bytes and entries appended to the journal: up to now, and up to the start of the
     /// latest checkpoint of the service's tables.
     written: (Growth, Growth),
-    /// The checkpoints (saves of the service's tables) up to which the journal has not been
-    /// compacted yet, oldest first. Each comes with the total amount written to the journal by
-    /// then, or `None` if its log entries need not be kept.
+    /// The checkpoints (saves of the service's tables) whose log entries are still in the on-disk
+    /// journal, oldest first. Each comes with the total bytes and entries written to the journal
+    /// before that checkpoint, or `None` if its entries need not be kept.
     covered: VecDeque<(SnapshotInfo, Option<Growth>)>,
     is_waiting: bool,
 }
@@ -83,9 +84,10 @@ impl Checkpoints {
         }
     }
 
-    /// Notes that the `log` loaded at a restart has `bytes` of entries that the checkpoint (the
-    /// state saved on disk) already covers. They are compacted in parts, as if they had been
-    /// written at an even rate, so that restarts do not let the on-disk log grow.
+    /// Plans the compaction of the entries in `log` that the state saved on disk already covers.
+    /// Called after a restart; `bytes` is the size of these entries. They are compacted in several
+    /// steps, as if they had been written at an even rate. Restarts thus do not let the on-disk log
+    /// grow.
     pub(super) fn restore_covered(&mut self, log: &Log, bytes: u64) {
         let Some(saved) = self.saved else { return };
         let (entries, parts) = (saved.index.saturating_sub(log.oldest() - 1), JOURNAL_KEPT as u64);
@@ -97,7 +99,8 @@ impl Checkpoints {
         }
     }
 
-    /// Whether the node takes checkpoints: it is durable, and its service has tables.
+    /// Whether this node takes checkpoints, which save the service's key-value tables to disk. It
+    /// does so if it has durable storage and the service has such tables.
     pub(super) fn are_used(&self) -> bool {
         self.is_durable && (self.growth.0 > 0 || self.saved.is_some())
     }
@@ -135,18 +138,19 @@ impl Checkpoints {
         self.growth.0 = self.growth.0.max(growth);
     }
 
-    /// Notes that a record was given to the journal.
+    /// Counts `record` towards the total that has been written to the write-ahead log.
     #[inline]
     pub(super) fn written(&mut self, record: &LogRecord) {
         self.written.0.add(record);
     }
 
-    /// Ends an expired delay before retrying a checkpoint, which saves the changes of the service's
-    /// tables to disk. While a checkpoint is being written, also raises the limit on unsaved
-    /// changes at which execution pauses.
+    /// Updates the timing of checkpoints, which save the changes of the service's tables to disk.
+    /// Allows a failed checkpoint to be retried once its delay has passed.
     ///
-    /// That limit begins a quarter of the way to the maximum, and comes ever closer to it. So a
-    /// slow disk slows execution down gradually, and never stops it for the rest of a checkpoint.
+    /// Execution pauses when the unsaved changes reach a limit, which this method raises while a
+    /// checkpoint is being written. The limit begins a quarter of the way to its maximum, and
+    /// approaches the maximum over time. So a slow disk slows execution down gradually, and never
+    /// stops it for the rest of a checkpoint.
     pub(super) fn tick(&mut self, now: Instant) {
         self.retry_at.take_if(|at| now >= *at);
         let (usual, elapsed) = (self.began.1.as_secs_f64() + 0.01, now.since(self.began.0).as_secs_f64());

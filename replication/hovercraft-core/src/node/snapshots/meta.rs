@@ -62,7 +62,9 @@ pub struct Meta {
     pub membership: Membership,
     /// The replicated cluster settings as of the last log entry that the snapshot includes.
     pub settings: Settings,
-    /// Client, identity and age of the recent sessionless writes up to the last entry, oldest first.
+    /// The recent writes of clients without a session, kept for deduplication: (client address,
+    /// hash that identifies the request, age). The list is oldest first, and ends at the last log
+    /// entry that the snapshot covers.
     pub sessionless: Vec<(Address, Digest, Duration)>,
 }
 
@@ -96,13 +98,15 @@ impl Meta {
         dedup
     }
 
-    /// The empty log of a node that continues from the snapshot.
+    /// Returns the empty log with which a node continues after this snapshot.
     ///
-    /// The first membership of a group is in no entry, and its addresses may have changed since the
-    /// snapshot. So it is taken from `configured`, the membership with which the node was started.
+    /// The log normally gets the snapshot's membership. `configured` is the membership with which
+    /// the node was started. On a node that has joined, it is the leader's report, whose addresses
+    /// may differ from those in the log.
     ///
-    /// Every later membership is taken from the snapshot. A node that has joined was started with the
-    /// leader's report, which may have other addresses than the entry of the same epoch.
+    /// The exception is a group that still has its initial membership, which is taken from
+    /// `configured`. No log entry records that membership, and its addresses may have changed since
+    /// the snapshot.
     pub(crate) fn log_after(&self, configured: &Membership) -> Log {
         let is_first = self.membership.epoch == 1 && configured.epoch == 1;
         let membership = if is_first { configured } else { &self.membership };
@@ -163,15 +167,15 @@ impl Meta {
     }
 }
 
-/// Rewrites the metadata of a snapshot for a new group that starts from it. `membership` maps the
-/// old group's members to the new group's. Sessionless requests are dropped, because only clients
-/// of the old group could retransmit them.
+/// Rewrites the metadata of a snapshot for a new cluster that starts from that snapshot.
+/// `membership` maps the old members to the new ones. The deduplication records of sessionless
+/// requests are dropped, because only clients of the old cluster could retransmit those requests.
 ///
-/// The new group is another cluster. Its members are restored one by one, so the upper half of its
-/// id (the origin) derives from the snapshot and the members. The first leader completes the id.
+/// The new cluster gets its own id. Its members are restored separately, so each derives the upper
+/// half of that id from the snapshot and the membership. The first leader chooses the lower half.
 ///
-/// Returns the metadata, the membership, and the term with which the members of the new group
-/// begin; `None` if the metadata cannot be parsed.
+/// Returns the new metadata, the new membership and the members' initial term; `None` if `meta`
+/// cannot be parsed.
 pub fn for_new_group(meta: &[u8], membership: &dyn Fn(&Membership) -> Membership) -> Option<(Bytes, Membership, Term)> {
     let meta = Meta::parse(meta)?;
     let membership = membership(&meta.membership);
@@ -189,8 +193,8 @@ pub fn cluster_of_snapshot(meta: &[u8]) -> Option<ClusterId> {
     Meta::parse(meta).map(|meta| meta.settings.cluster)
 }
 
-/// Returns the descriptor of the service whose state is in the snapshot with the metadata `meta`;
-/// `None` if `meta` cannot be parsed.
+/// Reads from a snapshot's encoded metadata `meta` which service the snapshot belongs to: its name,
+/// version and type schemas. Returns `None` if `meta` cannot be parsed.
 pub fn service_of_snapshot(meta: &[u8]) -> Option<Arc<Descriptor>> {
     Meta::parse(meta).map(|meta| meta.settings.service)
 }

@@ -87,13 +87,13 @@ pub(super) struct Snapshots {
     /// Upper bound on the bytes written to the current part of the journal. A new part begins when
     /// the earlier one is damaged or its disk space is needed.
     journal_bytes: u64,
-    /// The smallest shortfall of free disk space, in bytes, since the node last started a fresh
-    /// part of its journal (write-ahead log). Its growth since then helps to decide when to start
-    /// the next part.
+    /// The smallest shortfall of free disk space, in bytes, since the node last began a new part of
+    /// its write-ahead log. The amount by which the current shortfall exceeds this value helps to
+    /// decide when to begin the next part.
     missing_min: u64,
-    /// The last tick at which journal compaction was not stalled, and the last log index handed
-    /// over for execution by then. Not stalled means that the snapshot needed for the compaction
-    /// was not due, or was making progress.
+    /// The last tick at which compaction of the write-ahead log was not stalled, and the last log
+    /// index passed to the applier by then. Compaction is stalled while the snapshot that it needs
+    /// is due but makes no progress.
     unstalled: (Instant, LogIndex),
     /// Whether the service's tables were saved to disk (a checkpoint) since the last write to the
     /// journal.
@@ -106,15 +106,16 @@ pub(super) struct Snapshots {
     budget: Budget,
     /// Index and term of the snapshot that is being taken.
     taking: Option<(LogIndex, Term)>,
-    /// Whether the snapshot that is being taken is an export of a checkpoint, and how many of its
-    /// bytes are written.
+    /// Progress of the snapshot that is being taken: whether it is copied from the state last saved
+    /// to the on-disk tables, and the bytes written so far.
     progress: (bool, u64),
     checkpoints: Checkpoints,
-    /// Minimum index of a snapshot that this node or an operator wants. It may not be committed yet.
+    /// Log index that a snapshot must at least cover, if this node or an operator has asked for
+    /// one. The entry at that index may not be committed yet.
     wanted: Option<LogIndex>,
-    /// Minimum log index of a snapshot that another node has requested. It is separate from
-    /// `wanted`, the index that this node or an operator wants. The other node may need its
-    /// snapshot before it can help to commit that index.
+    /// Lowest log index that a snapshot must include to satisfy a request from another node.
+    /// Requests of this node and of operators are kept separately, in `wanted`. The other node may
+    /// need its snapshot before it can help to commit the index in `wanted`.
     fetched: Option<LogIndex>,
     /// Minimum log index at which this node should next checkpoint its tables to disk. Another
     /// member has asked for that, so that it can discard its own older tables.
@@ -139,9 +140,8 @@ struct Kept {
     used: Instant,
     /// Whether another node or an operator has read the snapshot.
     is_read: bool,
-    /// Whether the snapshot was made only for other nodes or operators to fetch. It is then a copy
-    /// of the state that this node has saved in its on-disk tables, so this node does not need it
-    /// itself.
+    /// Whether the snapshot was made only for other nodes or operators to fetch. This node does not
+    /// need such a snapshot, because its on-disk tables contain the same state.
     is_export: bool,
 }
 
@@ -397,8 +397,9 @@ impl Snapshots {
         ]
     }
 
-    /// Checks that the snapshots are kept in order, and that this node takes one only of committed
-    /// entries.
+    /// Checks the invariants of this node's snapshots. The stored snapshots must be sorted by log
+    /// index, and a snapshot in progress may cover only committed entries. A snapshot must cover
+    /// all entries that were compacted out of the write-ahead log.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         invariant!(self.kept().is_sorted_by_key(|info| info.index), "the snapshots are not in order");
         let taking = self.taking.map_or(0, |(index, _)| index);
@@ -459,8 +460,8 @@ impl Snapshots {
         cx.out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
     }
 
-    /// The minimum indexes of the pending snapshot requests: that of this node or an operator, and
-    /// that of other members.
+    /// Returns the minimum log index of each snapshot that is still wanted. There are at most two:
+    /// one for this node or an operator, and one for other members.
     fn wishes(&self) -> impl Iterator<Item = LogIndex> {
         self.wanted.into_iter().chain(self.fetched)
     }
@@ -488,8 +489,9 @@ impl Snapshots {
         self.remove_unused(now, execution, out);
     }
 
-    /// Notes that `written` bytes of the snapshot that is being taken are written. An export of a
-    /// checkpoint continues with its next step, or is cancelled if the disk is short of space.
+    /// Records that `written` bytes of the snapshot in progress have been written. If that snapshot
+    /// is being converted from the tables saved on disk, requests the next step of the conversion.
+    /// Cancels the conversion instead if the disk is short of space.
     pub(super) fn handle_progress(&mut self, written: u64, out: &mut Outbox) {
         self.progress.1 = written;
         if self.progress.0 {
@@ -539,7 +541,9 @@ impl Snapshots {
 /// Handling of checkpoints, which save the changed rows of a service's key-value tables to disk,
 /// together with the other replicated state.
 impl Snapshots {
-    /// Notes the [growth](crate::applier::ApplyReport::table_growth) of the tables.
+    /// Records the total [bytes of changes](crate::applier::ApplyReport::table_growth) that the
+    /// service has made to its key-value tables since this node started. The total helps to decide
+    /// when the tables are next saved to disk.
     pub(super) fn handle_table_growth(&mut self, growth: u64) {
         self.checkpoints.set_growth(growth);
     }
@@ -551,8 +555,9 @@ impl Snapshots {
         self.checkpoints.permits_execution(execution.halted().is_some(), out)
     }
 
-    /// Takes a checkpoint, which saves the changed state to the service's on-disk tables, if enough
-    /// has changed. It also takes one whenever a service without such tables would need a snapshot.
+    /// Takes a checkpoint if one is due. A checkpoint saves the changed state to the service's
+    /// on-disk tables. It is due when enough has changed, and in every situation in which a service
+    /// without such tables would take a snapshot.
     fn save_if_due(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         let (log, index) = (cx.raft.log(), execution.dispatched());
         let unsaved = self.checkpoints.index() + 1..=index;
@@ -612,8 +617,9 @@ impl Snapshots {
         self.remove_unused(now, execution, out);
     }
 
-    /// Handles the report that a checkpoint was not written. If `error` is `None`, the checkpoint
-    /// was merely outdated.
+    /// Handles the report that a checkpoint (an incremental save of the state to disk) was not
+    /// written. With an `error`, the node logs a warning and tries again later. `None` means that a
+    /// snapshot has replaced the state meanwhile.
     pub(super) fn handle_not_saved(&mut self, now: Instant, error: Option<&StorageError>, out: &mut Outbox) {
         if let Some(error) = error {
             tracing::warn!(
@@ -692,9 +698,9 @@ impl Snapshots {
         self.lost_bytes = checkpoint.len;
     }
 
-    /// Reserves disk space for a copy of the service's tables that replaces this node's lost ones.
-    /// `received` is the number of the copy's bytes that have arrived, or `None` if the node's
-    /// tables are not lost.
+    /// Reserves disk space for the snapshot that will replace the service's key-value tables after
+    /// this node has lost them. `received` is the number of bytes that have already arrived, which
+    /// need no reservation. `None` means that the tables are not lost, and nothing is reserved.
     pub(super) fn await_tables(&mut self, received: Option<u64>) {
         self.budget.promise(received.map_or(0, |bytes| (self.lost_bytes + self.lost_bytes / 4).saturating_sub(bytes)));
     }
@@ -719,9 +725,9 @@ impl Snapshots {
         self.budget.is_due(now, report).then_some(report)
     }
 
-    /// Whether this node may delete its tables, because it lacks `missing` bytes to receive newer
-    /// ones. A majority of the voters, not counting this node, must have newer tables. Intact
-    /// tables are deleted only if that may free enough space.
+    /// Whether this node may delete the service's on-disk tables to make room for a newer copy, for
+    /// which it lacks `missing` bytes of disk space. A majority of the voters, not counting this
+    /// node, must have newer tables. Intact tables are deleted only if that may free enough space.
     pub(super) fn may_discard_tables(&self, now: Instant, missing: u64, raft: &Consensus) -> bool {
         /// Assumed ratio of the size of the table files to the size of their key-value pairs. It
         /// exceeds the usual 2, because a full disk stops compaction.
@@ -770,12 +776,17 @@ impl Snapshots {
         starts_afresh
     }
 
-    /// Reserves disk space for the snapshot that lets the journal shrink, so that new entries wait
-    /// instead of using that space. Otherwise the disk would stay full for ever. Returns whether
-    /// that snapshot is due, which happens a little before entries must wait.
+    /// Reserves disk space for the next snapshot, which the node needs before it can compact its
+    /// on-disk log. New entries must wait rather than use that space, or the disk would stay full
+    /// for ever. Returns whether that snapshot is due, which happens a little before entries must
+    /// wait.
+    ///
+    /// `dispatched` is the last log index handed over for execution. The reservation lapses if
+    /// execution stalls before the snapshot can begin.
     fn keep_room_for_snapshot(&mut self, now: Instant, dispatched: LogIndex) -> bool {
-        /// Time without progress of the snapshot after which new entries are accepted again. The
-        /// snapshot may need further entries before it can begin.
+        /// Maximum time for which disk space stays reserved for a snapshot that makes no progress.
+        /// New log entries are then accepted again, because the snapshot may need further entries
+        /// before it can begin.
         const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
         let can_take = !self.checkpoints.are_used() && self.retry_at.is_none();
         // The measurements of the room include the part of a snapshot that is written.
@@ -810,9 +821,9 @@ impl Snapshots {
         self.damaged.iter().copied().find(|info| is_suspended && answers(info, fetch))
     }
 
-    /// Whether `fetch` asks for a snapshot just beyond the end of the log, so that the leader must
-    /// first propose an entry. A diverged node asks for a later snapshot than its own, even in an
-    /// idle group.
+    /// Whether `fetch` asks for a snapshot at the index just past the end of the log. The leader
+    /// must then propose an entry before such a snapshot can exist. This happens in an idle group,
+    /// when a node whose state has diverged asks for a snapshot newer than that state.
     pub(super) fn needs_entry(&self, fetch: &SnapshotFetch, raft: &Consensus, execution: &Execution) -> bool {
         fetch.id == 0 && fetch.min == raft.log().last() + 1 && self.find(fetch, execution).is_none()
     }

@@ -42,9 +42,11 @@ const ATTEMPTS_MAX: u32 = 4;
 /// disk may hang. The count is set back whenever the member reports progress.
 const SOONS_MAX: u32 = 32;
 
-/// Upper bound on the number of polls of a source that is taking a snapshot: about a minute. The
-/// limit begins at [`SOONS_MAX`], and doubles in every round in which all sources were too slow.
-/// Otherwise a source's snapshot would be outdated by the time that source is asked again.
+/// Upper bound on how often this node polls a member that is still taking the requested snapshot
+/// before it tries another member: about a minute.
+///
+/// The limit starts at [`SOONS_MAX`], and doubles whenever all members were too slow. Without the
+/// doubling, a member's snapshot would be outdated by the time that member is asked again.
 const SOONS_CEILING: u32 = 8 * SOONS_MAX;
 
 /// Minimum time to wait for a chunk.
@@ -59,9 +61,9 @@ const SOON_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Pause after all sources were asked for the snapshot without success.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
-/// Minimum time to wait for a silent source, if the other sources lack the snapshot that is being
-/// received. A transfer that has run for longer waits as long as it has run, because starting over
-/// would cost as much. `keep_after_use` bounds both waits.
+/// Minimum time to wait for a member that has gone silent while sending a snapshot that no other
+/// member has. If the transfer has already run for longer, the wait equals its duration so far,
+/// because starting over would cost as much. The wait never exceeds the setting `keep_after_use`.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
 
 /// Time without any progress after which the search for a snapshot counts as failed.
@@ -70,9 +72,9 @@ const IN_VAIN_AFTER: Duration = Duration::from_secs(5);
 /// A gap of at least this length between two ticks means that the process was paused.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// After it lacked disk space to receive a snapshot, a node waits this many times `retry_after`
-/// before it asks whether a smaller one is available. To answer, the sending member must read its
-/// whole state.
+/// Pause, as a multiple of `retry_after`, before a node that lacked disk space for a snapshot asks
+/// whether a smaller snapshot is available. The question is expensive: the sending member must read
+/// its whole state to answer.
 const SIZE_ASKED_AFTER: u32 = 6;
 
 /// The transfer of a snapshot to this node, if one is under way.
@@ -80,8 +82,8 @@ const SIZE_ASKED_AFTER: u32 = 6;
 pub(crate) struct Transfer {
     config: Arc<NodeConfig>,
     receiver: Option<Receiver>,
-    /// When the last snapshot transfer ended, and the commit index reached since. `None` once the
-    /// node has caught up with the log.
+    /// While this node catches up with the log after receiving a snapshot: the time at which the
+    /// transfer ended, and the highest commit index since then. `None` once the node has caught up.
     catching_up: Option<(Instant, LogIndex)>,
     /// When the snapshot transfer, or the catch-up after it, last made progress.
     progress_at: Instant,
@@ -132,9 +134,10 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Receives a snapshot of at least the index `min`, because this node's state has diverged or,
-    /// if `is_lost`, is lost. For a lost state no leader is needed, and this node may itself be the
-    /// leader.
+    /// Starts to fetch a snapshot with an index of at least `min` from one of `members`, to replace
+    /// this node's state. That state is lost if `is_lost`, and has diverged otherwise. For a
+    /// diverged state, nothing happens unless another node is known to lead. A lost state needs no
+    /// leader, and this node may itself lead.
     pub(crate) fn fetch(&mut self, now: Instant, min: LogIndex, members: &[MemberId], is_lost: bool, raft: &Consensus) {
         let sources = match raft.other_leader() {
             Some(leader) => self.sources(leader, members, raft),
@@ -270,7 +273,8 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Handles the report that the snapshot store has written or refused a chunk.
+    /// Handles the snapshot store's result for the received chunk `number`, and continues the
+    /// transfer. A chunk that the store has refused is requested again.
     pub(crate) fn handle_written(
         &mut self,
         number: u64,
@@ -359,8 +363,9 @@ impl Transfer {
         DiskReport { needs_after: needs_after.filter(|_| has_progress), asks: missing > 0, ..DiskReport::default() }
     }
 
-    /// Handles the report that the snapshot is incomplete, or that its contents do not match its
-    /// id.
+    /// Handles a received snapshot that has failed its final check; `sealed` says why. Missing
+    /// chunks are requested again. If the contents do not match the snapshot's id, the transfer
+    /// restarts from another source.
     pub(crate) fn handle_not_sealed(&mut self, sealed: Sealed, execution: &Execution, cx: &mut Context<'_>) {
         let Some(receiver) = &mut self.receiver else { return };
         match (sealed, &mut receiver.chunks) {
@@ -383,8 +388,8 @@ impl Transfer {
         out.counters_mut().snapshots_received += 1;
     }
 
-    /// The chunks that were asked for and that the snapshot store does not have yet, and their
-    /// limit.
+    /// Returns the number of snapshot chunks that this node has requested but not yet stored, and
+    /// the limit on that number.
     pub(crate) fn queue(&self) -> Queue {
         let chunks = self.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref()).map_or(0, Chunks::in_flight);
         Queue::new("snapshot chunks in flight to this node", chunks, self.config.limits.snapshots.chunks_in_flight_max)
@@ -527,7 +532,7 @@ fn useful_from(raft: &Consensus, execution: &Execution) -> LogIndex {
 /// State of a transfer: which source to ask, for which chunks, and when.
 #[derive(Debug)]
 struct Receiver {
-    /// Minimum index of a snapshot that helps this node.
+    /// Lowest log index that a snapshot must cover to be of use to this node.
     min: LogIndex,
     /// Members that may have a snapshot, in the order in which they are asked.
     sources: Vec<MemberId>,
@@ -537,18 +542,19 @@ struct Receiver {
     restarts: usize,
     /// Number of members in a row that were asked for the snapshot without success.
     vain: usize,
-    /// Whether any source in this round over the sources has replied that it lacks the requested
-    /// snapshot.
+    /// Whether any member has replied that it lacks the requested snapshot, during the current pass
+    /// through the members that could send it.
     is_missing: bool,
     /// Number of attempts in a row that the current source has not answered.
     attempts: u32,
     /// Number of times that the current source has said that it is taking a snapshot.
     soons: u32,
-    /// The most bytes that the current source has reported as written, of the snapshot that it is
-    /// taking.
+    /// Progress of the member that is currently asked for a snapshot and is still writing it: the
+    /// highest byte count that it has reported.
     written: u64,
-    /// Number of times that a node may answer that it is still taking its snapshot, before the
-    /// receiver asks the next node. It applies to the current round over the possible sources.
+    /// Number of times that a member may answer that it is still taking its snapshot, before this
+    /// node asks the next member. The limit holds for the current pass over all members that could
+    /// supply a snapshot.
     soons_max: u32,
     /// Number of members that were too slow to take a snapshot, in the current pass over all
     /// members that could supply one. Each has answered `soons_max` times that it is still taking
@@ -566,7 +572,7 @@ struct Receiver {
     has_retransmitted: bool,
     /// Whether the transfer is pausing, and sends no request before `ask_at`.
     is_resting: bool,
-    /// When the search for a snapshot has begun.
+    /// Time at which this node began to ask the other members for a snapshot.
     began: Instant,
     /// Bytes of disk space that the snapshot needs, while the node waits for that much to be free.
     needed_room: Option<u64>,
@@ -661,7 +667,9 @@ impl Receiver {
         true
     }
 
-    /// Whether the source of the last chunk may still have the snapshot, and is worth waiting for.
+    /// Whether to keep waiting for the member that sent the last snapshot chunk and has been silent
+    /// since. The tolerated silence grows with the time already spent on the transfer, up to
+    /// `silence_max`.
     fn waits_for_silent_source(&self, now: Instant, silence_max: Duration) -> bool {
         let Some(chunks) = &self.chunks else { return false };
         chunks.last_received.is_some_and(|(from, at)| {
@@ -740,8 +748,10 @@ struct Chunks {
 }
 
 impl Chunks {
-    /// Creates the state when the first chunk arrives. The initial request, sent at `asked_at`, has
-    /// already asked for the first window of chunks, so they count as in flight.
+    /// Creates the state of the download of the snapshot `info` when its first chunk arrives. The
+    /// initial request, sent at `asked_at`, covered the first window of chunks, so these count as
+    /// in flight. If that request was repeated (`has_retransmitted`), they give no round-trip
+    /// sample. At most `max` chunks may be in flight or being written.
     fn new(asked_at: Instant, has_retransmitted: bool, info: SnapshotInfo, max: usize) -> Self {
         let mut window = ChunkWindow::new(max);
         let next = info.chunks().min(window.room() as u64);

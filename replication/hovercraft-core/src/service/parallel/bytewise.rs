@@ -22,7 +22,8 @@ use crate::snapshot::blocks::{BlockReader, BlockWriter};
 ///
 /// [`ParallelService`](super::ParallelService) describes the contract of each item.
 pub trait ParallelMachine: StateMachine + Sync + Sized {
-    /// Number of partitions: a power of two up to 64.
+    /// Number of partitions into which the service's state is split, so that requests on different
+    /// partitions can run in parallel. It must be a power of two up to 64.
     const PARTITIONS: usize = 1;
 
     /// Estimates the time for a request. The order of magnitude suffices: it only chooses the
@@ -36,8 +37,9 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         Needs::one(0)
     }
 
-    /// Declares the partitions that receive a session callback: `session_opened` if `end` is
-    /// `None`, and otherwise `session_closed`.
+    /// Declares which partitions (independent parts of the service's state) are notified when the
+    /// session of `client` starts or ends. They get `session_opened` if `end` is `None`, and
+    /// otherwise `session_closed`.
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         let _ = (client, end);
         Needs::ALL
@@ -49,7 +51,8 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         None
     }
 
-    /// Executes a write that needs several partitions or all. The default panics.
+    /// Executes a write that accesses several or all partitions of the service's state. The default
+    /// implementation panics.
     fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let _ = (parts, context, request, reply);
         missing("apply_across")
@@ -61,7 +64,8 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         missing("query_across")
     }
 
-    /// Handles a timer that [`Parts::set_timer`] has set. The default panics.
+    /// Handles a timer that was set with [`Parts::set_timer`], and that spans several partitions of
+    /// the service's state. The default implementation panics.
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
         let _ = (parts, id, context);
         missing("timer_across")
@@ -189,7 +193,8 @@ impl<M: ParallelMachine> Layer<M> for Bytewise {
     }
 }
 
-/// A snapshot of all partitions.
+/// A snapshot of a service whose state is split into partitions: the timers and the frozen state of
+/// each partition.
 struct Views(Vec<(Timers, Box<dyn SnapshotView>)>);
 
 impl SnapshotView for Views {

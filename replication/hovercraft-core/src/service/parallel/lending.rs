@@ -35,8 +35,9 @@ pub trait Partitions {
     #[doc(hidden)]
     fn restrict(&mut self, filter: Option<Filter>);
 
-    /// The partitions that receive the callback for the start (`end` is `None`) or the end of a
-    /// session.
+    /// Returns the partitions (shards of the service's state) that are told when the session of
+    /// `client` starts or ends. `end` is `None` for the start, and otherwise the reason for the
+    /// end.
     #[doc(hidden)]
     fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
 
@@ -66,9 +67,9 @@ pub trait Partitions {
     #[doc(hidden)]
     fn next_timer_across(&self) -> Option<Instant>;
 
-    /// Drops the next timer of this partition of the service's state, because the log entry at
-    /// which it would fire is excluded from execution. Updates the partition's due time in
-    /// `of_applier`, the timers of the thread that executes the log.
+    /// Discards the next timer of `partition` (a shard of the service's state) without firing it.
+    /// This is needed when the log entry at which the timer would fire is skipped. Also updates the
+    /// partition's due time in `of_applier`, the timers of the thread that executes the log.
     #[doc(hidden)]
     fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers);
 }
@@ -113,29 +114,32 @@ pub enum Access {
     View,
 }
 
-/// Partitions that a job has borrowed from the service.
+/// Partitions (independent parts) of the service's state that a worker thread has borrowed to
+/// execute requests.
 pub trait Loan: Any + Send {
     /// Executes a request that needs only the borrowed partitions of the service's state.
     fn execute(&mut self, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
 }
 
-/// Gives [`Parallel`] one interface to a [`ParallelService`](super::ParallelService) and a
-/// [`ParallelMachine`](super::ParallelMachine). The markers `Valuewise` and `Bytewise` implement
-/// it.
+/// Adapter through which [`Parallel`] calls either kind of multi-threaded service. The marker type
+/// `Valuewise` implements it for a [`ParallelService`](super::ParallelService), and `Bytewise` for
+/// a [`ParallelMachine`](super::ParallelMachine).
 #[doc(hidden)]
 pub trait Layer<S>: Sized + 'static {
     /// Number of partitions.
     const COUNT: usize;
     /// Estimates the time for an encoded request.
     fn cost(request: &[u8]) -> Duration;
-    /// The partitions of an encoded request; `None` if no worker can execute it.
+    /// Returns the partitions (shards) of the service's state that the encoded `request` accesses.
+    /// `None` if the request cannot run on a worker thread.
     fn needs(request: &[u8]) -> Option<Needs>;
     /// Returns the partitions of the service's state that receive the callback for the start (`end`
     /// is `None`) or the end of this client's session.
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs;
     /// Returns a cheap copy of a partition for a long read, or `None` if the service offers none.
     fn read_view(state: &S) -> Option<S>;
-    /// Executes an encoded request on borrowed partitions.
+    /// Executes the encoded `request` on `on`, which holds the parts (partitions) of the service's
+    /// state that were borrowed for it. Writes the result to `reply`.
     fn execute(on: &mut Parallel<S, Self>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
 }
 

@@ -100,7 +100,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Self { parts, across: Timers::default(), filter: None, kind: PhantomData }
     }
 
-    /// Executes a write with `in_one` if it needs one partition, and otherwise with `across`.
+    /// Executes a write by passing `input` to one of two functions. Calls `in_one` if `needs` names
+    /// a single partition (shard) of the service's state, and otherwise `across`.
     #[inline]
     fn write<Input, E, R>(
         &mut self,
@@ -139,8 +140,9 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         needs.of_request(Kind::COUNT).iter().filter_map(|number| self.parts.state(number)).for_each(each);
     }
 
-    /// Calls `callback` for each partition that wants to learn that a session has begun (`end` is
-    /// `None`) or ended.
+    /// Calls `callback` on each partition of the service's state that wants to be notified about
+    /// the session of `client`. `end` is `None` if the session has just begun, and otherwise says
+    /// why it has ended.
     fn notify<E>(
         &mut self,
         (client, end): (ClientId, Option<SessionEnd>),
@@ -203,9 +205,10 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Removes the next timer of the state partition `number`. Returns the timer's id, and the
-    /// partitions that the timer has declared it needs. That set is empty for an ordinary timer,
-    /// which uses only its own partition.
+    /// Removes the earliest timer of the partition `number` of the service's state. Returns the
+    /// timer's id and the partitions that its handler needs; the set is empty if it needs only its
+    /// own partition. `of_applier` has one wake-up timer for each partition, and is updated
+    /// accordingly.
     fn take_timer(&mut self, number: u64, of_applier: &mut Timers) -> Option<(u64, PartitionSet)> {
         let timers = &mut self.parts.partition_mut(number).timers;
         let (_, id, partitions) = timers.with_partitions().next()?;
@@ -215,8 +218,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Some((id, PartitionSet(partitions)))
     }
 
-    /// Records when the state partition `number` next has a timer due that needs access to several
-    /// partitions.
+    /// Updates the recorded time of the next multi-partition timer that belongs to partition
+    /// `number` of the service's state. Such a timer accesses several partitions when it fires.
     fn follow_across(&mut self, number: u64) {
         self.across.follow(number, self.parts.partition(number).timers.next_across());
     }
@@ -247,7 +250,9 @@ fn with_timers<E, R>(
     result
 }
 
-/// Adds a timer from a snapshot to the timers of partition `number`, which is one of `count`.
+/// Adds a timer from a snapshot to `timers`. The service's state is split into `count` partitions,
+/// and `timers` belongs to partition `number`. `partitions` is a bit mask of the partitions that
+/// the timer accesses; an invalid mask is an error.
 fn restore_timer(
     timers: &mut Timers,
     (number, count): (u64, usize),

@@ -10,8 +10,8 @@ pub const PARTITIONS_MAX: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Needs {
     bits: u64,
-    /// Whether `apply` or `query` executes the request, rather than `apply_across` or
-    /// `query_across`.
+    /// Whether the request was declared to need a single partition of the service's state. If so,
+    /// `apply` or `query` executes it; otherwise `apply_across` or `query_across` does.
     pub(super) is_one: bool,
 }
 
@@ -48,8 +48,9 @@ impl Needs {
         PartitionSet(bits)
     }
 
-    /// The partitions that a request gets, in a service with `count` partitions. It gets at least
-    /// one, because some partition must hold the timers that it sets.
+    /// Returns the partitions of the service's state that a request may access, given that the
+    /// state has `count` partitions. The set is never empty, because any timers that the request
+    /// sets must be stored in some partition.
     #[inline]
     pub(super) fn of_request(self, count: usize) -> PartitionSet {
         PartitionSet(self.of_callback(count).0.max(1))

@@ -9,8 +9,9 @@ use serde::{Serialize, Serializer};
 use super::PartitionSet;
 use crate::service::{Context, Timers, TooManyTimers};
 
-/// The partitions that a request or a timer has declared. `parts[n]` is partition `n`, modulo their
-/// number.
+/// Gives a request or a timer access to the partitions (independent parts of the service's state)
+/// that it has declared it needs. `parts[n]` is the partition with the number `n` modulo the
+/// service's partition count.
 ///
 /// # Panics
 /// Indexing panics for a partition that was not declared. It does so on every replica, with any
@@ -40,7 +41,8 @@ impl<S> Partition<S> {
 }
 
 impl<S> Parts<S> {
-    /// The declared partitions, ordered by number.
+    /// Iterates over the partitions (shards of the service's state) that the current request or
+    /// timer has declared it needs, in the order of their numbers.
     pub fn iter(&self) -> impl Iterator<Item = &S> {
         self.declared.iter().map(|number| &self[number])
     }
@@ -61,11 +63,12 @@ impl<S> Parts<S> {
         partitions.map(|of| (Arc::into_inner(of.state).expect("no read shares the partition"), of.timers))
     }
 
-    /// Sets a timer that declares the same partitions as the current call. It fires in
-    /// `timer_across`.
+    /// Sets the timer `id` to fire at `at`. It fires by calling the service's `timer_across`, with
+    /// access to the same partitions of the state as the current call.
     ///
-    /// In all other respects it is a [timer](Context::set_timer) of the lowest of these partitions.
-    /// That partition can cancel it, or replace it by a timer of its own with the same id.
+    /// In all other respects it is an ordinary [timer](Context::set_timer) of the lowest-numbered
+    /// of these partitions. That partition can cancel it, or replace it by a timer of its own with
+    /// the same id.
     ///
     /// # Errors
     /// [`TooManyTimers`] if that partition has no room for another timer.
@@ -141,8 +144,8 @@ impl<S> Parts<S> {
     }
 }
 
-/// Serializes, as a list, the state partitions that the request has declared it needs. So they can
-/// be the state of a [transaction](Context::transaction).
+/// Serializes, as a list, the partitions of the service's state that the current request may
+/// access. This allows them to be the state of a [transaction](Context::transaction).
 impl<S: Serialize> Serialize for Parts<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
         self.iter().collect::<Vec<_>>().serialize(serializer)

@@ -16,16 +16,17 @@ use crate::service::{
 
 /// A [`Service`] whose long requests run on worker threads. Start it as [`Parallel<Self>`].
 ///
-/// Each partition is one value of this type. Requests run at the same time unless one of them
-/// writes a partition that the other needs. Those run in log order, so the results are those of one
-/// thread.
+/// The service's state is split into partitions, each of which is one value of this type. Two
+/// requests run at the same time unless one writes a partition that the other needs. Such
+/// conflicting requests run in log order, so the results are the same as with a single thread.
 ///
 /// A timer belongs to the partition that has set it, and fires there. Each partition has its own
-/// ids, and an equal share of [`TIMERS_MAX`](crate::service::TIMERS_MAX). [`Parts::set_timer`] sets
-/// a timer for several partitions.
+/// timer ids, and an equal share of [`TIMERS_MAX`](crate::service::TIMERS_MAX).
+/// [`Parts::set_timer`] sets a timer for several partitions.
 pub trait ParallelService: Service + Sync {
-    /// Number of partitions: a power of two up to 64. It cannot change during the life of a
-    /// cluster.
+    /// Number of partitions into which the service's state is split, so that requests on different
+    /// partitions can run in parallel. It must be a power of two up to 64, and cannot change during
+    /// the life of a cluster.
     const PARTITIONS: usize = 1;
 
     /// Estimates the time for a request. The order of magnitude suffices: it only chooses the
@@ -35,8 +36,8 @@ pub trait ParallelService: Service + Sync {
     /// once.
     fn cost(request: &Self::Request) -> Duration;
 
-    /// Declares the partitions that a request needs. The result may depend only on the request, and
-    /// must be the same in all versions of the program.
+    /// Returns the partitions of the service's state that `request` accesses. The result may depend
+    /// only on the request, and must be the same in all versions of the program.
     fn needs(request: &Self::Request) -> Needs {
         let _ = request;
         Needs::one(0)
@@ -49,19 +50,22 @@ pub trait ParallelService: Service + Sync {
         Needs::ALL
     }
 
-    /// Returns a copy of this partition for a long read, which then runs while writes continue.
+    /// Returns a copy of this partition (shard) of the service's state. A long read then runs on
+    /// the copy while writes continue.
     ///
-    /// Short requests wait for this call, so the copy should share its memory, as persistent
-    /// collections do. With `None`, writes to the read's partitions wait for the read.
+    /// Short requests wait for this call, so the copy should share memory with the original, as
+    /// persistent collections do. If this returns `None`, writes to any partition that the read
+    /// uses must wait until the read ends.
     fn read_view(&self) -> Option<Self> {
         None
     }
 
-    /// Executes a write that needs [several](Needs::several) partitions or all. The timers of the
-    /// context are those of the partition with the lowest number.
+    /// Executes a write that needs [several](Needs::several) or all partitions of the service's
+    /// state. Timers that are set through `context` belong to the lowest-numbered of these
+    /// partitions.
     ///
     /// # Panics
-    /// The default panics. See [`Service::apply`] for the consequences.
+    /// The default implementation panics. See [`Service::apply`] for the consequences.
     fn apply_across(
         parts: &mut Parts<Self>,
         request: Self::Request,
@@ -80,13 +84,14 @@ pub trait ParallelService: Service + Sync {
         missing("query_across")
     }
 
-    /// Handles a timer that [`Parts::set_timer`] has set, with the partitions of the call that set
-    /// it.
+    /// Handles the expiry of the timer `id`, which was set with [`Parts::set_timer`]. `parts` are
+    /// the same partitions (shards) of the state that the setting call had.
     ///
-    /// All later requests wait for such a timer once it is due, and it waits for all earlier ones.
+    /// Such a timer is a barrier: once it is due, it waits for all earlier requests, and all later
+    /// requests wait for it.
     ///
     /// # Panics
-    /// The default panics. See [`Service::apply`] for the consequences.
+    /// The default implementation panics. See [`Service::apply`] for the consequences.
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_, Self::Event>) {
         let _ = (parts, id, context);
         missing("timer_across")

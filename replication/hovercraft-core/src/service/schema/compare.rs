@@ -20,10 +20,11 @@ const PARTS_MAX: usize = 1 << 16;
 /// The kind of value that two compared schemas describe. It determines which changes are allowed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rules {
-    /// A request or a reply. Its receiver does not know the sender's layout, so it cannot get new
-    /// fields.
+    /// The compared schemas describe a request or a reply. The newer schema must not add fields,
+    /// because the receiver of a message does not know which layout the sender has used.
     Message,
-    /// An event. The rules are those of requests and replies, except that a service without events
+    /// The compared schemas describe events: messages that the service pushes to clients. The same
+    /// changes are allowed as for requests and replies. In addition, a service that had no events
     /// may introduce them.
     Event,
     /// The compared schemas describe the state of a service. Its structs may get new fields with
@@ -31,13 +32,13 @@ pub(crate) enum Rules {
     State,
 }
 
-/// The differences between an old and a new schema that are compatible, as needed to convert values
-/// between them. A table's catalog stores the `steps`. The default value maps between equal
-/// schemas.
+/// Describes how to convert values between an old schema and a compatible new one. The default
+/// mapping is the one between equal schemas. The field `steps` is stored in the catalog of a
+/// key-value table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
-    /// One step for each pair of an old and a new shape that correspond, beginning with the roots
-    /// of the schemas.
+    /// The conversion steps, one for each pair of corresponding types in the old and the new
+    /// schema. The first step is for the two root types.
     steps: Vec<Step>,
     /// The first field or variant that only the new schema has.
     #[serde(skip)]
@@ -51,7 +52,8 @@ pub(crate) struct Mapping {
     /// has a default value.
     #[serde(skip)]
     unproven: Option<String>,
-    /// For each table, the id of its shape in the old schema, by the id in the new schema.
+    /// Maps the id of each table's type in the new schema to the id of that table's type in the old
+    /// schema.
     #[serde(skip)]
     tables: BTreeMap<ShapeId, ShapeId>,
 }
@@ -65,7 +67,8 @@ struct Step {
     parts: Vec<Part>,
 }
 
-/// An item, a key, a value, an element, a field or a variant of the new schema.
+/// One component of a type in the newer of two compared schemas: an item, a map key or value, an
+/// element, a field or a variant.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Part {
     /// Name of a field; empty for other parts.
@@ -73,8 +76,8 @@ struct Part {
     /// Index in `Mapping::steps` of the step that relates this field, element or variant to its
     /// counterpart in the old schema. `None` if the old schema lacks it.
     step: Option<usize>,
-    /// For a new field: its encoded default value, and the index of the step that maps this
-    /// encoding to the new schema.
+    /// Set for a field that the old schema lacks. Holds the field's encoded default value, and the
+    /// index in `Mapping::steps` of the conversion from that encoding to the new schema.
     default: Option<(Vec<u8>, usize)>,
 }
 
@@ -98,8 +101,8 @@ pub(crate) enum NewVariants {
     /// Encoding a value for the older schema fails if the value has an enum variant that this
     /// schema lacks.
     Refused,
-    /// An enum variant that the older schema lacks is encoded as in the new schema. Only this
-    /// program can read the result.
+    /// When a value is encoded for the older schema, an enum variant that this schema lacks keeps
+    /// the encoding of the new schema. A program with the older schema cannot read the result.
     Kept,
 }
 
@@ -124,13 +127,14 @@ impl Mapping {
         self.removed.as_deref()
     }
 
-    /// Names the first field that the new schema adds without it being known whether the field has
-    /// a default value. The comparison with the old schema accepts such a field.
+    /// Returns the name of the first added field for which it is unknown whether it has a default
+    /// value. Such a field does not make the new schema incompatible with the old one.
     pub(in crate::service) fn unproven(&self) -> Option<&str> {
         self.unproven.as_deref()
     }
 
-    /// Whether the same value may have other bytes in the old schema.
+    /// Whether the new schema of a type has fields that the old schema lacks, so that the same
+    /// value may be encoded differently in the two.
     #[inline]
     pub(crate) fn has_new_fields(&self) -> bool {
         self.has_new_fields
@@ -142,8 +146,9 @@ impl Mapping {
         self.tables.get(&new).copied()
     }
 
-    /// Returns the index of the step (the conversion rule for one type) for the field, element or
-    /// variant at `position` within `step`. `None` if the old schema lacks that part.
+    /// Looks up how to convert a field, element or variant between the two schemas. `step` is the
+    /// index of the conversion rule for the enclosing type, and `position` selects the part.
+    /// Returns the index of that part's rule, or `None` if the old schema lacks the part.
     pub(super) fn step_of_part(&self, step: usize, position: usize) -> Option<usize> {
         self.steps.get(step).and_then(|step| step.parts.get(position)).map_or(Some(SAME), |part| part.step)
     }
@@ -225,8 +230,8 @@ impl<'a> Cursor<'a> {
         self.step.is_none()
     }
 
-    /// Returns the cursor for the field or variant at `position` of the type in the new schema.
-    /// `None` if the type in the old schema lacks that part.
+    /// Descends into the current type's field or variant at `position`, as numbered in the new
+    /// schema. Returns `None` if the old schema lacks that field or variant.
     pub(super) fn part(self, position: usize) -> Option<Self> {
         match self.parts().get(position) {
             Some(part) => part.step.map(|step| self.at(step)),
@@ -235,13 +240,14 @@ impl<'a> Cursor<'a> {
     }
 
     /// Like [`part`](Self::part), returns the cursor for the field or variant at `position`. If the
-    /// old schema lacks it, the cursor uses the new schema's encoding for it.
+    /// old schema lacks that field or variant, the returned cursor follows the new schema's
+    /// encoding.
     pub(super) fn kept(self, position: usize) -> Self {
         self.part(position).unwrap_or(Self { step: None, ..self })
     }
 
-    /// Returns the position in the schema mapping for the contents of the enum variant `index`.
-    /// `None` if the old schema lacks that variant and new variants are refused.
+    /// Returns a cursor for the contents of the enum variant `index`. `None` if the old schema
+    /// lacks that variant and this cursor refuses new variants.
     pub(super) fn variant(self, index: u32) -> Option<Self> {
         let position = index as usize;
         if self.new_variants == NewVariants::Kept { Some(self.kept(position)) } else { self.part(position) }
@@ -252,8 +258,9 @@ impl<'a> Cursor<'a> {
         self.parts().get(position).map(|part| part.name.as_str())
     }
 
-    /// Returns the encoded default value of the field at `position`, which the old schema lacks,
-    /// and the cursor with which to decode it. `None` if no default is recorded for that field.
+    /// Returns the encoded default value of the field at `position`, which exists in the new schema
+    /// but not in the old schema. Also returns the cursor with which to decode that value. `None`
+    /// if no default is recorded for the field.
     pub(super) fn default(self, position: usize) -> Option<(&'a [u8], Self)> {
         self.parts().get(position)?.default.as_ref().map(|(bytes, step)| (&bytes[..], self.at(*step)))
     }
@@ -329,8 +336,8 @@ fn spread_differences(steps: &mut [Step]) {
     }
 }
 
-/// A type in the old schema and its counterpart in the new one, with the innermost field or variant
-/// and the table that contain them.
+/// A type in the old schema and its counterpart in the new schema, to be compared. Also records
+/// where they occur: the innermost enclosing field or variant, and the enclosing table.
 #[derive(Clone, Copy)]
 struct Pair<'a> {
     old: ShapeId,
@@ -339,8 +346,8 @@ struct Pair<'a> {
     table: Option<InTable>,
 }
 
-/// The table that contains a shape: the table's shape id in the new schema, and whether the shape
-/// is part of its keys rather than its rows.
+/// Locates a type within a key-value table of the service's state. Holds the id of the table's type
+/// in the new schema, and whether the located type is in the table's keys rather than its rows.
 type InTable = (ShapeId, bool);
 
 /// The state of a comparison that decides whether a new schema is compatible with an old one.
@@ -374,9 +381,9 @@ impl<'a> Walk<'a> {
         self.table.is_some_and(|(_, is_key)| is_key)
     }
 
-    /// Records that the table with the shape `new` had the shape `old`. Fails if tables of one new
-    /// type had different row types, because a program knows the layout of a table only by its
-    /// type.
+    /// Records that the table type `new` in the new schema corresponds to the table type `old` in
+    /// the old schema. Fails if two tables share a type now but had different row types before. A
+    /// program knows the layout of a table only by its type.
     fn note_table(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
         let other = *self.mapping.tables.entry(new).or_insert(old);
         let rows = |table| self.old.pair_of(table).map(|[_, row]| row);
@@ -543,7 +550,8 @@ fn unwrapped(schema: &Schema, id: ShapeId) -> ShapeId {
     newtypes(schema, id).last().map_or(id, |(inner, _)| inner)
 }
 
-/// Iterates over a shape, and then over the contents of each newtype.
+/// Iterates over the type `id` of `schema` and, as long as the current type is a newtype, over the
+/// type that it wraps. The outermost type comes first.
 fn newtypes(schema: &Schema, id: ShapeId) -> impl Iterator<Item = (ShapeId, &Shape)> {
     const NEWTYPES_MAX: usize = 64;
     let inner = |id: &ShapeId| if let Shape::Newtype(_, inner) = schema.shape(*id) { Some(*inner) } else { None };

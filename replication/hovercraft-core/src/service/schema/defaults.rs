@@ -18,14 +18,15 @@ pub(crate) struct Defaults {
     found: Found,
 }
 
-/// The encoded default value of each field that a newer schema adds. The key is the index of the
-/// struct's step in the old-to-new mapping, and the field's position in that struct. `None` if the
-/// field had different values in different rows.
+/// The encoded default value of each field that a newer schema adds to a struct. The map's key is
+/// (index of the struct in the old-to-new schema mapping, position of the field). The value is
+/// `None` if decoding different old rows gave the field different values.
 type Found = BTreeMap<(usize, usize), Option<Vec<u8>>>;
 
 impl Defaults {
-    /// Collects defaults from generated values of `T`. `change` maps the schema `before` to
-    /// `after`, and the two mappings in `to_own` map `before` and `after` to the schema of `T`.
+    /// Finds the default values of the fields that the schema `after` adds to the schema `before`,
+    /// by encoding generated values of `T`. `change` maps `before` to `after`. The two mappings in
+    /// `to_own` map `before` and `after` to the schema of `T`.
     pub(crate) fn of<T: Message>(change: Mapping, [before, after]: [&Schema; 2], to_own: [&Mapping; 2]) -> Self {
         let mut defaults = Self { change, found: Found::new() };
         for sample in made_up_older::<T>(before, to_own[0]) {

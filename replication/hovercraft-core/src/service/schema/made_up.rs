@@ -63,8 +63,8 @@ struct Choice {
     /// Whether this decision in generating a sample value determines which further parts the value
     /// has, as the choice of a variant or a length does.
     is_structure: bool,
-    /// Byte offset, in the encoding of the generated value, of the part that this choice
-    /// determines.
+    /// Byte offset in the encoded sample value at which the part begins that this choice
+    /// determines, such as an enum variant or a length.
     offset: usize,
 }
 
@@ -173,8 +173,9 @@ impl Maker<'_> {
         self.parts.push(format!("{value:?}"));
     }
 
-    /// Appends a generated value of the shape `id`. Returns `None` if the value gets too deep, or
-    /// has a part of unknown shape.
+    /// Generates a value of the type `id` in the schema, and appends its encoding. `path` is a hash
+    /// of the value's position in the outermost value, and selects the generated content. Returns
+    /// `None` if the nesting `depth` exceeds its limit, or if a nested type is unknown.
     fn make(&mut self, id: ShapeId, (path, depth): (u64, u32)) -> Option<()> {
         let (shape, below) = (self.schema.shape(id), |at: usize| (mix(&[path, at as u64]), depth + 1));
         let count = match shape {

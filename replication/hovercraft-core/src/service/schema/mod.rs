@@ -41,7 +41,8 @@ pub(crate) use write::encode_older;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Shape>", into = "Vec<Shape>")]
 pub struct Schema {
-    /// The type itself comes first. Every [`ShapeId`] in a shape is an index of this list.
+    /// The nodes of the schema's type graph. The first describes the whole type, and the others
+    /// describe the types within it. Every [`ShapeId`] in a shape is an index into this list.
     shapes: Vec<Shape>,
 }
 
@@ -110,7 +111,7 @@ pub struct Field {
 /// A variant of an enum.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Variant {
-    /// The name and its aliases.
+    /// The name of the enum variant, and its serde aliases.
     pub names: Names,
     /// The contents; `None` for a unit variant.
     pub shape: Option<ShapeId>,
@@ -169,8 +170,9 @@ impl Schema {
         trace::binary::<T>(false).map(|(schema, _)| schema)
     }
 
-    /// Like [`of`](Self::of), for the state of a service. Also checks the types of its tables, and
-    /// returns them with their shape ids.
+    /// Like [`of`](Self::of), for the type `T` of a service's state. Also checks the types of the
+    /// key-value tables in that state. Returns the schema, and each table type with the id of its
+    /// description in the schema.
     pub(super) fn of_state<T: Message>() -> Result<(Self, Vec<(ShapeId, TableType)>), String> {
         trace::binary::<T>(true)
     }
@@ -195,7 +197,8 @@ impl Schema {
         Some([key, row].map(rooted))
     }
 
-    /// The shape id of each table, and the schema of its rows.
+    /// Iterates over the key-value tables in this schema. Yields the id of each table's type, and
+    /// the schema of the table's rows.
     pub(super) fn rows(&self) -> impl Iterator<Item = (ShapeId, Self)> {
         let tables = (0..self.shapes.len()).filter(|id| self.shapes[*id].is_table());
         tables.filter_map(|id| self.pair_of(id).map(|[_, rows]| (id, rows)))

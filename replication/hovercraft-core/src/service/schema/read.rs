@@ -38,10 +38,11 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     }
 }
 
-/// Whether `bytes` begin with a `T` that uses only variants of the older schema.
+/// Whether `bytes` begin with an encoded `T` that uses only enum variants which the older of the
+/// two schemas in `mapping` has.
 ///
-/// This checks the bytes, not the decoded value, because a map drops the first value of a duplicate
-/// key.
+/// This checks the bytes instead of the decoded value. If a key occurs twice in a map, decoding
+/// drops the first value, which could hide a newer variant.
 pub(crate) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
     let from = &mut postcard::Deserializer::from_bytes(bytes);
     read(from, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()

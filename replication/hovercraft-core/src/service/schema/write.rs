@@ -7,7 +7,9 @@ use serde::ser::{self, Serialize, Serializer};
 use super::compare::Cursor;
 use super::{Mapping, NewVariants};
 
-/// Appends `value` to `to` without the fields that the older schema lacks.
+/// Encodes `value` in the layout of an older schema, and returns `to` with the bytes appended.
+/// `mapping` relates the two schemas, and fields that the older one lacks are left out.
+/// `new_variants` says whether an enum variant that the older schema lacks is encoded or refused.
 ///
 /// # Errors
 /// A sentence that names a refused variant, or the error of the type's `Serialize` implementation.

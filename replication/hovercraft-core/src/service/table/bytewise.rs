@@ -20,15 +20,16 @@ const PAGE_MIN: usize = 4;
 /// Maximum number of pairs that an iterator reads at a time.
 const PAGE_MAX: usize = 256;
 
-/// A table with this many layers of changes in memory, or more, offers no
-/// [view](ByteTable::read_view).
+/// Number of in-memory layers of changes at which a table stops offering a [copy for long
+/// reads](ByteTable::read_view).
 const VIEW_DEPTH_MAX: usize = 4;
 
 /// A [`Table`](super::Table) whose keys and values are bytes, and whose keys sort byte by byte.
 ///
 /// A [`StateMachine`](crate::StateMachine) passes its tables to [`encode`](crate::service::encode)
-/// within its `snapshot` or `view`, and gets them from [`decode`](crate::service::decode) within
-/// its `restore`. In these calls of a node a table takes a few bytes, and the node keeps the pairs.
+/// within its `snapshot` or `view` method, and gets them from [`decode`](crate::service::decode)
+/// within `restore`. When a node calls these methods, a table is encoded as only a few bytes. The
+/// node stores the key-value pairs separately.
 #[derive(Default)]
 pub struct ByteTable(Arc<Shared>);
 
@@ -185,7 +186,7 @@ impl ByteTable {
         Self(Arc::clone(&self.0))
     }
 
-    /// Whether both are handles of the same table.
+    /// Whether `self` and `other` are handles of the same table.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -212,8 +213,9 @@ impl WeakTable {
     }
 }
 
-/// A clone shares memory and the file with the original, so it takes constant time. If it becomes a
-/// part of the state, the next checkpoint writes all its pairs.
+/// Cloning takes constant time, because the clone shares its memory and its file with the original.
+/// If the clone becomes part of the service's state, all its key-value pairs are written the next
+/// time the tables are saved to disk.
 impl Clone for ByteTable {
     fn clone(&self) -> Self {
         Self::of(self.read().copy())

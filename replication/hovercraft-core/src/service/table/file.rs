@@ -102,8 +102,8 @@ impl TableFile {
         }
     }
 
-    /// Sets this file aside although it is intact, to make room for newer tables. Returns the error
-    /// with which the node stops.
+    /// Takes this intact file of tables out of use, to make room on disk for newer tables from
+    /// another member. The node must then stop, with the returned error.
     pub(crate) fn give_up(&self) -> StorageError {
         self.set_aside(GIVEN_UP.to_owned())
     }
@@ -133,7 +133,8 @@ pub(crate) struct Base {
 }
 
 impl Base {
-    /// The table `id` in the newest contents of `file`.
+    /// Creates a handle for reading the table `id` from `file`. The handle always sees the file's
+    /// newest contents.
     pub(crate) fn new(file: &Arc<TableFile>, id: TableId) -> Self {
         Self { file: Arc::clone(file), id, pinned: None }
     }

@@ -31,8 +31,9 @@ enum Tail {
 }
 
 impl Tail {
-    /// Returns the trailing bytes of a key as integers that sort as those bytes do; `None` if there
-    /// are too many to store inline. If the padded bytes are equal, the length decides.
+    /// Returns this tail, the last bytes of a key, as three integers that compare as the bytes do.
+    /// They hold the padded bytes and then the length, which breaks ties. `None` if the tail is too
+    /// long to be stored inline.
     #[inline]
     fn as_numbers(&self) -> Option<(u64, u64, u64)> {
         let Self::Short { len, bytes } = self else { return None };

@@ -36,7 +36,8 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 /// Changes by key; `None` for a deleted key.
 type Layer = BTreeMap<Key, Option<Value>>;
 
-/// A value with the hash of its pair, so that the next change need not hash it again.
+/// A value in a table, with the cached hash of its key-value pair. The next change of that key then
+/// need not hash the old pair again.
 #[derive(Clone)]
 struct Value {
     bytes: SmallBytes,
@@ -166,9 +167,9 @@ impl Layers {
         }
     }
 
-    /// Returns the index of the in-memory layer that takes the table's next write. It is the lowest
-    /// layer above all those shared with a copy of the table. Also merges a few changes from the
-    /// layer above into it.
+    /// Returns the index of the in-memory layer of changes that receives the table's next write.
+    /// Layers shared with a copy of the table are immutable, so this is the lowest layer above all
+    /// shared ones. As a side effect, a few changes move into that layer from the layer above it.
     #[inline]
     fn writable(&mut self) -> usize {
         if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) { 0 } else { self.merge() }
@@ -236,9 +237,9 @@ impl Layers {
         copy
     }
 
-    /// Returns a copy of the table that shares all in-memory layers of changes, whereas
-    /// [`copy`](Self::copy) may duplicate the top one. [`settle`](Self::settle) can thus recognise
-    /// and drop these layers once they are saved on disk.
+    /// Returns a copy of the table that shares all in-memory layers of changes with the original.
+    /// The sharing lets [`settle`](Self::settle) recognise and drop these layers once they are
+    /// saved on disk. In contrast, [`copy`](Self::copy) may duplicate the top layer.
     pub(crate) fn share(&self) -> Self {
         Self { layers: self.layers.clone(), base: self.base.as_ref().map(Base::pin), totals: self.totals }
     }
@@ -249,8 +250,8 @@ impl Layers {
         self.totals = totals;
     }
 
-    /// Makes the table keep reading the current contents of its file, because a checkpoint is about
-    /// to remove these contents from the file.
+    /// Pins this table to the current version of its file, so that it can still read these
+    /// contents. The next save of the tables to disk is about to remove them from the file.
     pub(crate) fn pin(&mut self) {
         self.base = self.base.as_ref().map(Base::pin);
     }

@@ -65,9 +65,10 @@ impl TableType {
         (self.check_order)(&self.schemas().map_err(|why| format!("cannot store its pairs: {why}"))?[0])
     }
 
-    /// Decodes the first `ROWS_CHECKED` stored `rows` with the first mapping, and returns them
-    /// encoded with the second. A type that validates its input may accept no generated row, so
-    /// this is the last check of its new fields.
+    /// Converts the first `ROWS_CHECKED` stored `rows` between schema versions: decodes each with
+    /// `mappings[0]`, and returns it encoded with `mappings[1]`. A row type that validates its
+    /// input may reject all generated test rows. For such a type, these real rows are the last
+    /// check of its new fields.
     fn rewrite_first(&self, rows: &ByteTable, mappings: [&Mapping; 2]) -> Result<Vec<Vec<u8>>, String> {
         let rewrite = |row: &[u8]| {
             let written = (self.rewrite)(row, mappings).map_err(|why| {
@@ -84,7 +85,7 @@ impl TableType {
         rewritten.map_err(|why| format!("a stored row of a `{}` {why}", without_paths((self.name)())))
     }
 
-    /// The schemas of key and row.
+    /// Returns the schemas of the table's key type and value type, in that order.
     fn schemas(&self) -> Result<Arc<[Schema; 2]>, String> {
         static TRACED: Mutex<BTreeMap<TypeId, Arc<[Schema; 2]>>> = Mutex::new(BTreeMap::new());
         let traced = || TRACED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -123,9 +124,9 @@ struct Change {
 }
 
 impl Change {
-    /// Applies this change of a table's row layout to `stored`, the table's rows grouped by the
-    /// layout in which they were written. Extends each group's mapping so that it converts the rows
-    /// to the new layout, including the defaults of new fields.
+    /// Applies this change of a table's row layout to `stored`. Each element of `stored` holds the
+    /// rows written in one earlier layout, and a mapping that converts them. Every mapping is
+    /// extended to produce the new layout, with defaults for new fields.
     fn make(&self, stored: &mut [(ByteTable, Mapping)]) -> Result<(), String> {
         let (Self { before, after, .. }, mut defaults) = (self, self.defaults.clone());
         for (rows, mapping) in &*stored {
@@ -179,8 +180,9 @@ impl InForce {
         self.layouts.iter().any(|layout| self.find(layout.table.id).is_some())
     }
 
-    /// Returns the row layouts of the tables for the upgrade from this service version to `next`. A
-    /// table that is deserialized while the result is active on the thread moves to its new layout.
+    /// Returns the row layouts of the service version `next`, with the conversions of rows from
+    /// this version's layouts. While the result is installed on the current thread, deserializing a
+    /// table converts that table to its new layout.
     pub(crate) fn change_to(&self, next: &Self) -> Self {
         let change = |before: &Arc<Layout>| {
             // Both schemas are from the log, so that all programs write the same catalog.
@@ -223,8 +225,9 @@ pub(super) struct Layouts {
     /// The table's rows that are stored in the layouts of earlier service versions, newest layout
     /// first. Each group has the mapping that converts its rows to this program's layout.
     earlier: Vec<(ByteTable, Arc<Mapping>)>,
-    /// The encoded mapping from each earlier row layout to that of the cluster's active service
-    /// version. The key is the layout's position in `earlier`.
+    /// For each earlier version of the row type, the encoded mapping that converts its rows to the
+    /// version that the cluster runs. The key of each mapping is the position of that earlier
+    /// version in the field `earlier`.
     catalog: ByteTable,
     /// Keys of the rows that the cluster's active service version cannot decode, each with the
     /// reason.
@@ -232,16 +235,18 @@ pub(super) struct Layouts {
 }
 
 impl Layouts {
-    /// Returns the state that tracks the row layouts of a table that gets its first row now. `None`
-    /// if the service version that the cluster runs has the same row layout as this program.
+    /// Creates the record of the row encodings that a table uses, when the table gets its first
+    /// row. Returns `None` if no record is needed, because the cluster's active service version
+    /// encodes the rows as this program does.
     pub(super) fn of_new(table: TableType) -> Option<Box<Self>> {
         let in_force = IN_FORCE.with_borrow(|in_force| in_force.as_ref()?.find(table.id).cloned())?;
         Some(Box::new(Self { in_force: Some(in_force), ..Self::default() }))
     }
 
-    /// Reassembles a table from the parts that [`Self::register`] has recorded: its rows, grouped
-    /// by the layout in which they are encoded. During a service upgrade that adds fields to the
-    /// row type, the existing rows keep their bytes and count as an earlier layout.
+    /// Reassembles a table from the `parts` that [`Self::register`] has recorded. These hold the
+    /// table's rows, grouped by the version of the row type (layout) in which they are encoded. If
+    /// a service upgrade is adding fields to the row type, the existing rows are not re-encoded,
+    /// but become a group with an earlier layout.
     pub(super) fn restore(table: TableType, parts: scope::Parts) -> Result<(ByteTable, Option<Box<Self>>), String> {
         let scope::Parts { mut pairs, others, premature } = parts;
         let (mut others, thread) = (others.into_iter(), IN_FORCE.with_borrow(Option::clone).unwrap_or_default());
@@ -274,9 +279,10 @@ impl Layouts {
         Ok((pairs, Some(Box::new(layouts))))
     }
 
-    /// Registers `pairs`, the table's rows, and its other stored parts with the thread-local
-    /// [scope] that collects tables while the service's state is serialized. Returns the number
-    /// that is serialized in place of the table, or `None` outside a scope.
+    /// Registers a table with the thread-local [scope] that collects all tables while the service's
+    /// state is serialized. `pairs` are the table's rows; any further rows that `self` stores for
+    /// the table are registered with them. Returns the number to serialize in place of the table,
+    /// or `None` if no such scope is active.
     pub(super) fn register(&self, pairs: &ByteTable) -> Option<u64> {
         let name = self.in_force.as_ref().map_or("", |layout| &layout.name);
         scope::register(
@@ -286,8 +292,9 @@ impl Layouts {
         )
     }
 
-    /// The auxiliary tables that count in the state hash: the catalog and the rows of earlier
-    /// layouts, if there are any.
+    /// Iterates over the internal tables that the state hash must cover besides the main table.
+    /// They hold the rows that are still in the formats of earlier service versions, and the
+    /// mappings that convert those rows. Empty if there are no earlier formats.
     pub(super) fn hashed(&self) -> impl Iterator<Item = &ByteTable> {
         (!self.earlier.is_empty()).then_some(&self.catalog).into_iter().chain(self.earlier.iter().map(|(rows, _)| rows))
     }

@@ -17,7 +17,8 @@ use crate::service::{Context, MIGRATION_TIMER, Message, encode};
 const STEP_PAIRS_MAX: usize = 256;
 /// Size in bytes at which a migration step stops converting further pairs.
 const STEP_BYTES_MAX: usize = 256 << 10;
-/// Pause between two migration steps, in log time. The service executes requests meanwhile.
+/// Pause between two steps of converting a table's values to their new type, measured by the
+/// timestamps of log entries. The service executes requests meanwhile.
 const STEP_PAUSE: Duration = Duration::from_millis(10);
 
 /// A [`Table`] whose values are changing from the type `Old` to the type `New` (docs/tables.md).
@@ -38,7 +39,8 @@ pub struct MigratingTable<K, Old, New> {
 }
 
 impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, New> {
-    /// Takes over the table of the previous version.
+    /// Creates a table from `old`, the table of the service's previous version. Its values are
+    /// converted from `Old` to `New` later, step by step.
     pub fn new(old: Table<K, Old>) -> Self {
         Self { old, new: Table::new(), last: None }
     }
@@ -156,7 +158,8 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         mix(&[self.old.state_hash(), self.new.state_hash()])
     }
 
-    /// Returns a copy for a long read; see [`Table::read_view`].
+    /// Returns a frozen copy of this table for a long-running read, or `None` while earlier copies
+    /// are slowing the table down. See [`Table::read_view`].
     pub fn read_view(&self) -> Option<Self> {
         Some(Self { old: self.old.read_view()?, new: self.new.read_view()?, last: self.last.clone() })
     }

@@ -42,8 +42,9 @@ starts_with!(A, B, C, D, E: A, (A, B), (A, B, C), (A, B, C, D));
 /// ```
 pub struct Range<'a, K, V> {
     first: Source<'a, V>,
-    /// Further sources of rows, such as earlier layouts, which are merged with `first`. No key is
-    /// in two sources.
+    /// Further iterators over the table's rows, such as those still stored in the encoding of an
+    /// earlier version. Their rows are merged with those of `first`. No key occurs in two
+    /// iterators.
     others: Vec<Source<'a, V>>,
     key: PhantomData<fn() -> K>,
 }
@@ -94,7 +95,8 @@ impl<'a, K: Message, V> Range<'a, K, V> {
         std::iter::once(&mut self.first).chain(&mut self.others)
     }
 
-    /// Returns the next encoded key, the length of its stored row, and the row.
+    /// Takes the next row from the front of the range, or from the back if `is_reversed`. Returns
+    /// the row's encoded key, the length in bytes of its encoded value, and the decoded value.
     pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, usize, V)> {
         let source = if self.others.is_empty() {
             &mut self.first

@@ -26,7 +26,8 @@ enum Scope {
     Inspecting(Summary),
 }
 
-/// A summary of all tables in a service's state, which is the same whichever program computes it.
+/// A summary, including a hash, of all key-value tables in a service's state. Every version of the
+/// executable computes the same summary for the same tables.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Summary {
     /// Hash of the key-value pairs of all tables. It does not depend on the order of the tables,
@@ -84,9 +85,10 @@ pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String
     provide(tables.clone(), || to.restore_from(&mut &state[..]))
 }
 
-/// Runs `read`, which deserializes a service's state that was serialized within [`collect`]. Such a
-/// state refers to its tables by position, and `tables` supplies them. If `tables` is empty, any
-/// tables are read as plain maps, which is how they are serialized outside that call.
+/// Runs `read`, which deserializes a service's state, and supplies it with the state's key-value
+/// `tables`. A state that was serialized within [`collect`] contains only the position of each
+/// table in that list. If `tables` is empty, `read` expects each table inline as a plain map, which
+/// is how tables are serialized outside `collect`.
 pub(crate) fn provide<R>(tables: Vec<ByteTable>, read: impl FnOnce() -> R) -> R {
     let scope = if tables.is_empty() { Scope::None } else { Scope::Providing(tables.into_iter().map(Some).collect()) };
     let _outer = Outer(SCOPE.replace(scope));
@@ -105,24 +107,24 @@ pub(super) fn count_growth(bytes: usize) {
     GROWTH.set(GROWTH.get() + bytes as u64);
 }
 
-/// The byte tables that together store one `Table` of a service.
+/// The underlying tables of raw bytes that together store one typed `Table` of a service.
 pub(super) struct Parts {
     pub(super) pairs: ByteTable,
     /// Auxiliary tables, if the row type has changed between versions. They hold the rows still in
     /// earlier encodings, and the catalog that maps those encodings to the current one.
     pub(super) others: Vec<ByteTable>,
-    /// The keys of the table's rows that the service version that the cluster currently runs cannot
-    /// decode.
+    /// The keys of those rows that the cluster's active service version cannot decode.
     pub(super) premature: Option<ByteTable>,
 }
 
-/// Adds the [parts](Parts) of a table to the thread-local collection that finds all tables while
-/// the service's state is serialized. Returns the number that is serialized in place of the table,
-/// or `None` if no collection is under way. `premature` has the table's name, and the keys of the
-/// rows that the cluster's active service version cannot decode.
+/// Adds the [parts](Parts) of a table to the thread-local list that collects all tables while the
+/// service's state is serialized. The parts are the table's main rows in `pairs`, then `others`,
+/// then the keys in `premature`. `premature` has the table's name, and the keys of the rows that
+/// the cluster's active service version cannot decode.
 ///
-/// The number's low 32 bits are the position of the first part in the collection. Above them are a
-/// flag for `premature`, and the number of `others`.
+/// Returns the number that is serialized in place of the table, or `None` if no tables are being
+/// collected. The number's low 32 bits are the position of `pairs` in the list. The next bit says
+/// whether `premature` is set, and the remaining bits hold the length of `others`.
 pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Option<(&str, &ByteTable)>) -> Option<u64> {
     let compared = [pairs].into_iter().chain(others.iter().copied());
     SCOPE.with_borrow_mut(|scope| match scope {
@@ -143,8 +145,9 @@ pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Opti
     })
 }
 
-/// Takes the byte tables that store one table of the service out of the thread-local context of the
-/// current deserialization. `number` is the value that [`register`] has returned for that table.
+/// Takes the storage of one table out of the thread-local list that is provided while the service's
+/// state is deserialized. `number` is the value that [`register`] returned for that table when it
+/// was serialized.
 fn take(number: u64) -> Option<Parts> {
     SCOPE.with_borrow_mut(|scope| {
         let Scope::Providing(tables) = scope else { return None };
@@ -175,9 +178,10 @@ pub(super) enum Read<T> {
     Parts(Parts),
 }
 
-/// Deserializes a key-value table. During a call of `provide`, the input is only the table's
-/// position in the provided list. Otherwise it is a map, whose pairs `put` inserts. `table`
-/// describes the key and value types, or is `None` for a `ByteTable`.
+/// Deserializes a key-value table of the service's state. The input is normally a map, whose pairs
+/// are inserted with `put`. Inside a call of `provide`, which supplies a list of existing tables,
+/// the input is only a position in that list. `table` describes the key and value types, or is
+/// `None` for a `ByteTable`.
 pub(super) fn deserialize<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>, D: Deserializer<'de>>(
     table: Option<TableType>,
     put: fn(&mut T, K, V),

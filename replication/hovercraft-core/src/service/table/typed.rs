@@ -151,8 +151,9 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         Range::new(self.sources(&select, decode_row))
     }
 
-    /// Returns one iterator over rows for each row layout in which the table has stored them, since
-    /// layouts differ between service versions. Each is limited to the keys that `select` chooses.
+    /// Returns one row iterator for each encoding in which this table has stored rows, since
+    /// service versions encode rows differently. `select` chooses the key range of each iterator,
+    /// and `decode` converts its rows to `T`.
     pub(super) fn sources<'a, T>(
         &'a self,
         select: &impl Fn(&'a ByteTable) -> Pairs<'a>,
@@ -179,7 +180,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         self.parts().map(ByteTable::size).sum()
     }
 
-    /// Hash of all pairs, for a service that overrides [`state_hash`](crate::Service::state_hash).
+    /// Returns a hash of all key-value pairs in this table. A service can use it in its own
+    /// implementation of [`state_hash`](crate::Service::state_hash).
     pub fn state_hash(&self) -> u64 {
         let others = self.layouts.iter().flat_map(|layouts| layouts.hashed());
         others.fold(self.pairs.state_hash(), |hash, other| crate::mixing::mix(&[hash, other.state_hash()]))
@@ -192,9 +194,9 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         with_key(key, |key| self.parts().for_each(|rows| rows.prefetch(key)));
     }
 
-    /// Returns a copy for a [long read](crate::service::ParallelService::read_view) in constant
-    /// time. Returns `None` while earlier copies have left so many layers of changes that the table
-    /// is slow.
+    /// Returns a copy of the table, made in constant time, for a [long
+    /// read](crate::service::ParallelService::read_view). Copies make the table keep its changes in
+    /// additional layers. Returns `None` while there are so many layers that the table is slow.
     pub fn read_view(&self) -> Option<Self> {
         let layouts = self.layouts.as_ref().map_or(Some(None), |layouts| Some(Some(Box::new(layouts.read_view()?))))?;
         Some(Self::of(self.pairs.read_view()?, layouts))
@@ -226,8 +228,9 @@ impl<K, V> Default for Table<K, V> {
     }
 }
 
-/// A clone shares memory and the file with the original, so it takes constant time. If it becomes a
-/// part of the state, the next checkpoint writes all its pairs.
+/// A clone shares memory and the file with the original, so cloning takes constant time. If the
+/// clone becomes part of the service's state, the next save to disk (checkpoint) writes all its
+/// rows.
 impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
         Self::of(self.pairs.clone(), self.layouts.clone())

@@ -42,15 +42,16 @@ impl ClientHello {
         Self { name: None, messages }
     }
 
-    /// The ClientHello of a client that exchanges the values of `S`.
+    /// Returns the ClientHello with which a client of the service `S` opens a session. It describes
+    /// the request, reply and event types of `S`.
     ///
     /// # Errors
-    /// A sentence that names a type of `S` that the encoding cannot carry.
+    /// A sentence that names a type of `S` that cannot be encoded.
     pub fn of<S: Service>() -> Result<Self, String> {
         Ok(Self::new(Some(Schemas::of::<S>()?.messages().clone())))
     }
 
-    /// This ClientHello, which also states the name of the service.
+    /// Returns this ClientHello with `name` as the name of the service that the client expects.
     #[must_use]
     pub fn named(self, name: &str) -> Self {
         Self { name: Some(name.to_owned()), ..self }
@@ -62,10 +63,12 @@ impl ClientHello {
         self.messages.is_some()
     }
 
-    /// Checks whether the client is compatible with the service version `in_force`.
+    /// Checks whether the client is compatible with `in_force`, the version of the service that the
+    /// cluster currently runs.
     ///
-    /// A client that states schemas is compatible with a [`StateMachine`](crate::StateMachine) only
-    /// if it also states the service's name.
+    /// A [`StateMachine`](crate::StateMachine) encodes its messages itself, and has no schemas for
+    /// them. A client that states message schemas is compatible with such a service only if the
+    /// client also states the service's name.
     pub fn fit(&self, in_force: &Descriptor) -> Fit {
         let foreign = |difference: String| Fit::Foreign(difference.chars().take(DIFFERENCE_LEN_MAX).collect());
         if let Some(name) = self.name.as_ref().filter(|name| *name != in_force.name()) {
@@ -98,8 +101,9 @@ impl ClientHello {
         mix_bytes(&self.emit())
     }
 
-    /// Whether the client with this [fingerprint](Self::fingerprint) has exactly the requests,
-    /// replies and events of a version, with or without its name.
+    /// Returns whether a client has exactly the request, reply and event types of the service
+    /// version that `descriptor` describes. `fingerprint` is the hash of the
+    /// client's ClientHello. It matches whether or not the client has stated the service's name.
     pub fn is_of(fingerprint: u64, descriptor: &Descriptor) -> bool {
         let named = descriptor.client_hello();
         named.fingerprint() == fingerprint || Self { name: None, ..named }.fingerprint() == fingerprint

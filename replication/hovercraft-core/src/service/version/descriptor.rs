@@ -19,19 +19,22 @@ use crate::service::{Service, encode};
 /// takes about 4 bytes beside its name.
 pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
 
-/// Marker byte that precedes the format number in an encoded descriptor. It cannot be confused with
-/// the `engine` text, because UTF-8 never contains this byte.
+/// Marker byte that precedes the format number in the encoded description of a service version.
+/// Without a format number, the `engine` string starts at this position. The two cannot be
+/// confused, because UTF-8 never contains this byte.
 const FORMAT_FOLLOWS: u8 = 0xff;
 
-/// The name and the version of a service, and for a [`Service`] the schemas of its types.
+/// Describes one version of a service: its name and version number, and for a [`Service`] the
+/// schemas of its Rust types.
 ///
-/// Version 0 means that no log entry has set the descriptor. In mode `unreplicated` it stays so,
-/// and the other fields are those of the program.
+/// The version number is 0 until a log entry sets the description. In mode `unreplicated` it stays
+/// 0, and the other fields describe the running program's service.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Descriptor {
     name: String,
     version: u32,
-    /// Number of partitions; 0 unless the service is a parallel one.
+    /// Number of parts into which the service splits its state, so that requests can run in
+    /// parallel; 0 for a service without parallel execution.
     partitions: usize,
     /// The older service version whose state the program's migration converts; 0 if the program has
     /// no migration.
@@ -42,14 +45,14 @@ pub struct Descriptor {
     /// so it takes no bytes if it is empty.
     #[serde(skip)]
     engine: String,
-    /// The format of HovercRaft's own messages and files. It is here because it is upgraded by the
-    /// same rules as the service version. It is encoded before `engine`, and left out if it is
-    /// `Format::FIRST`.
+    /// Version of the format of HovercRaft's own messages and files. It is stored with the service
+    /// version, because both are upgraded by the same rules. It is encoded before `engine`, and
+    /// left out if it is `Format::FIRST`.
     #[serde(skip)]
     format: Format,
 }
 
-/// The schemas of a [`Service`].
+/// The schemas of a [`Service`]'s request, reply, event and state types.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in crate::service) struct Schemas {
     /// The schemas of the requests, replies and events, in the order of [`MESSAGES`].
@@ -57,7 +60,9 @@ pub(in crate::service) struct Schemas {
     state: Schema,
 }
 
-/// The schemas of a service, and the type of each table in its state with the table's shape id.
+/// The schemas of a service's message and state types, and a list of the tables in its state. Each
+/// list item has the id of a table's type within the state's schema, and the description of that
+/// type.
 type Traced = (Arc<Schemas>, Arc<[(ShapeId, TableType)]>);
 
 /// The three kinds of values that clients and a service exchange, each with its name and the rules
@@ -66,7 +71,9 @@ pub(super) const MESSAGES: [(&str, Rules); 3] =
     [("requests", Rules::Message), ("replies", Rules::Message), ("events", Rules::Event)];
 
 impl Descriptor {
-    /// Describes a [`StateMachine`](crate::StateMachine), which has no schemas.
+    /// Creates the description of one version of a [`StateMachine`](crate::StateMachine). Such a
+    /// service works on raw bytes, so the description has no schemas for its requests, replies or
+    /// state.
     #[doc(hidden)]
     pub fn bytewise(name: &str, version: u32) -> Self {
         Self { name: name.to_owned(), version, format: Format::NEWEST, ..Self::default() }
@@ -95,9 +102,9 @@ impl Descriptor {
         Self { format, ..self.clone() }
     }
 
-    /// The version of the format of HovercRaft's own messages and files. In a descriptor from the
-    /// log, this is the format that the cluster uses. In a program's descriptor, it is the latest
-    /// one that the program knows.
+    /// Returns the format version of HovercRaft's own messages and files. If `self` was read from
+    /// the log, this is the format that the cluster uses. If `self` describes a program, it is the
+    /// latest format that the program knows.
     #[doc(hidden)]
     pub fn format(&self) -> Format {
         self.format
@@ -139,7 +146,8 @@ impl Descriptor {
         self.schemas.as_ref()
     }
 
-    /// Whether the descriptor has schemas, as that of a [`Service`] does.
+    /// Whether this description of a service version includes the schemas of the service's request,
+    /// reply, event and state types. That is so for every implementation of the [`Service`] trait.
     #[doc(hidden)]
     pub fn is_typed(&self) -> bool {
         self.schemas.is_some()
@@ -181,15 +189,16 @@ impl Descriptor {
         ClientHello::new(self.schemas.as_ref().map(|schemas| schemas.messages.clone())).named(&self.name)
     }
 
-    /// Encodes the descriptor with postcard. Equal descriptors give equal bytes.
+    /// Encodes this description of a service version with postcard. Equal descriptions give equal
+    /// bytes.
     #[doc(hidden)]
     pub fn emit(&self) -> Bytes {
         let format: &[u8] = if self.format == Format::FIRST { &[] } else { &[FORMAT_FOLLOWS, self.format.number()] };
         [&encode(self), format, self.engine.as_bytes()].concat().into()
     }
 
-    /// Decodes a descriptor; `None` if the bytes are malformed or too long. It is safe to call with
-    /// untrusted input.
+    /// Decodes the description of one version of a service; `None` if the bytes are malformed or
+    /// too long. It is safe to call with untrusted input.
     #[doc(hidden)]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (descriptor, rest) =
@@ -202,7 +211,7 @@ impl Descriptor {
     }
 }
 
-/// Lists the name, the version and the types on several lines.
+/// Writes the service's name, its version and its types, on several lines.
 impl fmt::Display for Descriptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "service {}, version {}", self.name, self.version)?;
@@ -217,7 +226,8 @@ impl fmt::Display for Descriptor {
 }
 
 impl Schemas {
-    /// Traces the types of a service. The error names a type that the encoding cannot carry.
+    /// Derives the schemas of the message and state types of the service `S`. The error names a
+    /// type that the serialization format cannot represent.
     pub(in crate::service) fn of<S: Service>() -> Result<Arc<Self>, String> {
         Self::with_tables::<S>().map(|(schemas, _)| schemas)
     }

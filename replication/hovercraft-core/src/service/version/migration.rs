@@ -5,11 +5,11 @@ use std::fmt;
 use crate::service::idempotency::IdempotencyTable;
 use crate::service::{Class, IntoStateMachine, Machine, Parallel, ParallelService, Service, StateMachine, Typed};
 
-/// A previous version of a service, and a function from its state to that of `S`.
-/// [`Service::migration`] returns it.
+/// A previous version of a service, together with a function that converts that version's state to
+/// the new service `S`. [`Service::migration`] returns such a value.
 ///
-/// The previous service executes the log for as long as its version is in force. Every replica runs
-/// the function at the entry that changes the version.
+/// The previous version executes the log until the cluster upgrades. Every replica runs the
+/// conversion at the log entry that changes the version.
 pub struct Migration<S> {
     version: u32,
     classify: fn(u32, &[u8]) -> Class,

@@ -44,8 +44,8 @@ pub enum Incompatibility {
         /// Name and version of the external program with which this node executes requests, such as
         /// `Redis 7.0`.
         ours: String,
-        /// The engine with which the cluster executes its requests, as recorded in its log or
-        /// snapshot.
+        /// Name and version of the external program with which the cluster executes its requests,
+        /// such as `Redis 7.0`. The log or snapshot records it.
         theirs: String,
     },
     /// The cluster runs a higher version of the service than this program has.
@@ -104,8 +104,8 @@ pub enum Incompatibility {
         /// Describes the first difference between this program's types and those of the cluster's
         /// service version, with a remedy if there is a simple one.
         difference: String,
-        /// Whether this program has a higher version of the service than the cluster, whose types
-        /// differ from its own.
+        /// Whether this program's version number of the service is higher than the version that the
+        /// cluster runs. If not, the error message advises raising `VERSION`.
         is_raised: bool,
     },
     /// The program and the log disagree about the state migration for a version change that this
@@ -128,14 +128,15 @@ pub enum Incompatibility {
          service that is not parallel). That number cannot change during the life of a cluster; restore it"
     )]
     Partitions {
-        /// Number of partitions in this program.
+        /// Number of partitions into which this program's service splits its state; 0 if the
+        /// service is not parallel.
         ours: usize,
         /// Number of partitions into which the service version that the cluster runs splits its
         /// state.
         theirs: usize,
     },
-    /// One of the cluster's service and this program's is a `Service`, and the other a
-    /// `StateMachine`.
+    /// The cluster's service and this program's service implement different traits: one is a
+    /// `Service`, and the other a `StateMachine`.
     #[error(
         "version {version} of the service, which the cluster has, and this program are not of one kind: one is a \
          `Service` and the other a `StateMachine`. Only a `StateMachine` with a higher `VERSION` can follow a `Service`"
@@ -183,7 +184,8 @@ impl Versions {
         Ok(versions)
     }
 
-    /// These versions, with another number for the program's own. Tests use it.
+    /// Returns a copy in which this program's own version of the service has the number `version`.
+    /// Older supported versions are kept if their numbers are lower. Used by tests.
     #[must_use]
     pub fn with_version(&self, version: u32) -> Self {
         let previous = self.contained.iter().rev().skip(1).rev().filter(|previous| previous.version() < version);
@@ -206,7 +208,7 @@ impl Versions {
         self.contained.last().expect("a program has its own version")
     }
 
-    /// The number of the program's own version.
+    /// Returns the newest version of the service that this program implements.
     #[inline]
     pub fn version(&self) -> u32 {
         self.own().version()
@@ -267,12 +269,12 @@ impl Versions {
         }
     }
 
-    /// Decides whether the program can execute the entry that changes the service version from
-    /// `from` to `to`. It must run a migration at that entry if and only if the original program of
-    /// `to` did.
+    /// Checks that this program can execute the log entry that changes the service version from
+    /// `from` to `to`. This program must migrate the state at that entry if and only if the program
+    /// that introduced version `to` did so.
     ///
     /// # Errors
-    /// The first reason why it cannot.
+    /// The first reason why this program cannot execute the entry.
     pub fn check_change(&self, from: u32, to: &Descriptor) -> Result<(), Incompatibility> {
         self.check(to)?;
         let executor = |version| self.contained.iter().position(|ours| ours.version() >= version);
@@ -290,10 +292,12 @@ impl Versions {
         Ok(())
     }
 
-    /// Decides whether the program can execute a log that has these versions, the oldest first.
+    /// Checks that this program can execute a log that was written under the service versions in
+    /// `stored`, which lists them oldest first.
     ///
     /// # Errors
-    /// The first reason why it cannot, for the latest version that has one.
+    /// The reason why the program cannot execute one of the versions, or the upgrade between two of
+    /// them. If several versions are incompatible, the error is about the latest.
     pub fn check_log(&self, stored: &[Arc<Descriptor>]) -> Result<(), Incompatibility> {
         stored.iter().rev().try_for_each(|in_force| self.check(in_force))?;
         stored.windows(2).try_for_each(|pair| self.check_change(pair[0].version(), &pair[1]))
@@ -314,9 +318,12 @@ impl Versions {
     }
 }
 
-/// Whether the `previous` service, whose state is migrated to version `to`, shares a table row type
-/// with this program that has gained fields since `to`. A table that the migration takes over would
-/// then have a newer layout here than on nodes whose program has version `to`.
+/// Whether a table row type has gained fields since version `to`, and is also used by the older
+/// service whose state is migrated to `to`. `previous` is the schema of that older service, and
+/// `own` is this program's schema.
+///
+/// If so, a table that the migration takes over would have a newer layout here than on nodes whose
+/// program has version `to`.
 fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
     let Ok(tables) = compare(to, own, Rules::State) else { return false };
     own.rows().any(|(id, rows)| {

@@ -11,8 +11,8 @@ use r2p2::Instant;
 
 use super::trace::is_sampled;
 
-/// Maximum number of appends to the log whose times the stopwatch remembers. Later entries get the
-/// time of the last remembered append.
+/// Maximum number of log appends whose times are remembered for latency measurements. Beyond this
+/// limit, a new append is merged with the last remembered one, so their entries share one time.
 const ENDS_MAX: usize = 4096;
 
 /// When an operation was received, ordered and committed. The operations of a bundle (one request

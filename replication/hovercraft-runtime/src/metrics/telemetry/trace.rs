@@ -50,8 +50,9 @@ impl Trace {
         Self { id: format!("{cluster:016x}{:016x}", scrambled(index)), index, zero_unix_ns }
     }
 
-    /// Creates the tracing span for one node's work on the traced operation. It has a child span
-    /// for each of the `stages`, which lasts from one of the `times` to the next.
+    /// Creates the tracing span for one node's work on the traced operation. The span records
+    /// whether the node is the leader (`leads`) and whether it answers the client (`replies`). Each
+    /// of the `stages` gets a child span: stage i lasts from `times[i]` to `times[i + 1]`.
     pub(super) fn node(&self, node: NodeId, (leads, replies): (bool, bool), stages: &[&str], times: &[Instant]) {
         let id = u64::from(node.0) << 8;
         let role = if leads { "leader" } else { "follower" };

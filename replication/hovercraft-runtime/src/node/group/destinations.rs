@@ -6,7 +6,9 @@ use r2p2::Address;
 
 use crate::config::{ClusterConfig, FanOut};
 
-/// The multicast address of the group, or without multicast the other members and the aggregator.
+/// The addresses to which a node sends a message for all other members. With multicast, this is the
+/// group's multicast address. Otherwise they are the addresses of the other members and of the
+/// aggregator, which merges acknowledgements.
 pub(super) struct Destinations {
     fan_out: FanOut,
     /// The destinations of a message for all members. With unicast, the last address is that of the

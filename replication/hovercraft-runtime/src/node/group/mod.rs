@@ -66,8 +66,8 @@ pub(super) struct Group {
     /// Time at which the protocol state machine (the node core) must next be called to handle its
     /// timers.
     timeout: Instant,
-    /// Time at which the node core needs a new wall-clock reading, unless a timeout brings one
-    /// earlier.
+    /// Latest time at which the protocol state machine must be given a new wall-clock reading. It
+    /// also gets a reading whenever one of its timers fires.
     time_of_day_due: Instant,
 }
 
@@ -201,10 +201,11 @@ impl Group {
         }
     }
 
-    /// Passes timeouts and the events of other threads to the node core, carries out its outputs,
-    /// and executes committed work. Returns the time after that.
+    /// Passes timeouts and the events of other threads to the node's protocol state machine,
+    /// carries out its outputs, and executes committed entries. Returns the current time after this
+    /// work.
     ///
-    /// If only datagrams have arrived, it skips all work that they do not cause.
+    /// If only datagrams have arrived since the last call, does only the work that they cause.
     pub(super) fn advance(&mut self, mut now: Instant, process: &mut Process) -> Result<Instant, NodeError> {
         // An unreplicated node may have no timeouts.
         let is_rare = process.has_news() || now >= self.timeout || process.is_network_check_due(now);
@@ -300,9 +301,10 @@ impl Group {
         self.node.can_bodies_wait(now)
     }
 
-    /// Before the node stops, has a quorum confirm the latest hash of the replicated state, and
-    /// stores that hash. The next start checks its replay of the log against it. Returns whether
-    /// that is done, or impossible.
+    /// Prepares for shutdown: gets a quorum to confirm the latest hash of the replicated state, and
+    /// stores that hash. After a restart, the node checks its log replay against the hash. Returns
+    /// `true` if there is nothing left to wait for, because the hash is stored or cannot be
+    /// confirmed.
     pub(super) fn store_last_hash(&mut self, now: Instant, process: &mut Process) -> Result<bool, NodeError> {
         let is_done = self.node.store_last_hash();
         self.settle(now, process).map(|()| is_done)

@@ -40,7 +40,8 @@ use crate::storage::{DiskJournal, Tables};
 /// bytes are done.
 const REPORT_EVERY: u64 = 4 << 20;
 
-/// The network thread's side of the snapshot thread.
+/// Handle through which the network thread gives work to the thread that writes and reads
+/// snapshots, and receives its results.
 pub(super) struct SnapshotThread {
     handle: SnapshotStoreHandle,
     events: Receiver<SnapshotStoreEvent>,
@@ -113,7 +114,7 @@ impl SnapshotThread {
         Ok(spawned)
     }
 
-    /// Returns a handle for the code that executes requests.
+    /// Returns a handle to this snapshot thread, for use by the code that executes requests.
     pub(super) fn handle(&self) -> SnapshotStoreHandle {
         self.handle.clone()
     }
@@ -431,8 +432,8 @@ mod tests {
         }
     }
 
-    /// Reading the snapshot fails in both cases. Only the first failure is an error of the
-    /// snapshot.
+    /// Restores twice from an unreadable snapshot. While the node runs, that is reported as an
+    /// error of the snapshot. Once the node is stopping, the restore counts as cancelled instead.
     #[test]
     fn a_restore_cancelled_by_a_stopping_node_is_not_an_error() {
         let datapath = loopback_datapath(Clock::new());

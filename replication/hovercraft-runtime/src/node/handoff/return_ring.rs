@@ -113,8 +113,8 @@ mod loom_tests {
 
     use super::*;
 
-    /// Returns numbered buffers while the other side takes them. Every buffer arrives exactly once
-    /// and in order.
+    /// Tests a ring of size `slots`: one thread pushes `buffers` numbered buffers while another
+    /// thread takes them. Every buffer that the ring accepts must arrive exactly once and in order.
     fn check_every_buffer_returns_once(slots: usize, buffers: u32) {
         let (mut returner, mut returns) = return_ring(slots);
         let giver = thread::spawn(move || {

@@ -29,9 +29,9 @@ pub(super) struct Arrivals {
 struct Shared {
     here: u64,
     elsewhere: u64,
-    /// Whether the interval since the last check can show that nothing arrives at this address. It
-    /// can only if the node has known a leader ever since the counts `here` and `elsewhere` were
-    /// recorded.
+    /// Whether the next check may conclude from the traffic counts that no datagrams arrive at this
+    /// multicast address. That requires that the node has known a leader ever since the previous
+    /// check recorded the counts `here` and `elsewhere`.
     is_judged: bool,
     silence: Recurring,
 }
@@ -54,11 +54,13 @@ impl Shared {
 }
 
 impl Arrivals {
-    /// Logs the addresses at which persistently nothing arrives. Call it often; it looks at the
-    /// counters once per [`INTERVAL`].
+    /// Logs each address of this node at which datagrams persistently fail to arrive. Call it
+    /// often; it examines the socket counters once per [`INTERVAL`].
     ///
-    /// `fetched` is the number of requests that the node had to fetch, and `None` while it knows no
-    /// leader. Nodes send only unicast then, so such an interval is no evidence.
+    /// `fetched` is the number of client requests that this node has missed and had to fetch from
+    /// other nodes. Pass `None` while no leader is known: nodes then send only unicast, so that
+    /// interval is ignored. If `is_leader`, the multicast address for messages between nodes is not
+    /// checked, because followers send only unicast to the leader.
     pub(super) fn report(&mut self, now: Instant, sockets: &Sockets, fetched: Option<u64>, is_leader: bool) {
         if is_leader {
             // Followers send it only unicast, and it may not receive its own multicast.

@@ -27,7 +27,8 @@ use crate::metrics::{DiskCounters, DiskGauges, of_part};
 use crate::node::NodeError;
 use crate::node::failure::Failure;
 
-/// The network thread's side of the disk thread.
+/// The handle through which the network thread passes log writes to the disk thread, and learns
+/// when they are persisted.
 pub(super) struct Disk<S> {
     /// The log store, while the network thread may write to it directly instead of through the disk
     /// thread.
@@ -211,8 +212,9 @@ impl<S: Storage> Queue<S> {
         }
     }
 
-    /// Waits for batches and swaps them into `batches`, which must be empty. Takes back the store
-    /// if it was offered.
+    /// Waits for batches of log writes, and swaps them into `batches`, which must be empty. If the
+    /// disk thread has left its storage in this queue for another thread to use, moves it back into
+    /// `store`.
     ///
     /// Returns without batches after `timeout`. The result is false if no further batches will
     /// follow.

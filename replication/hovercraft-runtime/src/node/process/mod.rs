@@ -106,7 +106,8 @@ impl Endpoint {
         self.keys.as_ref().map(Keys::digest_key).unwrap_or_default()
     }
 
-    /// Returns the sender with which the one apply thread answers clients.
+    /// Returns the sender through which the thread that executes requests replies to clients. The
+    /// encryption state for replies moves into it, so there can be only one such sender.
     pub(super) fn take_replies(&mut self, config: &ClusterConfig) -> ReplySender {
         self.sockets.answers(config, &self.entry, self.replies_protector.take())
     }
@@ -143,8 +144,9 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts the threads of the process. It introduces itself to other members as `me` with
-    /// `boot_id`. Only a durable node has a `journal`.
+    /// Starts the helper threads of a node's process. The process introduces itself to the other
+    /// members with its member id `me` and with `boot_id`, the random id of its copy of the data.
+    /// `journal` is the write-ahead log, which only a durable node has.
     pub(super) fn start(
         endpoint: Endpoint,
         config: &ClusterConfig,
@@ -189,23 +191,25 @@ impl Process {
         self.from_clients.read_at().or(self.from_peers.read_at()).unwrap_or_else(|| self.now())
     }
 
-    /// Whether other threads may have events for the network thread. They wake it for each event,
-    /// so this is `false` if a datagram ended its last sleep.
+    /// Whether other threads may have queued events for the network thread. Those threads wake the
+    /// network thread for each event, so the result is `false` if it was last woken by a datagram.
     pub(super) fn has_news(&self) -> bool {
         self.has_news
     }
 
-    /// Returns the members whose processes have ended since the last call, with their boot ids.
+    /// Returns the members whose processes have ended since the last call, each with the random id
+    /// (boot id) of the ended process.
     pub(super) fn ended_peers(&self) -> Vec<(MemberId, u64)> {
         if self.has_news { self.watch.ended().collect() } else { Vec::new() }
     }
 
-    /// Reads datagrams at the start of a loop iteration. Reads the sockets of peers first, so that
-    /// every request body that arrived before an Append is read with it.
+    /// Reads datagrams at the start of an event loop iteration. The sockets for other nodes are
+    /// read before those for clients. So a client request that arrived before an Append is read in
+    /// the same call as that Append.
     ///
-    /// Reads only sockets that the last wait reported as readable, or all of them with
-    /// `everything`. With `expects_appends`, it also reads the socket for multicast requests
-    /// whenever a peer's message has arrived.
+    /// Reads only the sockets that the last wait reported as readable, or all of them if
+    /// `everything` is set. With `expects_appends`, a message from another node also makes it read
+    /// the socket for multicast requests.
     pub(super) fn receive(&mut self, everything: bool, expects_appends: bool) -> Result<Unread, NodeError> {
         self.counters.iterations += 1;
         let sockets = &mut self.sockets;
@@ -233,7 +237,8 @@ impl Process {
         &self.from_peers
     }
 
-    /// Queues a datagram for a node or the aggregator, until [`Process::transmit`].
+    /// Queues a datagram for another node or the aggregator; [`Process::transmit`] sends it. Urgent
+    /// datagrams, such as heartbeats and votes, are sent before the others.
     pub(super) fn send_to_peer(&mut self, to: Address, packet: Bytes, is_urgent: bool) {
         let batch = if is_urgent { &mut self.urgent } else { &mut self.to_peers };
         batch.push(PEERS, to, packet);

@@ -23,7 +23,8 @@ use crate::node::error::StartError;
 pub(crate) const REQUESTS: SocketId = SocketId(0);
 /// Receives client requests for all nodes.
 pub(super) const GROUP_REQUESTS: SocketId = SocketId(1);
-/// Receives messages of other nodes for this node alone, and sends all messages to them.
+/// The socket that receives unicast messages from other nodes, and sends all messages to other
+/// nodes.
 pub(super) const PEERS: SocketId = SocketId(2);
 /// The socket that receives the multicast messages of other nodes. It exists only with multicast.
 pub(super) const PEER_GROUP: SocketId = SocketId(3);
@@ -46,7 +47,8 @@ pub(crate) struct Sockets {
     clock: Clock,
     /// Number of sockets.
     count: usize,
-    /// Whether the socket [`PEERS`] has the [`URGENT_DSCP`] at present.
+    /// Whether the socket for traffic between nodes, [`PEERS`], currently marks its IP packets as
+    /// high priority with [`URGENT_DSCP`].
     is_marked: bool,
 }
 
@@ -140,8 +142,9 @@ pub(crate) fn open(
 }
 
 impl<D> Network<D> {
-    /// Injects the configured faults into everything received and into replies to clients. Messages
-    /// to other nodes are affected only when they are received, so each datagram is exposed once.
+    /// Wraps `inner` to inject the configured packet loss and duplication into all received
+    /// datagrams, and into replies to clients. Messages between nodes are affected only at the
+    /// receiver, so no datagram is exposed twice. `stream` seeds the random faults.
     fn new(inner: D, config: &ClusterConfig, stream: u64) -> Self {
         if !config.faults.any() {
             return Self::Plain(inner);
@@ -170,7 +173,8 @@ impl<D> Network<D> {
 }
 
 impl Sockets {
-    /// One socket without faults and without a protector.
+    /// Creates a set with a single socket for tests, without fault injection and without packet
+    /// encryption.
     #[cfg(test)]
     pub(crate) fn plain(datapath: Box<dyn Datapath>, clock: Clock) -> Self {
         let (sender, queues) = (datapath.sender(), Protected::new(Network::Plain(datapath), None));
@@ -197,9 +201,9 @@ impl Sockets {
         self.queues.inner_mut().inner_mut().wait(deadline)
     }
 
-    /// Tells the protector at which addresses other processes reach this node: at `advertised`, and
-    /// at all of `ips` if the sockets are bound to a wildcard. Also chooses the source addresses of
-    /// such sockets.
+    /// Tells the packet authentication layer at which addresses other processes reach this node.
+    /// These are the `advertised` addresses and, for sockets bound to a wildcard address, all of
+    /// `ips`. Also chooses the source address from which those wildcard sockets send.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
         // A NAT drops replies from another address than the one to which its client has sent.
         let is_wildcard = self.datapath().local_address(REQUESTS).ip().is_unspecified();
@@ -285,7 +289,8 @@ impl Sockets {
         ReplySender { datapath: Protected::new(network, protector.map(PacketProtector::new)) }
     }
 
-    /// Returns the names and values of all counters of the sockets and of the protector.
+    /// Returns the names and values of all counters of the sockets, and of the layer that encrypts
+    /// and authenticates their packets.
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
         let mut all = Vec::new();
         for (index, name) in NAMES.into_iter().enumerate().take(self.count) {

@@ -20,7 +20,8 @@ use crate::config::ClusterConfig;
 pub(crate) struct WaitingSockets<'a> {
     endpoint: &'a mut Endpoint,
     network_changes: NetworkChanges,
-    /// The configured nodes, whose routes decide from which address this node sends.
+    /// The nodes listed in the configuration. The IP routes to them determine this node's source
+    /// address.
     configured: Membership,
     addresses: Addresses,
     batch: ReceiveBatch,

@@ -50,7 +50,8 @@ pub enum DataIncompatibility {
 }
 
 impl DataIncompatibility {
-    /// Checks that a program can execute all `stored` versions, of which the last is the latest.
+    /// Checks that this program, which supports `versions`, can execute every service version
+    /// recorded in the node's data. `stored` lists the recorded versions, with the latest one last.
     pub(super) fn find(versions: &Versions, stored: &[Arc<Descriptor>]) -> Result<(), Self> {
         let Some((latest, earlier)) = stored.split_last() else { return Ok(()) };
         versions.check(latest).map_err(Self::Latest)?;
@@ -88,15 +89,15 @@ impl Stamp {
         Ok(Some(Self { path: config.node_dir(node)?.join(STAMP), text }))
     }
 
-    /// Whether the stamp file exists, and has the fingerprint and the build id of this program.
-    /// That file names the last program that was found compatible with the node's data.
+    /// Whether this program was already found compatible with the node's data. A stamp file records
+    /// the last program that passed that check, by its fingerprint and build id.
     fn is_present(&self) -> bool {
         let has_len = fs::metadata(&self.path).is_ok_and(|file| file.len() == self.text.len() as u64);
         has_len && fs::read(&self.path).is_ok_and(|text| text == self.text.as_bytes())
     }
 
-    /// Writes the stamp file, to record that this program is compatible with the data. If that
-    /// fails, the next start repeats the check.
+    /// Writes a small file which records that this program is compatible with the node's data. If
+    /// the write fails, the next start repeats the compatibility check.
     pub(crate) fn write(&self) {
         let write = || {
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.path)?;
@@ -131,9 +132,9 @@ pub(crate) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versi
     Ok(Arc::new(versions))
 }
 
-/// Checks that this program is compatible with the stored data of a durable node, unless the
-/// `stamp` file already records that. Changes no file, and returns the service in its initial
-/// state.
+/// Checks that this program is compatible with the stored data of a durable node. The check is
+/// skipped if `stamp` is `None`, or if that marker file shows that the check has already passed.
+/// Changes no file, and returns the service in its initial state.
 pub(crate) fn check_data(
     config: &ClusterConfig,
     node: NodeId,

@@ -122,7 +122,8 @@ impl Unidentified {
         start::resume(&self.start, &self.found).or_else(|refusal| self.files.explain(refusal))
     }
 
-    /// Waits until the node has an identity. Returns `None` if it was asked to stop before.
+    /// Waits until the node has its identity as a member of a cluster. Returns `None` if the node
+    /// is asked to stop first.
     ///
     /// `keeps_waiting` is called every few milliseconds, and returns false to end the wait.
     pub(crate) fn wait(
@@ -145,7 +146,8 @@ impl Unidentified {
         decision.map(Some).or_else(|refusal| self.files.explain(refusal))
     }
 
-    /// Returns the journal of a durable node that has its identity, and the journal's contents.
+    /// Returns the opened journal (write-ahead log) and its contents, once startup has determined
+    /// the node's identity. `None` if the node has no journal.
     pub(crate) fn into_store(self) -> Result<Option<(DiskStorage, Stored)>, StorageError> {
         self.files.store
     }

@@ -39,8 +39,8 @@ impl TrialService {
     }
 }
 
-/// The state that the service of a starting node has to load, and the versions that it has to
-/// execute.
+/// The stored data against which a node's start is tested: the state that the service must load,
+/// and the service versions that the program must be able to execute.
 #[derive(Debug, Default)]
 pub struct StoredState {
     /// The node's snapshots, if it is durable. The node continues from the one with the highest
@@ -111,10 +111,13 @@ impl StoredState {
         self.running.as_ref().or(self.stored.last()).cloned()
     }
 
-    /// Checks that `service`, under this `name`, is compatible with the stored versions and that of
-    /// the running cluster. Then loads the state into it, upgrades the state to the service's own
-    /// version, and drops both. This needs as much memory as a node does. Returns the descriptor of
-    /// `service`.
+    /// Tests whether a node could start with `service`, named `name`, on this stored state. The
+    /// service must be compatible with the service versions in the stored data, and with the
+    /// version that the cluster runs.
+    ///
+    /// The test then loads the state into the service, upgrades it to the service's version, and
+    /// discards the result. This needs as much memory as a node does. Returns the description of
+    /// the service's version.
     ///
     /// # Errors
     /// Why a node with this service would not start, would stop, or would halt at the upgrade.
@@ -144,8 +147,10 @@ impl StoredState {
         Ok(own)
     }
 
-    /// Checks that `service`, which can execute `versions`, is compatible with the stored versions
-    /// and can load the state. Returns the service in its initial state.
+    /// Tests whether `service` could start from this stored data. `versions` are the service
+    /// versions that it can execute, and must be compatible with the versions that the data
+    /// requires. The service must also be able to load the stored state. Returns the service in its
+    /// initial state.
     pub(super) fn check_start(
         &mut self,
         config: &ClusterConfig,
@@ -176,9 +181,9 @@ enum Source {
 }
 
 impl Source {
-    /// Configures a new applier for [`Self::restore`]. For a checkpoint, it reads the node's
-    /// tables. For a snapshot, it does not keep the contents of tables, because they may not fit
-    /// into memory.
+    /// Prepares `applier`, which runs the service, for [`Self::restore`]. If the state comes from
+    /// the node's on-disk tables, the applier is set to read them. If it comes from a snapshot, the
+    /// applier discards the tables' contents, which may not fit into memory.
     fn applier(&self, applier: Applier) -> Applier {
         match self {
             Self::Snapshot(_) => applier.without_pairs(),

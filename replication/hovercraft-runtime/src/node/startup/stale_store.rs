@@ -23,8 +23,8 @@ use crate::storage::{Safety, create_directory, data_in, sync_directory};
 /// hidden, so that it does not count as data of the node.
 const MARK: &str = ".old-copy";
 
-/// The word in the marker file that flags the data as damaged. For stale data, the file has the
-/// proof of staleness there instead.
+/// The word written to a marker file in the node's data directory to flag the data as damaged. If
+/// the data is outdated instead, the evidence for that takes the place of this word.
 const DAMAGED: &str = "damaged";
 
 /// Keeps a marker file in a running node's data directory while the node core knows that the data
@@ -70,8 +70,8 @@ fn set(directory: &Path, me: MemberId, StaleStore { by, stored }: &StaleStore) -
     write(directory, &text)
 }
 
-/// Writes a marker file that flags the data of the incarnation `of`, and of all earlier ones, as
-/// damaged.
+/// Writes a marker file that flags the data in `directory` as damaged. The marker applies to the
+/// generation (incarnation) `of` of the node's storage, and to all earlier generations.
 pub(super) fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
     let text = format!("{of} {DAMAGED}\nThe data in this directory is damaged. The node is setting it aside.");
     write(directory, &text).map_err(io_error)
@@ -87,8 +87,10 @@ fn write(directory: &Path, text: &str) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Reads the marker file of stale or damaged data, if it exists. Returns the incarnation to which
-/// the data belongs, and the proof that it is stale (`None` for damaged data).
+/// Reads the file that marks the data in `directory` as stale (rolled back to an earlier state) or
+/// damaged. `None` if there is no such file. Otherwise returns the data's incarnation, which
+/// numbers the node's successive stores, and another member's proof that the data is stale. Damaged
+/// data has no proof.
 pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)>, StorageError> {
     let bytes = match fs::read(directory.join(MARK)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -114,8 +116,8 @@ pub(super) fn remove(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Moves the node's data, which belongs to the incarnation `of`, into a new subdirectory where
-/// nothing uses it. Returns the path of that subdirectory.
+/// Moves the node's data into a new subdirectory where nothing uses it, and returns the path of
+/// that subdirectory. The subdirectory is named after `of`, the generation number of the data.
 pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Result<PathBuf, StorageError> {
     let mut names = data_in(directory)?;
     // Without its manifest, the rest of an interrupted move does not count as a store.

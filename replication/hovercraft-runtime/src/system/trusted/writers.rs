@@ -38,11 +38,12 @@ fn is_own_group(path: &Path, found: &Metadata) -> bool {
     is_private(gid, &users, &groups, is_trusted_user).unwrap_or_else(is_of_container)
 }
 
-/// Whether a group is the private one of a trusted user: it has that user's name, and no other user
-/// is in it. A group with another name may have members that only a directory service knows.
+/// Whether the Unix group `gid` is the private group of a user whose uid satisfies `is_trusted`. A
+/// private group has the same name as its user, and no other members. The name matters because
+/// other groups may have members that only a directory service knows.
 ///
-/// `users` and `groups` are the texts of `/etc/passwd` and `/etc/group`. Returns `None` if they do
-/// not have the group.
+/// `users` and `groups` are the contents of `/etc/passwd` and `/etc/group`. Returns `None` if these
+/// files do not list the group.
 pub(super) fn is_private(gid: u32, users: &str, groups: &str, is_trusted: impl Fn(u32) -> bool) -> Option<bool> {
     /// Returns name, id and fourth field of each line of `/etc/passwd` or `/etc/group`.
     fn rows(text: &str) -> impl Iterator<Item = (&str, u32, &str)> {

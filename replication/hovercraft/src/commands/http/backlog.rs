@@ -14,9 +14,9 @@ use super::lock;
 /// Size of the newest messages that a session keeps so that a broken stream can resume, in bytes.
 /// A successful write to a connection does not prove that the caller has a message.
 const RESUME_BYTES: usize = 1 << 20;
-/// Maximum size in bytes of a session's messages while its open stream has yet to deliver them. It
-/// is large because one retransmitted message can release the whole inbox of the session's client
-/// at once.
+/// Maximum total size in bytes of the messages kept for one session while its HTTP event stream
+/// lags behind. The limit is large because one retransmission can fill a gap, which releases all
+/// the out-of-order messages behind it at once.
 const LAG_BYTES_MAX: usize = RESUME_BYTES + 2 * r2p2::wire::INBOX_BYTES;
 /// Memory that a kept message needs beside its text, in bytes.
 const MESSAGE_OVERHEAD: usize = 256;
@@ -92,8 +92,9 @@ impl Table {
         queues.and_then(|queues| queues.get_mut(&backlog.id)).expect("only dropping a backlog removes its queue")
     }
 
-    /// Frees memory for a new message of `key`. It drops old messages of the key that uses the
-    /// most, but never of a key that uses less than `key`. Returns whether it dropped any.
+    /// Frees memory for a new message to an HTTP caller with the credential `key`. Drops old queued
+    /// messages of the credential that uses the most `memory`, but never of a credential that uses
+    /// less than `key`. Returns whether any message was dropped.
     fn make_room(&mut self, memory: &Slots, key: &KeyFile) -> bool {
         let own = memory.used_by(key);
         let keys = self.by_key.iter_mut().map(|(key, queues)| (memory.used_by(key), queues));

@@ -34,7 +34,8 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-/// The server's memory budget for HTTP bodies, charged to the callers that use one key file.
+/// Handle to the server's memory budget for HTTP bodies. Memory taken through it is charged to
+/// `key`, the key file with which the caller is authenticated.
 #[derive(Clone, Copy)]
 pub(super) struct Budget<'a> {
     state: &'a State,

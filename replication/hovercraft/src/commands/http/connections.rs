@@ -13,7 +13,8 @@ use super::caller::KeyFile;
 use super::limits::Slot;
 use super::lock;
 
-/// Time after which the server looks again for a connection to displace.
+/// Time after which a server at its connection limit looks again for an idle connection that it can
+/// close to make room for a new one.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The open connections, except those that carry an event stream.
@@ -58,9 +59,9 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 enum Place {
-    /// The connection counts towards the limit of connections, not towards that of event streams.
-    /// `owner` (the caller to which it is attributed) and `number` identify its most recent entry
-    /// in the list of [`Idle`] connections.
+    /// A connection that is not an event stream, and so counts towards the general connection
+    /// limit. `owner` is the party to which it is attributed. `owner` and `number` locate its most
+    /// recent entry in the list of [`Idle`] connections.
     Ordinary {
         _room: OwnedSemaphorePermit,
         owner: Owner,
@@ -98,10 +99,12 @@ impl Connections {
         connection
     }
 
-    /// Closes one idle connection to make room: the longest idle one of the key that has the most
-    /// idle connections. Connections without an admitted request are closed first, but only while
-    /// they exceed a quarter of the limit. Otherwise new connections would displace each other
-    /// before their first requests.
+    /// Closes one idle connection to make room for a new one. It finds the credential with the most
+    /// idle connections, and closes that credential's longest idle connection.
+    ///
+    /// Connections that have not had a request admitted yet go first, but only while they exceed a
+    /// quarter of the connection limit. Otherwise new connections would displace each other before
+    /// their first requests.
     fn displace_one(&self) {
         let mut idle = lock(&self.idle);
         let oldest = idle.by_owner.iter().filter_map(|(owner, own)| {
@@ -165,9 +168,9 @@ impl Connection {
         *lock(&self.place) = Place::Stream { _slot: slot };
     }
 
-    /// Marks the connection as the most recently idle one of the owner `new`. An owner is the party
-    /// to which the server attributes an idle connection when it chooses one to close. With `None`,
-    /// marks the connection as not idle.
+    /// Marks the connection as idle from now on, and attributes it to the party `new`. With `None`,
+    /// marks it as busy. The server uses this attribution when it chooses an idle connection to
+    /// close.
     fn set_idle(&self, new: Option<Owner>) {
         let Place::Ordinary { owner, number, .. } = &mut *lock(&self.place) else { return };
         let mut idle = lock(&self.of.idle);

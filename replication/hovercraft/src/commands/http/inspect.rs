@@ -42,8 +42,8 @@ struct Part<'a> {
 }
 
 impl Part<'_> {
-    /// Returns the checker for a nested value whose shape has this `id`. With `None`, that value
-    /// may be any JSON.
+    /// Returns the checker for a nested JSON value. `id` identifies the expected type in the
+    /// request's schema; with `None`, any JSON is accepted.
     fn inner(self, id: Option<usize>) -> Self {
         Self { shape: id.map_or(&Shape::Unknown, |id| self.schema.shape(id)), ..self }
     }

@@ -35,8 +35,8 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 pub(super) struct Limits {
     /// Maximum number of connections that carry no event stream.
     pub(super) connections: usize,
-    /// Maximum number of calls in flight. Calls occupy at most half of the connections, so a new
-    /// connection always has room.
+    /// Maximum number of HTTP calls to the service that may be in flight. It is half of
+    /// `connections`, so that there is always room for a new connection.
     pub(super) calls: usize,
     pub(super) streams: usize,
     pub(super) sessions: usize,

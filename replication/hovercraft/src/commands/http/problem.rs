@@ -66,8 +66,9 @@ impl Problem {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
     }
 
-    /// Adapts the error of having no memory for a reply to the `kind` of the request. A write has
-    /// been executed by then, so its caller must not simply retry it.
+    /// Adapts this error, which says that there is no memory for a reply, to the request's `kind`.
+    /// For a read it stays unchanged. For a write it warns that the write was executed, so the
+    /// caller must not simply retry.
     pub(super) fn for_reply(self, kind: Kind) -> Self {
         if kind == Kind::Read {
             return self;

@@ -93,7 +93,7 @@ async fn admit(state: &Arc<State>, peer: &Peer, head: Parts, body: Incoming) -> 
     Exchange { state, connection: &peer.connection, caller, head }.route(body).await
 }
 
-/// A complete request of an admitted caller.
+/// An HTTP request whose sender has passed the access checks, with the context needed to answer it.
 struct Exchange<'a> {
     state: &'a Arc<State>,
     connection: &'a Connection,

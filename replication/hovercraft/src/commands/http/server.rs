@@ -42,7 +42,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a client may leave pending bytes unread before the kernel closes the connection.
 /// So a stream ends if its reader has stopped, or if its machine has vanished.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for requests in flight after the server was asked to stop.
+/// Maximum time for which the server waits for requests in flight to finish, after it was asked to
+/// stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failure to accept a connection, for example because there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

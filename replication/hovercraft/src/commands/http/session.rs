@@ -32,7 +32,8 @@ const BURST_BYTES: usize = 4 << 20;
 /// What a caller must do to keep its session alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lifetime {
-    /// The caller must send at least one request per expiry time.
+    /// The session lasts as long as the HTTP caller keeps sending requests. It ends if no request
+    /// arrives within the session's expiry time.
     Requests,
     /// The session lasts as long as the caller keeps the HTTP connection of its only event stream
     /// open.
@@ -49,7 +50,8 @@ pub(super) enum End {
     Silent,
     /// The cluster has ended the session.
     ByCluster,
-    /// The cluster has not confirmed the session for its expiry time, or refuses its key.
+    /// The cluster has not confirmed the session for a whole expiry period, or it rejects the key
+    /// with which the session authenticates.
     Lost(LastError),
     Stopping,
     /// A newer event stream of the same session has replaced this stream.
@@ -74,7 +76,8 @@ impl End {
         (reason, detail.to_owned())
     }
 
-    /// Returns the event `end`, which tells the caller why its stream ends.
+    /// Returns the encoded server-sent event `end`, which tells the HTTP caller why its event
+    /// stream ends.
     pub(super) fn event(self) -> Bytes {
         let (reason, detail) = self.explain();
         event("end", None, json!({ "reason": reason, "detail": detail }).to_string().as_bytes()).into()
@@ -93,8 +96,8 @@ struct Progress {
     /// Number of HTTP event streams that have been opened for this session. Only the newest stream
     /// continues to deliver events.
     streams: u64,
-    /// Id of the last event that the newest stream has delivered. The channel closes when that
-    /// stream ends.
+    /// Id of the last event delivered by this session's newest HTTP event stream. The watch channel
+    /// closes when that stream ends.
     delivered: Option<watch::Receiver<u64>>,
     end: Option<End>,
     /// Whether the cluster has confirmed the end of the session in time. `None` until that is
@@ -115,12 +118,13 @@ pub(super) struct Session {
     /// in the same encoding.
     codec: Mutex<&'static Codec>,
     progress: watch::Sender<Progress>,
-    /// The session's share of the open files. It is held for as long as the session's client
-    /// exists.
+    /// The session's reservation under the server's limit on open files. It is held for as long as
+    /// the session's connection to the cluster exists.
     _slot: Arc<Slot>,
 }
 
-/// Ends a session when it is dropped, for example together with a request whose caller has left.
+/// A guard that ends its session when the guard is dropped. That happens, for example, when an HTTP
+/// request is cancelled because its caller has disconnected.
 #[derive(Debug)]
 pub(super) struct Held(Arc<Session>);
 
@@ -171,7 +175,8 @@ impl Session {
         }
     }
 
-    /// Collects messages until the session ends, and then tells the cluster.
+    /// Collects the messages that the service pushes to this session, until the session ends. Then
+    /// tells the cluster that the session has ended.
     async fn run(&self, mut messages: Subscription, mut stopping: watch::Receiver<bool>, timeout: Duration) {
         let mut burst = 0;
         let end = loop {
@@ -206,7 +211,9 @@ impl Session {
         self.progress.send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 
-    /// Handles an event of the session's client. Returns the bytes that it adds to the backlog.
+    /// Handles an event from the cluster client that serves this HTTP session. Returns the number
+    /// of bytes added to the buffer for the caller's event stream, or the reason why the session
+    /// ends.
     fn take(&self, event: Option<Event>) -> Result<usize, End> {
         let codec = *lock(&self.codec);
         match event.ok_or(End::Stopping)? {

@@ -89,7 +89,9 @@ fn read(path: &Path, keys_max: usize) -> Result<Table, String> {
         .map_err(|why| format!("{}: {why}", path.display()))
 }
 
-/// Parses lines of a token and a key file. No error quotes a line, because it has a secret.
+/// Parses `text`, in which each line has a bearer token and the path of a client's key file.
+/// Relative paths start at `directory`, and at most `keys_max` different key files are allowed.
+/// Error messages never quote a line, because tokens are secret.
 fn parse(text: &str, directory: &Path, keys_max: usize) -> Result<Table, String> {
     let mut table = Table::new();
     for (line, number) in text.lines().map(str::trim).zip(1..) {

@@ -33,7 +33,8 @@ fn parse_count(text: &str) -> Result<usize, String> {
 }
 
 impl RecordingArgs {
-    /// Number of datagrams to record. `None` if no file was requested.
+    /// Number of datagrams of the simulated run to record for the `--html` or `--pcap` file. `None`
+    /// if neither file was requested.
     pub(super) fn datagrams(&self) -> Option<usize> {
         (self.html.is_some() || self.pcap.is_some()).then_some(self.datagrams)
     }

@@ -244,8 +244,9 @@ impl Seeds {
         Self { state: Mutex::new((Explorer::new(swarm, first), first)), ended: Condvar::new() }
     }
 
-    /// Returns the number and the seed of the next run, or `None` once the number `end` is reached.
-    /// Other threads may block until the caller reports that run's result.
+    /// Returns the number and the random seed of the next simulation run, or `None` once `end` runs
+    /// have begun. The caller must report the run's result, because other threads may block in this
+    /// method until then.
     fn begin(&self, end: u64) -> Option<(u64, u64)> {
         let mut state = self.state.lock().expect(UNPOISONED);
         while state.1 < end {
@@ -264,7 +265,8 @@ impl Seeds {
     }
 }
 
-/// A random seed. It is printed, so that the swarm can be repeated.
+/// Returns a random seed for a series of simulated runs. The command prints the seed, so that the
+/// series can be repeated.
 fn rand_seed() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     // 32 bits, so that it is short enough to type.

@@ -70,7 +70,7 @@ impl TargetArgs {
 }
 
 impl<'a> Target<'a> {
-    /// Creates a target for `simulation`, as if no `--app` option was given.
+    /// Selects `simulation` as the service to simulate, as if no `--app` option was given.
     #[cfg(test)]
     pub(super) const fn new(simulation: &'a Simulation) -> Self {
         Self { simulation, app: None }

@@ -174,7 +174,8 @@ fn keys(model: &Model) -> Line<'static> {
     notice.chain([format!(" {moves}   t make leader   q quit").dim()]).collect()
 }
 
-/// A table with the names and widths of its columns. The column of width 0 takes the rest.
+/// Builds a table widget. `columns` gives the heading and width of each column; a column with width
+/// 0 fills the remaining space.
 fn table(title: &str, columns: &[(&str, u16)], rows: impl Iterator<Item = Row<'static>>) -> Table<'static> {
     let widths = columns.iter().map(|(_, width)| if *width == 0 { Fill(1) } else { Length(*width) });
     Table::new(rows, widths).header(row(columns.iter().map(|(name, _)| (*name).to_owned())).dim()).block(panel(title))

@@ -190,8 +190,9 @@ fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
 /// Number of 1000-byte datagrams in a flood: far more than a receive queue of 64 KiB can hold.
 const FLOOD: u16 = 20_000;
 
-/// Floods a socket that nothing reads, and then reads it until a later datagram has arrived.
-/// Returns both datapaths, and the numbers of the flood's datagrams that have arrived.
+/// Floods a socket with numbered datagrams while nothing reads it. Then reads the socket until a
+/// datagram that was sent after the flood arrives. Returns the sending and the receiving datapath,
+/// and the numbers of the flood's datagrams that have arrived.
 fn flood(bench: &Bench) -> ([Box<dyn Datapath>; 2], Vec<u16>) {
     let options = SocketOptions { receive_buffer: 64 << 10, runs: false, ..SocketOptions::default() };
     let [mut left, mut right] = bench.pair(options);

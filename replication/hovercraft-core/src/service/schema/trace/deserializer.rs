@@ -194,8 +194,8 @@ impl Parts<'_> {
         self.way.route?.first().copied()
     }
 
-    /// Returns what the current trial deserialization must find out about this type. `None` if the
-    /// trial, which discovers a schema, targets another type.
+    /// Returns what the current trial deserialization must find out about this type, or `None` if
+    /// the trial examines another type. Such trials are run to discover a type's schema.
     fn goal(&self) -> Option<Goal> {
         self.way.route?.is_empty().then(|| self.tracer.goal())
     }

@@ -26,8 +26,9 @@ use tracer::{Goal, Tracer};
 pub(super) use samples::TEXTS;
 pub(super) use tracer::PANICS_MAX;
 
-/// Finds the schema of `T` in postcard and the types of its tables, and checks that postcard can
-/// encode and decode `T`. With `checks_tables` it also checks the key and row types of the tables.
+/// Finds the schema of `T` in the postcard encoding, and the types of the key-value tables that `T`
+/// contains. Checks that postcard can encode and decode `T`. With `checks_tables` it also checks
+/// the key and row types of those tables.
 pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
     let mut tracer = explored::<T>(false);
     if let Some((place, asker)) = tracer.self_describing() {
@@ -68,8 +69,8 @@ pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(Sh
     Ok((schema, tables))
 }
 
-/// Generates up to two values of `T` for each of its parts. Each value contains that part, and
-/// comes with its name.
+/// Generates sample values of `T`: up to two for each position within the type, such as a field or
+/// an enum variant. Each sample contains that position, and is paired with the position's name.
 fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
     let passes = tracer.routes().into_iter().flat_map(|route| [(route.clone(), true), (route, false)]);
     passes.filter_map(|((route, place), is_empty)| {

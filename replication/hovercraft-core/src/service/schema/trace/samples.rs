@@ -89,8 +89,9 @@ impl Sample {
         vec![1; self.len()]
     }
 
-    /// Returns the number that selects enum variants and fills lists and options in this generated
-    /// test value. It is 0 if `variation` is odd.
+    /// Returns the number from which a generated sample value takes its enum variants and the
+    /// contents of its lists and options. It is half of the field `variation` if that is even, and
+    /// otherwise 0.
     pub(super) fn choice(self) -> usize {
         if self.variation.is_multiple_of(2) { self.variation as usize / 2 } else { 0 }
     }

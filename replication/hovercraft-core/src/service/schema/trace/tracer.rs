@@ -42,8 +42,8 @@ pub(super) struct Tracer {
     /// The ids of the compound types, by Rust type name and layout. A type that occurs again is not
     /// traced again, so recursion ends.
     by_type: BTreeMap<(&'static str, Layout), CompoundId>,
-    /// The first slot whose type needs a self-describing format (it calls `deserialize_any`), and
-    /// the name of that type.
+    /// The first place in the traced value, such as a field, whose type needs a self-describing
+    /// format because it calls `deserialize_any`. The string is the name of that type.
     self_describing: Option<(SlotId, &'static str)>,
     /// The compound types found so far that are key-value tables of the service, each with the
     /// description of its table type.
@@ -80,7 +80,8 @@ struct Slot {
 pub(super) enum Content {
     #[default]
     Unreached,
-    /// The type has asked for different data in different passes, or has called `deserialize_any`.
+    /// The type's structure is unknown: its `Deserialize` implementation has asked for different
+    /// data in different trial deserializations, or has called `deserialize_any`.
     Varying,
     /// There is no value to trace here, because this is the contents of a unit variant of an enum.
     Nothing,
@@ -102,17 +103,19 @@ pub(super) enum Layout {
     Enum(&'static str, &'static [&'static str]),
 }
 
-/// A type with parts.
+/// A traced type that has fields, elements or variants, such as a struct or an enum.
 struct Compound {
     layout: Layout,
-    /// Ids of the slots that record the types of this type's parts: one for each field, element or
-    /// variant. Serde aliases get slots too, so a type with aliases leaves the last slots unused.
+    /// Ids of the tracer's slots for this type. Each slot records the type of one field, element or
+    /// variant. Slots are also reserved for serde aliases, so a type with aliases leaves its last
+    /// slots unused.
     slots: Range<SlotId>,
     /// The slot (the field, element or variant of an enclosing type, or the root) in which this
     /// type was first found.
     found_in: SlotId,
-    /// For each name in serde's list of fields or variants, a number that is equal for aliases of
-    /// each other. `None` if the type does not accept that name as input.
+    /// One number for each name in serde's list of this type's fields or variants. Names that are
+    /// aliases of the same field or variant have the same number. `None` if the type does not
+    /// accept that name as input.
     identities: Vec<Option<u64>>,
     /// For each field of this type, by position, whether it has a default; see
     /// [`Field::has_default`].
@@ -131,8 +134,9 @@ pub(super) enum Goal {
     Identify(usize),
     /// Find out whether the struct can do without the field at this position.
     Omit(usize),
-    /// Generate a whole value of the top-level type that contains the nested part being examined.
-    /// With `is_empty`, the value is filled with zeros and empty strings.
+    /// Generate a complete sample value of the top-level type. The value must include the field or
+    /// element that is being examined. With `is_empty`, the value is filled with zeros and empty
+    /// strings.
     Sample { is_empty: bool },
 }
 
@@ -152,8 +156,8 @@ struct Pass {
 enum End {
     /// The trial deserialization has found out what it was run for, or cannot find it out.
     Finished,
-    /// A field, element or other position in the type has moved on to another generated value, or
-    /// is now known to accept none. So another trial deserialization can get further.
+    /// Another trial deserialization can get further. A field, element or variant has rejected its
+    /// generated test value, and will either get a different one or is now known to accept none.
     Retry,
     /// The trial deserialization cannot continue: the innermost slot (a field, element or variant's
     /// contents) accepts no generated value, and the enclosing slot needs one.
@@ -174,7 +178,7 @@ pub(super) struct Way<'a> {
     pub(super) variation: u32,
 }
 
-/// Running trial deserializations (passes).
+/// Methods that run trial deserializations (passes) of a type, to discover its schema.
 impl Tracer {
     pub(super) fn new(is_text: bool) -> Self {
         let (compounds, by_type, tables, pass) = Default::default();
@@ -391,8 +395,9 @@ impl Tracer {
         id
     }
 
-    /// Records which field or variant the name with index `name` stands for. Aliases get the same
-    /// `identity`.
+    /// Records `identity` as the field or variant that a name refers to in the struct or enum `id`.
+    /// `name` is an index into the type's list of names, which includes serde aliases. All names of
+    /// one field or variant get the same `identity`.
     pub(super) fn note_identity(&mut self, id: CompoundId, name: usize, identity: u64) {
         self.compounds[id].identities[name] = Some(identity);
     }
@@ -434,8 +439,8 @@ impl Tracer {
         if compound.identities.is_empty() { compound.slots.len() } else { self.names(id).len() }
     }
 
-    /// The compound type that contains `slot`, and the position of the slot in it; `None` for the
-    /// root.
+    /// Returns the compound type of which `slot` is a field, element or variant, and the slot's
+    /// position in that type. `None` for the root slot, which stands for the whole traced type.
     fn owner(&self, slot: SlotId) -> Option<(CompoundId, usize)> {
         self.slots[slot].owner.map(|id| (id, slot - self.compounds[id].slots.start))
     }

@@ -73,7 +73,8 @@ impl Inline {
         }
     }
 
-    /// Takes the applier back if the snapshot thread has restored it.
+    /// Takes back the applier, which executes log entries, once the snapshot thread has finished
+    /// loading a snapshot into it. Does not wait.
     fn take_restored(&mut self) -> Result<(), NodeError> {
         if let Slot::Restoring(restored) = &self.applier {
             match restored.try_recv() {

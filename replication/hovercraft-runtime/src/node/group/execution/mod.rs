@@ -25,8 +25,9 @@ use crate::metrics::{QueueCounters, QueueGauges, of_part};
 use crate::node::NodeError;
 use crate::node::process::REQUESTS;
 
-/// A piece of work for the applier. If this node measures the operation's latency, it comes with
-/// the times at which it was received, ordered and committed.
+/// A piece of work for the applier, which executes committed entries. The second element is present
+/// if this node measures the operation's latency. It holds the times at which the operation was
+/// received, ordered and committed.
 pub(super) type Job = (Work, Option<StageTimes>);
 
 /// Replaces the first job, which must be a bundle (a log entry with several operations), by one job
@@ -40,9 +41,9 @@ fn split_first(jobs: &mut VecDeque<Job>) {
     }
 }
 
-/// Executes `work` that needs no snapshot store. A bundle of operations is interrupted when the
-/// time [slice](Work::slice) that started at `begun` is over. The result is then the unexecuted
-/// rest of the bundle.
+/// Executes `work`, which must not need the snapshot store. An entry with several operations is
+/// interrupted when the time [slice](Work::slice) that started at `begun` is over. Returns the
+/// unexecuted rest in that case, and otherwise `None`.
 fn execute(
     applier: &mut Applier,
     work: Work,
@@ -97,9 +98,9 @@ pub(super) trait Execution: Send {
     /// Whether another call of [`Execution::advance`] would make progress now.
     fn has_work(&self) -> bool;
 
-    /// Returns whether the network thread may block. If so, the thread must call
-    /// [`Execution::resume`] after it has blocked. Progress of the applier wakes the thread only if
-    /// it is urgent, or if `awaits` says that the node core waits for it.
+    /// Returns whether the network thread may block. If so, it must call [`Execution::resume`] when
+    /// it wakes up. The thread that executes requests wakes it only for urgent results, or if
+    /// `awaits` says that the node is waiting for execution to progress.
     fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool;
 
     /// Tells the executor that the network thread has woken up from its wait, and so need not be
@@ -130,7 +131,8 @@ pub(super) struct Progress {
     /// Time at which the replies were sent.
     pub(super) at: Instant,
     pub(super) apply_report: ApplyReport,
-    /// The newest hash of the replicated state, unless it was reported before.
+    /// The newest hash of the replicated state. `None` if there is none, or if an earlier
+    /// `Progress` has already carried it.
     pub(super) digest: Option<StateDigest>,
     /// The entry on which the service has panicked, if any. It stays set until the service's state
     /// is restored.
@@ -226,7 +228,8 @@ impl Backlog {
         self.work.pop_front()
     }
 
-    /// Puts the unexecuted rest of a bundle of operations back at the front of the queue.
+    /// Puts a partly executed `job` back at the front of the queue. The job is a request with
+    /// several operations, some of which remain to be executed.
     pub(super) fn resume(&mut self, job: Job) {
         self.work.push_front(job);
     }

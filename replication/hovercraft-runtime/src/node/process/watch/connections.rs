@@ -47,7 +47,8 @@ const RECONNECTS_MAX: u32 = 10;
 const LISTENER: Token = Token(0);
 const WAKE_UP: Token = Token(1);
 
-/// A process of a member: the member and the boot id of the process.
+/// Identifies a process of another member: the member's id, and the random id (boot id) that the
+/// process puts in its messages.
 pub(super) type PeerProcess = (MemberId, u64);
 
 /// Counters of the thread that watches TCP connections to the other members, to detect when their
@@ -97,7 +98,8 @@ struct Target {
 
 struct Connection {
     stream: TcpStream,
-    /// The member to which this node has connected; `None` if the peer has connected.
+    /// The member that this node has dialled, for an outgoing connection; `None` for an incoming
+    /// one.
     to: Option<MemberId>,
     /// Configured address of the side that accepts the connection.
     address: Address,
@@ -378,7 +380,8 @@ fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
 }
 
 impl Drop for Connection {
-    /// Resets the connection unless this process ends, because a clean close would report its end.
+    /// Aborts the connection with a TCP reset, unless this process is exiting. The peer would take
+    /// a clean close as a sign that this process has ended.
     fn drop(&mut self) {
         if !self.ends_with_process {
             _ = SockRef::from(&self.stream).set_linger(Some(Duration::ZERO));
@@ -387,7 +390,8 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Identifies this node once the connection is established, and reads the identity of the peer.
+    /// Continues the handshake: sends this node's identity once the TCP connection is established,
+    /// and reads the identity of the peer.
     fn advance(&mut self, hello: &Hello, secrets: &[Secret]) -> Status {
         if !self.is_connected {
             match self.stream.take_error() {

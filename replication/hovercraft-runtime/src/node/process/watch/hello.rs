@@ -29,7 +29,8 @@ pub(super) struct Exchange {
     received: Vec<u8>,
 }
 
-/// The next step after bytes of the peer have arrived.
+/// What this side of the connection does next in the handshake, after it has received bytes from
+/// the peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// The peer's handshake is not complete yet. Send it these bytes, if there are any.

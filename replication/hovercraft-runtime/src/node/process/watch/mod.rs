@@ -45,8 +45,8 @@ pub(super) struct Watch {
     members: Option<Sender<Vec<(MemberId, Address)>>>,
     /// Wakes the thread.
     wake_up: UnixStream,
-    /// The thread's end of `wake_up`. It is kept here so that the descriptor stays open, because it
-    /// has the same number in the thread.
+    /// The watcher thread's end of the `wake_up` socket pair. It is kept here so that its file
+    /// descriptor stays open, because the thread's separate descriptor table uses the same number.
     _thread_wake_up: Arc<UnixStream>,
     ended: Receiver<PeerProcess>,
     counters: Arc<Counters>,

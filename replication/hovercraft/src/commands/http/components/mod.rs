@@ -52,9 +52,9 @@ struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Returns the JSON schema of a nested type, or a reference to its component. `place` is used
-    /// to name a type that has no name of its own. `around` lists the enclosing shapes since the
-    /// last component, to detect recursion.
+    /// Returns the JSON schema of a nested type, or a reference to its named schema (OpenAPI
+    /// component). A type without a name of its own is named after `place`. `around` lists the
+    /// enclosing types up to the nearest component, to detect recursion.
     fn part(&mut self, (schema, id): Type<'a>, place: &str, around: &[ShapeId]) -> Value {
         let name = match schema.shape(id) {
             Shape::Struct(name, _) if name.contains("::") => &format!("{place}Fields"),

@@ -38,9 +38,9 @@ pub(super) enum Item {
 
 /// State that the network thread and the apply thread share.
 pub(super) struct Shared {
-    /// The applier's progress that the network thread has not taken yet, and whether it is urgent.
-    /// The network thread uses only `try_lock`, so it never waits. If that fails, the apply thread
-    /// notifies it again after releasing the lock.
+    /// The apply thread's progress report that the network thread has not taken yet, and whether
+    /// the report is urgent. The network thread uses only `try_lock`, so it never waits. If locking
+    /// fails, the apply thread notifies the network thread again after releasing the lock.
     pub(super) progress: Mutex<Option<(Progress, bool)>>,
     /// Whether the network thread sleeps.
     pub(super) network: WakeFlag,
@@ -87,8 +87,8 @@ pub(super) struct ApplyThread {
     last_flush: Instant,
     /// Whether work was executed since the thread last sent its replies and published its progress.
     is_unflushed: bool,
-    /// The applier's report and the entry on which the service has panicked, if any, as last
-    /// published to the network thread.
+    /// The status that this thread has last published to the network thread. It consists of the
+    /// applier's report and, if the service has panicked, the log entry that caused the panic.
     published: (ApplyReport, Option<Halt>),
     load: Mark,
 }
@@ -221,8 +221,8 @@ impl ApplyThread {
         }
     }
 
-    /// Takes one step with the work that is scheduled for workers. Returns whether any step was
-    /// possible.
+    /// Advances the requests that are scheduled for worker threads by one step. Returns whether any
+    /// progress was made.
     fn advance_workers(&mut self) -> Result<bool, NodeError> {
         if self.applier.is_idle() || !self.workers.advance(&mut self.applier, &mut self.batch, &mut self.recorder)? {
             return Ok(false);
@@ -293,7 +293,8 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Publishes the progress, and wakes the network thread if it waits for that.
+    /// Shares the apply thread's progress, such as the applied index, with the network thread.
+    /// Wakes the network thread if the update is urgent or that thread waits for progress.
     fn publish(&mut self, now: Instant) {
         let mut new = Progress::of(&mut self.applier, now);
         let (apply_report, halt) = std::mem::replace(&mut self.published, (new.apply_report, new.halt));

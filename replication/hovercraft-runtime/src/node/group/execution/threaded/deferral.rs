@@ -14,10 +14,11 @@ use r2p2::Instant;
 
 /// Maximum time between two handovers of deferred entries to the apply thread.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// Number of deferred operations at which they are handed to the apply thread at once. Operations
-/// that another node answers are deferred, so that they are executed in batches.
+/// Number of deferred operations that triggers their immediate handover to the apply thread.
+/// Operations that another node answers are deferred, so that they are executed in batches.
 const ENTRIES_MAX: usize = 32;
-/// Size of the deferred writes at which they are handed over at once, in bytes.
+/// Total size in bytes at which deferred writes are handed to the apply thread without further
+/// delay. A node defers the writes that another node answers, to execute them in batches.
 const BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -28,8 +29,9 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    /// Begins a period in which the log entries to which other nodes reply are held back, to be
-    /// executed as a batch. `now` is when the apply thread was last given work.
+    /// Begins a period in which this node delays executing the log entries whose clients are
+    /// answered by other nodes. Those entries are later executed as one batch. `now` is when the
+    /// apply thread was last given work.
     pub(super) fn new(now: Instant) -> Self {
         Self { until: now + INTERVAL, entries: 0, bytes: 0 }
     }

@@ -38,8 +38,9 @@ pub(in crate::node::group) struct Threaded {
     /// Whether the channel to the apply thread was full at the last attempt to send. The apply
     /// thread then wakes the network thread when it has made progress.
     is_full: bool,
-    /// Decides how long entries to which other nodes reply are batched before the apply thread gets
-    /// them. `None` unless the service pipelines operations to another process.
+    /// Decides how long to hold log entries back from the apply thread, to execute them in batches.
+    /// This concerns only entries whose clients another node answers. `None` unless the service
+    /// pipelines operations to another process.
     deferral: Option<Deferral>,
     clock: Clock,
     report: ReportRequest,
