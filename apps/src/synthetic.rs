@@ -10,13 +10,14 @@ use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
 /// A request. Padding after it makes requests of any size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
-    /// Whether the request changes the state (by counting), so that every replica executes it.
+    /// Whether the request is a write. A write changes a counter in the service's state, so every
+    /// replica executes it.
     pub write: bool,
     /// Number of the partition of the service's state that the request accesses, below 64. Requests
     /// for different partitions can run in parallel.
     pub partition: u8,
-    /// Computing time in steps of [`spin`]. The load generator measures how many steps take a
-    /// microsecond.
+    /// CPU time that executing the request must consume, in iterations of the busy loop [`spin`].
+    /// The load generator measures how many iterations run in one microsecond.
     pub spin: u32,
     /// Size of the reply in bytes.
     pub reply_len: u32,

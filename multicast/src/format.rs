@@ -22,8 +22,9 @@ impl Format {
     /// The latest version of the message, log and file formats that this program supports.
     pub const NEWEST: Self = Self::FIRST;
 
-    /// The format with this number; `None` unless it is from 1 to 64. An acknowledgement has six
-    /// bits for it.
+    /// Returns the version of the message and file formats that has this number, or `None` if the
+    /// number is not in 1 to 64. The range is limited because an acknowledgement encodes the
+    /// version in six bits.
     pub const fn new(number: u8) -> Option<Self> {
         if matches!(number, 1..=64) { Some(Self(number - 1)) } else { None }
     }

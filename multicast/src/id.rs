@@ -31,8 +31,9 @@ impl fmt::Display for NodeId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u32);
 
-/// Identity of a member in Raft: node id and incarnation, packed into the `u64` that the `raft`
-/// crate uses.
+/// Identity of a member in Raft, packed into the `u64` that the `raft` crate uses. It consists of
+/// the node id and the incarnation, a counter that increases when the node rejoins after losing its
+/// storage.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(u64);
 

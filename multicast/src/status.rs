@@ -6,7 +6,8 @@
 /// query an address without knowing what kind of process runs there.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RoleStatus {
-    /// Name of the role ([`Role::NAME`](super::Role::NAME)).
+    /// Kind of process that sent this report: gateway, router or aggregator. See
+    /// [`Role::NAME`](super::Role::NAME).
     #[prost(string, tag = "4")]
     pub role: String,
     /// Counters by name, in the form `part.name` or `part.name.socket`.

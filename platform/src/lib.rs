@@ -42,8 +42,8 @@ pub fn has_linux() -> bool {
     cfg!(target_os = "linux") && *IS_WANTED
 }
 
-/// Checks that this process uses the features of Linux. `subject` names the operation that needs
-/// them.
+/// Checks that Linux-only features are available: the process runs on Linux, and has not been told
+/// to use the portable fallbacks. `subject` names the operation that needs these features.
 ///
 /// # Errors
 /// An error of the kind [`Unsupported`](io::ErrorKind::Unsupported), which says that `subject`

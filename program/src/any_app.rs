@@ -82,11 +82,12 @@ pub struct Codec {
     pub schemas: LazyLock<Option<[Schema; 3]>>,
 }
 
-/// A JSON interface for a service whose requests and replies are raw bytes. An error is a sentence
-/// that says what is wrong with the input.
+/// A JSON interface for a service whose requests and replies are raw bytes. Its methods report an
+/// error as a sentence that says what is wrong with the input.
 ///
-/// Callers can still use the service's own encoding. So no encoded request may [look like
-/// text](AnyApp::codec_for).
+/// Callers may send either JSON or the service's own encoding, and a request that [looks like
+/// text](AnyApp::codec_for) is treated as JSON. A request in the service's own encoding must
+/// therefore never look like text.
 pub trait JsonForm {
     /// The JSON representation of a request.
     type Request: DeserializeOwned;
@@ -120,7 +121,8 @@ pub struct AnyApp {
     /// Builds the requests that increment and read a named counter in the service. The command
     /// `bench failover` uses them to detect lost or duplicated writes.
     pub counter: Option<fn(&str) -> CounterRequests>,
-    /// Adapts the configuration to the service, in `up` and in every node.
+    /// Adjusts the cluster configuration to the needs of the service. The `up` command and every
+    /// node call it.
     pub configure: fn(&mut ClusterConfig),
     /// Checks whether this machine meets the service's requirements, for the command `doctor`.
     pub examine: fn() -> Vec<Finding>,
@@ -135,8 +137,8 @@ pub struct AnyApp {
     /// Generator of random requests to the service. The command `up` shows one such request as an
     /// example, unless the field `suggestion` provides an example.
     pub requests: Option<Draw>,
-    /// The service's code as the command `record` runs it: directly, without a node and without
-    /// external resources.
+    /// The service in the form that the `record` command uses. That command calls the service's
+    /// code directly, without a node or external resources.
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
     client_hello: fn() -> Result<ClientHello, String>,
@@ -246,19 +248,19 @@ impl AnyApp {
         if is_text || request.starts_with("\u{feff}".as_bytes()) { self.codec() } else { &self.codec }
     }
 
-    /// Makes a client state the name and the types of this service, so that a cluster of another
-    /// service refuses its requests.
+    /// Adds this service's name and message types to the client's `options`. The client presents
+    /// them to the cluster, which refuses its requests if it runs a different service.
     ///
     /// # Errors
-    /// The encoding cannot carry a type of the service.
+    /// One of the service's types cannot be encoded.
     pub fn introduce(&self, options: &mut ClientOptions) -> Result<(), Failure> {
         options.interface = (self.client_hello)().map_err(Failure::new)?;
         options.service = Some(self.name.clone());
         Ok(())
     }
 
-    /// Gives `demo` a load that checks the replies itself, so that the nodes need not record their
-    /// writes.
+    /// Sets the workload that the `demo` command runs against the cluster. This workload verifies
+    /// the replies itself, so the nodes need not record their writes for verification.
     pub fn set_checked(&mut self, new: NewCheckedLoad) {
         (self.checked, self.start_recording) = (Some(new), None);
     }

@@ -41,7 +41,7 @@ impl Catalog {
         self.apps.iter().find(|app| app.name == name).or(self.apps.first())
     }
 
-    /// The service with this name, or with `None` all services.
+    /// Returns the service called `name`, or all services if `name` is `None`.
     pub(crate) fn apps_named(&'static self, name: Option<&str>) -> impl Iterator<Item = &'static AnyApp> {
         self.apps.iter().filter(move |app| name.is_none_or(|name| app.name == name))
     }

@@ -9,10 +9,12 @@ use crate::output::Failure;
 use crate::place::ClusterFiles;
 use crate::processes::{self, Event, Events, Process, Role};
 
-/// Interval between two attempts to connect to a front end that starts.
+/// Interval between attempts to connect to the front end (such as the Redis proxy) while waiting
+/// for its process to start.
 const PACE: Duration = Duration::from_millis(5);
 
-/// The process of a front end. Killed when dropped.
+/// The child process of a local cluster's front end, a TCP server through which clients use the
+/// service. The process is killed when this value is dropped.
 pub(crate) struct LocalFrontEnd {
     kind: FrontEnd,
     pub(crate) address: SocketAddr,
@@ -20,7 +22,8 @@ pub(crate) struct LocalFrontEnd {
 }
 
 impl LocalFrontEnd {
-    /// Starts a front end at `port`, or at any free port if that is 0 or in use.
+    /// Starts a front end, a TCP server through which clients use the service. It listens on
+    /// `port`, or on any free port if `port` is 0 or in use.
     pub(crate) fn start(kind: FrontEnd, port: u16, files: &ClusterFiles) -> Result<Self, Failure> {
         let free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr();
         let cannot = |error| Failure::new(format!("cannot start the process of the front end: {error}"));
@@ -34,7 +37,8 @@ impl LocalFrontEnd {
         Ok(Self { kind, address, process: local::launch(role, &mut command, files)? })
     }
 
-    /// Waits until the front end listens. Returns false if this program is asked to end.
+    /// Waits until the front end, a child process that serves clients over TCP, accepts
+    /// connections. Returns false if this program is asked to stop before then.
     pub(crate) fn wait_ready(&mut self, events: &Events) -> Result<bool, Failure> {
         while TcpStream::connect(self.address).is_err() {
             if let Some(status) = self.process.just_ended() {

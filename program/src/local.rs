@@ -118,8 +118,9 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Waits until every node is ready and there is a leader, and begins the cluster if no node has data.
-    /// Returns the leader, or `None` if this program is asked to end.
+    /// Waits until every node is ready and there is a leader. Initializes a new cluster if no node
+    /// has data. Returns the leader's id, or `None` if this program is asked to shut down while it
+    /// waits.
     pub fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
         let clock = Clock::new();
         let mut deadline = clock.now() + START_TIMEOUT;
@@ -276,8 +277,8 @@ pub fn new_config(
     }
 }
 
-/// A block of ports for one cluster, reserved against other clusters on this machine, and multicast
-/// addresses of its own.
+/// The ports and multicast addresses of one local cluster. The ports are reserved, so that other
+/// clusters on this machine do not use them.
 #[derive(Debug)]
 pub struct PortBlock {
     ports: LocalPorts,
@@ -287,7 +288,7 @@ pub struct PortBlock {
 }
 
 impl PortBlock {
-    /// Address for a gateway.
+    /// Returns the address in this block of ports that is reserved for the local cluster's gateway.
     pub(crate) fn gateway(&self) -> Address {
         self.ports.gateway()
     }

@@ -78,8 +78,8 @@ impl Drop for Line {
     }
 }
 
-/// Makes the process independent of its standard error: from now on, lines that cannot be written
-/// are dropped and counted.
+/// Keeps a failing standard error from affecting the process. From now on, log lines that cannot be
+/// written are dropped and counted.
 pub(super) fn start_output() {
     log_output::start();
     // A log file that reaches the limit on file sizes (`ulimit -f`) would otherwise end the

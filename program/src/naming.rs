@@ -7,7 +7,8 @@
 use std::borrow::Cow;
 use std::sync::OnceLock;
 
-/// The commands of every program, and those that only `hovercraft` has.
+/// Names of the subcommands, to recognise them in texts. The list has those that every program
+/// built on HovercRaft offers, and those that only the `hovercraft` program has.
 const COMMANDS: [&str; 20] = [
     "aggregator",
     "bench",

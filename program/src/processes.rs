@@ -34,7 +34,8 @@ pub enum Role {
     Aggregator,
     /// The gateway.
     Gateway,
-    /// A front end, with the name of the command that runs it.
+    /// A front end: a TCP server through which clients use the service. The value is the name of
+    /// the subcommand that runs it.
     FrontEnd(&'static str),
 }
 
@@ -136,7 +137,8 @@ impl Process {
         self.child.stdout.take()
     }
 
-    /// Takes the pipe from the standard error, if the command has asked for one.
+    /// Takes the pipe that reads the child process's standard error. Returns `None` if stderr is
+    /// not piped, or was already taken.
     pub fn take_stderr(&mut self) -> Option<ChildStderr> {
         self.child.stderr.take()
     }
@@ -246,10 +248,11 @@ pub fn wrapped(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
 /// How a node is started.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NodeCommand {
-    /// This program runs the node, with the service of this name.
+    /// The node runs in a new process of this same executable. The string is the name of the
+    /// service to run.
     Own(&'static str),
-    /// This program runs the node, with the service of this name, and the node records all writes
-    /// for `demo`.
+    /// Start the node from this same executable, with the named service. The node records all
+    /// writes for the `demo` command.
     Recording(&'static str),
     /// Another program runs the node. The strings are its path and its arguments.
     Other(Vec<String>),

@@ -25,7 +25,8 @@ use crate::signals::StopSignals;
         hovercraft gateway --config cluster.toml"
 )]
 pub(crate) struct GatewayArgs {
-    /// Configuration with the section of this process (TOML).
+    /// The cluster's configuration file (TOML). It must have a section for the process that this
+    /// command runs.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 /// Typed values are written as JSON, and raw bytes stay unchanged. The parameter `Kind` only tells
 /// the two traits apart, and the compiler infers it.
 pub trait Runnable<Kind>: Subject<Kind> {
-    /// Media type of requests and replies in the form that people and programs can read.
+    /// Media type (MIME type) of the external representation of requests and replies, such as JSON.
     #[doc(hidden)]
     const MEDIA_TYPE: &'static str;
 

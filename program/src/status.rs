@@ -165,8 +165,9 @@ fn role_to_json(name: &str, reply: &Result<RoleStatus, String>) -> Value {
     })
 }
 
-/// Explains why no report is from a leader. The voters are those that the nodes know, because the
-/// configuration may list learners, and nodes that were removed.
+/// Returns a message that explains why none of the nodes' status reports comes from a leader. It
+/// takes the list of voters from the reports, because the configuration may also list learners and
+/// removed nodes.
 fn no_leader_note(reports: &[StatusReport]) -> String {
     let Some(newest) = reports.iter().max_by_key(|report| (report.epoch, report.term, report.leader)) else {
         return "No node answers: the cluster is not running, or this configuration or key is not that of the cluster."

@@ -13,23 +13,25 @@ const START_PACE: Duration = Duration::from_millis(50);
 /// Time that systemd gives a starting node after each sign of life, in microseconds.
 const START_EXTENSION_US: u32 = 30_000_000;
 
-/// Reports to systemd until it is dropped. Without systemd it does nothing.
+/// Sends readiness and watchdog notifications to systemd until this value is dropped. Does nothing
+/// if the process does not run under systemd.
 pub(crate) struct Watchdog {
     _stop: Sender<()>,
 }
 
 impl Watchdog {
-    /// Starts to report the node's readiness and liveness to systemd. The unit counts as started
-    /// when the node is ready, so `systemctl restart` returns when the node may vote and has the
-    /// committed data.
+    /// Starts reporting the node's readiness and liveness to systemd. The unit counts as started
+    /// once the node is ready, meaning that it may vote and has the committed data. `systemctl
+    /// restart` waits until then.
     ///
-    /// Neither systemd's start timeout nor its watchdog ends a node that waits for other nodes or
-    /// for `cluster init`, because a restart would not help.
+    /// While the node waits for other nodes or for `cluster init`, neither systemd's start timeout
+    /// nor its watchdog kills it. A restart would not help.
     pub(crate) fn start(pulse: Pulse) -> Result<Self, Failure> {
         Self::spawn(move |stopped| report(pulse, stopped))
     }
 
-    /// Starts telling systemd that the process is alive, while a damaged node restarts.
+    /// Starts a thread that keeps telling systemd that the process is alive. It is used while a
+    /// node with damaged data restarts.
     pub(crate) fn waiting() -> Result<Self, Failure> {
         Self::spawn(|stopped| {
             while stopped.recv_timeout(START_PACE) == Err(RecvTimeoutError::Timeout) {

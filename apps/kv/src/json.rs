@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::codec::{self, Change, Request, Response, collect};
 
-/// The JSON form of the store.
+/// The JSON encoding of the key-value store's requests, replies and changes.
 #[derive(Debug)]
 pub struct Json;
 

@@ -109,7 +109,8 @@ impl Partition {
         self.set(key, sum.to_string().as_bytes(), context).map(|()| sum)
     }
 
-    /// Sets the value of a key, unless that adds bytes beyond the quota.
+    /// Sets the value of a key. Fails if that would grow this partition of the store beyond its
+    /// share of the size quota.
     #[inline]
     fn set(&mut self, key: &[u8], value: &[u8], context: &mut Context<'_>) -> Result<(), String> {
         let (share, len) = (self.quota / Self::PARTITIONS as u64, (key.len() + value.len()) as u64);

@@ -158,7 +158,8 @@ impl Context {
         (status == 0).then_some(()).ok_or("the events of Redis 7")
     }
 
-    /// Executes a command in RESP2.
+    /// Executes a Redis command, and returns its reply in the RESP2 protocol version. An error
+    /// reply is returned as `Err`.
     pub(crate) fn call(self, command: &[&[u8]]) -> Result<Value, Vec<u8>> {
         let name = CString::new(command[0]).unwrap_or_default();
         // SAFETY: the format `v` takes an array of strings and its length. With `E`, every error is

@@ -16,14 +16,15 @@ use crate::table::{Kind, Spec};
 /// Units of work after which a script is killed, unless it has already written data. A Redis
 /// command counts as one unit.
 const BUDGET: u64 = 2_000_000;
-/// Units of work after which a script aborts the Redis server. This bounds scripts that cannot be
-/// killed because they have written data.
+/// Limit on the work of a Lua script, where one Redis command counts as one unit. A script that
+/// reaches it crashes the Redis server on purpose. This stops scripts that cannot be killed because
+/// they have already written data.
 const WORK_MAX: u64 = 100 * BUDGET;
 /// Units of work charged to a script for each clock reading. Lua reads the clock once per 100 000
 /// instructions.
 const READING: u64 = 1000;
-/// Seconds by which the monotonic clock jumps when a script has used up its budget. This is more
-/// than the server's `busy-reply-threshold`.
+/// Seconds by which the Redis server's monotonic clock is advanced when a Lua script has reached
+/// its limit on work. The jump exceeds the server's `busy-reply-threshold`.
 const JUMP: c_long = 6;
 
 const CLOCK_REALTIME: c_int = 0;
@@ -37,7 +38,7 @@ struct Script {
     began: Time,
     work: u64,
     is_overdue: bool,
-    /// Whether Lua was running when the server last read the monotonic clock.
+    /// Whether a Lua script was running when the Redis server last read the monotonic clock.
     is_running: bool,
 }
 
@@ -89,8 +90,9 @@ pub(crate) fn count_command(spec: &Spec) -> bool {
     runs_lua
 }
 
-/// Subtracts the cost of one clock reading from the running script's work. The server reads the
-/// clock before it calls the module, and that reading is not Lua's work.
+/// Gives the running Lua script back the budget that one clock reading costs. A script's work is
+/// measured by counting clock readings. Redis also reads the clock before each call into this
+/// module, and that reading must not count.
 pub(crate) fn refund_reading() {
     SCRIPT.set(SCRIPT.get().map(|script| Script { work: script.work.saturating_sub(READING), ..script }));
 }

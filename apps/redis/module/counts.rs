@@ -34,9 +34,10 @@ pub(crate) fn note_miss() {
     MISSES.set(MISSES.get() + 1);
 }
 
-/// Runs `call` without counting its lookups of absent keys in Redis's `keyspace_misses`. A scan
-/// would also count expired keys that only this replica has not removed yet. The counts caused by a
-/// write are replicated state, so they must be equal on all replicas.
+/// Runs `call` without counting its lookups of absent keys in Redis's `keyspace_misses`. The
+/// statistics of writes are replicated, so they must be equal on all replicas. Without this
+/// function, a scan would count a miss for each expired key that this particular replica has not
+/// removed yet.
 pub(crate) fn without_misses<T>(call: impl FnOnce() -> T) -> T {
     let (before, result) = (MISSES.get(), call());
     MISSES.set(before);

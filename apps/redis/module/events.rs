@@ -45,8 +45,9 @@ thread_local! {
     static HAS_SCRIPT_WRITTEN: Cell<bool> = const { Cell::new(false) };
     /// Bytes of the messages that the current batch of commands has published.
     static PUBLISHED: Cell<usize> = const { Cell::new(0) };
-    /// The subscriptions, as (topic, name), that have missed a message because the current batch
-    /// has exceeded `PUBLISHED_MAX`.
+    /// The Pub/Sub subscriptions that have missed a message because the current batch of commands
+    /// has published more than `PUBLISHED_MAX` bytes. Each is a kind (channel, pattern or shard
+    /// channel) and a name.
     static MISSED: RefCell<BTreeSet<(u8, Vec<u8>)>> = const { RefCell::new(BTreeSet::new()) };
     static EVENTS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
     /// Number of subscribers, by topic (channel, pattern or shard channel) and then by name.

@@ -12,7 +12,8 @@ use crate::{api, process};
 /// would fail on every replica.
 const ABSURD: usize = 1 << 40;
 
-/// Replaces the server's reaction to a failed allocation.
+/// Installs this module's out-of-memory handler in the Redis server. It replaces the default
+/// handler, which aborts the process.
 pub(crate) fn watch() {
     type Set = extern "C" fn(extern "C" fn(usize));
     // SAFETY: the function has this type in Redis and in Valkey.

@@ -39,10 +39,12 @@ unsafe extern "C" {
     fn prctl(option: c_int, ...) -> c_int;
 }
 
-/// The server's connection to itself. It exists once the system calls are restricted.
+/// The Redis server's connection to itself. It is set when the sandbox's seccomp filter is
+/// installed.
 static OWN_CONNECTION: OnceLock<UnixStream> = OnceLock::new();
 
-/// Restricts file access now, and schedules [`restrict_calls`] to run before the server loads data.
+/// Restricts the Redis server's file access now. Also schedules [`restrict_calls`], which restricts
+/// its system calls, to run before the server loads data.
 pub(crate) fn enter(context: Context) -> Result<(), &'static str> {
     or_exit("Landlock", restrict_files());
     context.on_event(EVENT_LOADING, on_loading)
@@ -73,7 +75,9 @@ fn restrict_files() -> io::Result<()> {
     }
 }
 
-/// Restricts the system calls of all threads. The server must be listening. Later calls do nothing.
+/// Installs the seccomp filter on all threads of the Redis server, and returns a connection to the
+/// server's own Unix socket. The server must already be listening. Later calls only return that
+/// connection.
 pub(crate) fn restrict_calls() -> &'static UnixStream {
     let restrict = || {
         let connection = UnixStream::connect("socket")?;

@@ -21,8 +21,8 @@ const ERROR_KINDS_MAX: usize = 128;
 /// Maximum number of Redis server processes for which the service remembers counter readings.
 const SERVERS_MAX: usize = 32;
 
-/// Name prefix of the counter for the calls of a command. The following prefixes are for rejected
-/// calls, failed calls and kinds of errors.
+/// Name prefix of the counters that record how often each Redis command was called. The next three
+/// constants are the prefixes for rejected calls, failed calls and kinds of errors.
 pub(crate) const CALLS: &str = "calls:";
 pub(crate) const REJECTED: &str = "rejected:";
 pub(crate) const FAILED: &str = "failed:";
@@ -62,12 +62,13 @@ impl Counts {
     }
 }
 
-/// The statistics that one front end sends to the service: its counts since the last report, and
-/// the counters that it has read from one Redis server.
+/// The statistics that one front end (a proxy for Redis clients) sends to the replicated service.
+/// They are its own counts since its last report, and the counters that it has read from one Redis
+/// server.
 #[derive(Serialize, Deserialize, Default, Debug)]
 pub(crate) struct Report {
     pub(crate) counts: Counts,
-    /// Identifies the server process from which the `readings` are.
+    /// Id of the Redis server process whose `INFO` counters are in `readings`.
     pub(crate) server: u64,
     /// Index that the replicated log had reached when the `INFO` counters in `readings` were read
     /// from the Redis server.

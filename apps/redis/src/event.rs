@@ -10,7 +10,8 @@ pub(crate) const SHARD: u8 = 2;
 /// they fit into a session's outbox (its queue of messages for the client).
 pub(crate) const PUBLISHED_MAX: usize = 24 << 20;
 
-/// An effect of a write, which is the same on all replicas.
+/// An effect of a Redis write command, such as a changed key, that the module in the Redis server
+/// reports. All replicas see the same events.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event<'a> {
     Changed {

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of client hosts in each of the sets `users` and `listeners`, which a front end
-/// publishes to other front ends. A full set may be incomplete.
+/// Maximum number of client hosts in each of the sets `users` and `listeners`. Each front end (a
+/// proxy to which Redis clients connect) publishes these sets to the others. A set that has reached
+/// this limit may omit hosts.
 pub(crate) const HOSTS_MAX: usize = 192;
 /// Maximum length in bytes of a front end's host name, and of the master name that Sentinel clients
 /// ask for.
@@ -27,15 +28,15 @@ pub(crate) struct Listing {
     /// The client hosts that have a connection to this front end (a proxy for Redis clients) over
     /// which they access data.
     pub(crate) users: BTreeSet<Host>,
-    /// The client hosts with a Sentinel connection to this front end: one that has asked for the
-    /// master's address, and subscribes to changes of the master.
+    /// The client hosts that use this Redis proxy as a Sentinel. Each has a connection that has
+    /// asked for the master's address and has subscribed to changes of the master.
     pub(crate) listeners: BTreeSet<Host>,
 }
 
-/// Which clients reach a front end, and at which address.
+/// Which Redis clients can reach a front end (the proxy that serves them), and at which address.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Reach {
-    /// All clients can reach the front end, at this host name or address.
+    /// Redis clients on any machine can reach this proxy, at the given host name or address.
     Everywhere(String),
     /// Only clients on the same machine can reach the front end, at this address.
     Loopback(String),
@@ -55,7 +56,7 @@ impl Listing {
             && self.users.len().max(self.listeners.len()) <= HOSTS_MAX
     }
 
-    /// Whether clients of the front end `other` can use this front end instead.
+    /// Whether the Redis clients of the proxy (front end) `other` can fail over to this proxy.
     pub(crate) fn is_peer_of(&self, other: &Self) -> bool {
         self.master == other.master && (matches!(self.reach, Reach::Everywhere(_)) || self.machine == other.machine)
     }

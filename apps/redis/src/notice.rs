@@ -12,8 +12,9 @@ use crate::listing::Listing;
 /// First bytes of every reply, which distinguish it from the reply of another service.
 pub(crate) const MAGIC: &[u8] = b"RN";
 
-/// Flag in the first byte of a message from the service to a front end. The notices that one log
-/// entry produces may span several messages: this flag marks the first, and `LAST` the last.
+/// Flag in the first byte of a message from the replicated service to a Redis proxy. The output of
+/// one log entry may span several messages. This flag marks the first of them, and `LAST` marks the
+/// last.
 pub(crate) const FIRST: u8 = 1;
 pub(crate) const LAST: u8 = 2;
 
@@ -21,9 +22,9 @@ pub(crate) const LAST: u8 = 2;
 /// clients. If a variant concerns client connections, its first field has their ids.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) enum Notice {
-    /// The payload that comes with this notice has the replies to the first `answered` commands of
-    /// the Redis connection. Its further commands had no effect, and the front end sends them
-    /// again.
+    /// The first `answered` commands that were sent for this Redis connection have been executed,
+    /// and their replies are in the attached payload. The remaining commands had no effect. The
+    /// proxy that holds the connection sends them again.
     Done { connection: u64, answered: usize },
     /// The Redis connection with this id waits in a blocking command such as `BLPOP`. The service
     /// always sends this notice in its ordered message stream to the front end, the proxy that
@@ -39,8 +40,8 @@ pub(crate) enum Notice {
     Subscribed(u64, [usize; 3]),
     /// The payload is a published message, as a RESP array, for the connections with these ids.
     Published(Vec<u64>),
-    /// The subscriber with this connection id has missed a message, because one log entry has
-    /// published too many bytes.
+    /// The subscriber with this connection id has missed a Pub/Sub message. The commands of one log
+    /// entry have exceeded the limit on published bytes.
     Missed(u64),
     /// The payload is a hash of a value that a command has written. It makes the value part of the
     /// service's reply, so that replicas, which compare their replies, detect if they wrote
@@ -50,10 +51,11 @@ pub(crate) enum Notice {
     /// proxy for Redis clients). The elements stay in their Redis keys until the front end sends
     /// [`Job::Collect`](crate::request::Job::Collect).
     WakeUp,
-    /// A newer front end process has claimed this process's address. The blocked commands and
-    /// subscriptions of this process have ended.
+    /// Tells a front end (a proxy for Redis clients) that a newer process has taken over its
+    /// address. The blocked commands and subscriptions of the old process have ended.
     Replaced,
-    /// The state of the service, for a front end that has asked or has changed a setting.
+    /// The status of the replicated service. It is sent to a Redis proxy (front end) that has
+    /// requested the status, or that has just changed a setting.
     Status(Status),
     /// A random number that identifies the node that has executed a read. It is sent only for reads
     /// that the front end (the proxy for Redis clients) issues for itself.

@@ -26,11 +26,13 @@ pub(crate) const OVERHEAD_MAX: usize = 4096;
 /// Number of databases.
 pub(crate) const DATABASES: u8 = 16;
 
-/// Placeholder connection id for the commands that a front end sends on its own behalf.
+/// Placeholder connection id for commands that the Redis proxy issues itself, rather than for a
+/// client connection.
 pub(crate) const OWN: u64 = 0;
 
-/// Maximum bytes of Redis command output in one reply from the cluster to a front end. Only a read
-/// whose output cannot travel in separate messages may exceed this limit; see [`Route`].
+/// Maximum number of bytes of Redis command output in one reply from the cluster to a Redis proxy.
+/// The reply to a read may exceed this limit only if its output cannot be sent in separate
+/// messages; see [`Route`].
 pub(crate) const BURST_MAX: usize = 512 << 10;
 /// First byte of a request that carries a [`Piece`]: one fragment of a long write that is uploaded
 /// in several requests.
@@ -46,8 +48,9 @@ pub(crate) struct Request {
     /// classify a request without decoding it.
     pub(crate) is_write: bool,
     pub(crate) parts: Vec<Part>,
-    /// The front end process that sends the request. It is set only if the request may block a
-    /// connection, subscribe, change a setting or report statistics.
+    /// Identifies the front end (the proxy for Redis clients) that sends the request. It is set
+    /// only if the request may block a connection, subscribe, change a setting or report
+    /// statistics.
     pub(crate) origin: Option<Origin>,
 }
 
@@ -55,16 +58,17 @@ pub(crate) struct Request {
 /// clients connect.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Origin {
-    /// Hash of the front end's machine and TCP address. Only one process at a time can listen
-    /// there.
+    /// Hash of the machine and the TCP address on which the Redis proxy listens. Only one process
+    /// can listen there at a time, so a newer process with the same hash has replaced the older
+    /// one.
     pub(crate) place: u64,
     /// Start time of the front end process, by the clock of its machine.
     pub(crate) started: u64,
 }
 
-/// One piece of a long encoded write request, which a front end sends to the cluster in several
-/// pieces. The write has the Redis commands of one connection. The front end sends the next piece
-/// after the reply to this piece.
+/// One fragment of a write request that is too long to be sent to the cluster at once. The request
+/// holds the Redis commands of one connection. The sender waits for the reply to each fragment
+/// before it sends the next.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) struct Piece {
     pub(crate) connection: u64,
@@ -79,13 +83,14 @@ pub(crate) struct Part {
     pub(crate) connection: u64,
     pub(crate) mode: Mode,
     pub(crate) job: Job,
-    /// Bytes of this connection's last replies, as an estimate for the next replies. The front end
-    /// does not send this field.
+    /// Size in bytes of the replies to this connection's previous batch of commands, used to
+    /// estimate the size of the next replies. This field is not sent to the cluster.
     #[serde(skip)]
     pub(crate) output_len: usize,
 }
 
-/// State of a connection on which its replies depend.
+/// The settings of a Redis connection that affect its replies, such as the selected database and
+/// the protocol version.
 #[derive(Serialize, Deserialize, Clone, Copy, Default, Debug)]
 pub(crate) struct Mode {
     pub(crate) db: u8,
@@ -99,16 +104,17 @@ pub(crate) struct Mode {
 /// [`BURST_MAX`] bytes.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Route {
-    /// It is not decided yet how an overlong reply to this read reaches the front end. The service
-    /// sends `Notice::Long` instead of such a reply.
+    /// The Redis proxy has not yet chosen how to receive a very long reply to this read. If the
+    /// reply is too long, the service sends `Notice::Long` instead, and the read must be sent again
+    /// with another route.
     #[default]
     Undecided,
     /// The read's long output reaches the front end as messages that the service pushes to it. The
     /// read goes through the log as a write, because only a write can send such messages.
     Messages,
-    /// The read's output is sent in one reply, although it exceeds `BURST_MAX`. To split the output
-    /// into messages, the read would have to run as a write, which is not allowed for this user or
-    /// command.
+    /// Send the read's output in a single reply, even though it exceeds `BURST_MAX` bytes. Only a
+    /// write can split its output into several messages, and this user or command may not run as a
+    /// write.
     Reply,
 }
 
@@ -125,7 +131,8 @@ pub(crate) enum Job {
         connection: u64,
         with_error: bool,
     },
-    /// Ends the blocked command and the subscriptions of the connection.
+    /// Cancels the connection's subscriptions, and any blocking command such as `BLPOP` that it is
+    /// waiting on.
     Leave,
     /// A front end's answer to `Notice::WakeUp`, which says that keys have elements for its blocked
     /// commands, such as `BLPOP`. It shows that the front end is alive, and makes the service run
@@ -159,7 +166,9 @@ impl Part {
 }
 
 impl Job {
-    /// Decodes the job at the start of `rest`. Serde would copy each command out of the `request`.
+    /// Decodes one `Job` from the start of `rest`, the unread part of `request`, and advances
+    /// `rest`. Lists of commands are decoded by hand so that they share the memory of `request`;
+    /// Serde would copy each command.
     fn take(rest: &mut &[u8], request: &Bytes) -> Option<Self> {
         let Some(commands) = rest.strip_prefix(&[COMMANDS]) else { return take(rest) };
         *rest = commands;
@@ -185,8 +194,8 @@ impl Job {
         matches!(self, Self::Leave | Self::Collect)
     }
 
-    /// Whether a request with this job must include its [`Origin`], which identifies the sending
-    /// front end (a process that serves Redis clients).
+    /// Whether a request that carries this work must include an [`Origin`], which identifies the
+    /// Redis proxy process that sends it.
     pub(crate) fn needs_origin(&self) -> bool {
         matches!(self, Self::Report(..)) || matches!(self.commands(), [only] if comes_alone(only))
     }

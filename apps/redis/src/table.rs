@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::LazyLock;
 
-/// Maximum number of random members that one command may request. More members fit into no reply,
-/// and would only exhaust the memory of a server.
+/// Maximum number of random elements that one command, such as `SRANDMEMBER`, may request. A larger
+/// result would not fit into a reply, and would only exhaust the Redis server's memory.
 pub(crate) const DRAWS_MAX: i64 = 3_000_000;
 pub(crate) const TOO_MANY_DRAWS: &str = "value is out of range: the reply would be too long; request less at a time";
 

@@ -40,7 +40,8 @@ pub enum Request {
     /// A read-only transaction: its SQL statements, and the values of their parameters. It runs on
     /// one node only.
     Read(String, Vec<Value>),
-    /// Runs on all nodes. If a statement fails, none has an effect.
+    /// A write transaction: its SQL statements, and the values of their parameters. It runs on all
+    /// nodes. If one statement fails, the whole transaction has no effect.
     Write(String, Vec<Value>),
 }
 

@@ -22,7 +22,8 @@ pub const WRITTEN_PAGES_MAX: usize = 16 << 10;
 /// The Unix epoch in SQLite's time scale, which is the Julian day number in milliseconds.
 const UNIX_EPOCH_MS: i64 = 210_866_760_000_000;
 
-/// A file during one request: its length, and the pages that the request has written.
+/// In-memory state of one of SQLite's files while a request executes: the file's length, and the
+/// pages that the request has written.
 #[derive(Debug, Default)]
 pub struct File {
     /// Length of the whole file in bytes.
@@ -31,7 +32,8 @@ pub struct File {
     pub written: BTreeMap<u64, Vec<u8>>,
 }
 
-/// Returns a page of the database as it was before the request.
+/// Callback that returns the database page with the given number, as it was before the current
+/// request.
 pub type Stored<'a> = &'a dyn Fn(u64) -> Option<Bytes>;
 
 /// Everything that the callbacks of SQLite see during one request.

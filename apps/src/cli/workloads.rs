@@ -21,8 +21,8 @@ use crate::{kv, synthetic};
 const KEY: [u8; 16] = *b"user000000000000";
 /// Lifetime of a value of the workload `kv-expiring`.
 const TTL: Duration = Duration::from_secs(5);
-/// Number of the first record of `kv-expiring`. Its keys sort after those of the other workloads,
-/// whose records must not expire.
+/// Number of the first record in the benchmark workload `kv-expiring`. This workload's keys thus
+/// sort after those of the other workloads, whose records must not expire.
 const FIRST_EXPIRING: u64 = 900_000_000_000;
 
 /// Requests that define their own computing time and reply size.
@@ -78,9 +78,11 @@ pub(super) struct KvLoad {
 
 #[derive(Clone, Copy)]
 enum KvMix {
-    /// Sets and gets, in the ratio that the option `reads` gives, with this key popularity.
+    /// A mix of sets and gets, whose ratio comes from the option `reads`. The field is the
+    /// distribution from which keys are drawn.
     Own(Popularity),
-    /// Sets of values that expire, and gets, with uniform keys.
+    /// A mix of `get` operations and of `set` operations whose values expire. Keys are chosen
+    /// uniformly at random.
     Expiring,
     Ycsb(Ycsb),
 }
@@ -304,8 +306,9 @@ fn key(record: u64) -> Bytes {
     Bytes::copy_from_slice(&key)
 }
 
-/// Turns a copy of [`KEY`] into the key of `record`. With `format!`, this would cost the load
-/// generator as much processor time as the client's protocol code.
+/// Writes the decimal digits of `record` into the end of `key`, which must be a copy of the
+/// template [`KEY`]. Using `format!` instead would cost the load generator as much CPU time as the
+/// client's protocol code.
 fn number(key: &mut [u8], mut record: u64) {
     for digit in key[4..].iter_mut().rev() {
         (*digit, record) = (b'0' + (record % 10) as u8, record / 10);

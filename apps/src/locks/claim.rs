@@ -97,8 +97,9 @@ impl Claim {
         self.state
     }
 
-    /// Time for which the service does not grant this claim, because a holder from before a restore,
-    /// a recovery or an empty start may still rely on the lock.
+    /// Returns how much longer the service refuses to grant the lock to this client, or `None` if
+    /// there is no such delay. The delay follows a restore, a recovery or a start without data,
+    /// when an earlier holder may still rely on the lock.
     pub fn delay(&self, now: Instant) -> Option<Duration> {
         Some(self.delayed_until.since(now)).filter(|left| !left.is_zero())
     }

@@ -95,7 +95,8 @@ pub enum Reply {
     Busy,
     /// The client no longer holds the lock or waits for it, because of its [`Request::Release`].
     Released,
-    /// The client has no claim to this lock: it has made none, or its lease or session has ended.
+    /// The client neither holds this lock nor waits for it. It has not asked for the lock, or its
+    /// lease or session has ended.
     NotClaimed,
     /// Reply to `List`: at most [`LIST_MAX`] locks. An empty list means that there are no further
     /// locks.
@@ -106,7 +107,7 @@ pub enum Reply {
     /// cluster has just started empty, or was restored or recovered. A client that held the lock
     /// before that may still rely on it.
     Delayed {
-        /// Shortest time until the client gets the lock.
+        /// Minimum time that the client must still wait before it can get the lock.
         left: Duration,
     },
     /// The client did not want to wait, and the lock cannot be granted yet. The cluster has just
@@ -175,9 +176,9 @@ pub struct Locks {
     /// The fencing token of each claim (a client holds a lock or waits for it), by client and lock
     /// name.
     clients: BTreeMap<(ClientId, String), u64>,
-    /// Fencing tokens of the lock requests (claims) that are first in their queues but not granted
-    /// yet. They wait until all leases from before the cluster's restore, recovery or empty start
-    /// have ended.
+    /// Fencing tokens of the lock requests that are first in their queues but cannot be granted
+    /// yet. After the cluster is restored, recovered or started empty, leases granted earlier may
+    /// still be valid. These requests wait until all such leases have expired.
     delayed: BTreeSet<u64>,
 }
 
@@ -228,9 +229,10 @@ impl Service for Locks {
         }
     }
 
-    /// Handles the timer of the lock claim with the fencing token `token`. If the claim was waiting
-    /// out a delay, it gets the lock unless it must be delayed again. For any other claim the lease
-    /// has expired, and the claim ends.
+    /// Handles the timer of a claim (a client's request to hold a lock), identified by its fencing
+    /// token `token`. If granting the lock was delayed, the client now gets the lock, unless
+    /// another delay is needed. Otherwise the timer means that the lease has expired, and the claim
+    /// ends.
     fn timer(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if self.delayed.contains(&token) {
             self.pass_to(token, context);
@@ -312,9 +314,9 @@ impl Locks {
         self.is_first(token) && !self.delayed.contains(&token)
     }
 
-    /// Lets the claim `token`, the first in a lock's queue, hold the lock now, or sets a timer to
-    /// grant it later. It must wait while a holder from before a restore, recovery or empty start
-    /// may still rely on the lock.
+    /// Grants a lock to the request at the head of its queue, identified by `token`, or sets a
+    /// timer to grant it later. The grant is delayed just after the cluster was restored, recovered
+    /// or started empty, because an earlier holder may still rely on the lock.
     fn delay_or_admit(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if let Some(left) = delay(self.claims[&token].lease, context) {
             self.delayed.insert(token);
@@ -324,9 +326,11 @@ impl Locks {
         }
     }
 
-    /// Grants the lock to the claim (lock request) `token`, which is first in its queue, and
-    /// notifies its client. If a holder from before a restore, recovery or empty start may still
-    /// rely on the lock, the claim's timer does this later.
+    /// Grants the lock to the request with the fencing token `token`, which is first in the lock's
+    /// queue, and notifies its client.
+    ///
+    /// After a restore, a recovery or a start without data, an earlier holder may still rely on the
+    /// lock. In that case a timer grants the lock later.
     fn pass_to(&mut self, token: u64, context: &mut Context<'_, Event>) {
         self.delay_or_admit(token, context);
         if let Reply::Held { token } = self.renew(token, context) {
@@ -335,8 +339,9 @@ impl Locks {
         }
     }
 
-    /// Restarts the lease of the claim (lock request) `token` if it holds the lock. Returns the
-    /// reply that says whether the claim holds the lock, waits or is delayed.
+    /// Renews the lease of the lock request `token`, if that request holds the lock. Otherwise
+    /// replies that it is still waiting, or that grants are delayed until leases from before a
+    /// restore, recovery or empty start have expired.
     fn renew(&self, token: u64, context: &mut Context<'_, Event>) -> Reply {
         if !self.holds(token) {
             return delay(self.claims[&token].lease, context).map_or(Reply::Waiting, |left| Reply::Delayed { left });

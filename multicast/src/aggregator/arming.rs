@@ -120,9 +120,9 @@ impl Arming {
         self.members.iter().any(|member| member.address == address)
     }
 
-    /// Updates the aggregator's record of the leader's last log index and persisted index from the
-    /// header of an Append, and recomputes the commit index. The Append must come from the leader
-    /// that has set up the aggregator for this term and membership.
+    /// Records the leader's last log index and persisted index, taken from the header of an Append.
+    /// Then recomputes the commit index. The Append must come from the leader that has set up the
+    /// aggregator for this term and membership.
     pub(super) fn see_append(&mut self, now: Instant, head: &AppendHead, config: &AggregatorConfig) {
         // The leader has all entries that it has persisted. This Append may not contain the last of
         // them.

@@ -41,8 +41,8 @@ r2p2::counters! {
     appends_forwarded,
     /// Appends not forwarded because too many were waiting.
     appends_dropped_full,
-    /// Appends ignored because they lack an arm id. A leader gets this id when it sets up the
-    /// aggregator.
+    /// Appends ignored because they lack an arm id: the id that the aggregator issues to a leader
+    /// when that leader activates it.
     appends_ignored_not_armed,
     /// Appends ignored because their arm id, which names one setup of the aggregator by a leader,
     /// is not the current one.
@@ -53,8 +53,9 @@ r2p2::counters! {
     /// Acknowledgements of Appends that the aggregator has accepted and counted towards the commit
     /// index.
     acks_counted,
-    /// Acknowledgements ignored because they are meant for a leader: they lack the id that the
-    /// aggregator assigns when a leader sets it up.
+    /// Acknowledgements from followers that the aggregator ignored because they were meant to go
+    /// directly to the leader. They lack the id that the aggregator assigns when a leader activates
+    /// it.
     acks_ignored_not_armed,
     /// Acknowledgements ignored because their arm id, which identifies one activation of the
     /// aggregator by a leader, is not the current one.
@@ -76,7 +77,7 @@ r2p2::counters! {
     /// Acknowledgements that reached the aggregator before the Append that they acknowledge, and
     /// were dropped because that Append did not arrive in time.
     acks_ignored_without_append,
-    /// Commit indexes announced.
+    /// Number of times that the aggregator has announced a new commit index to the group's members.
     commits_announced,
     /// Messages that report the members' progress to the leader when the commit index has not
     /// risen.

@@ -122,9 +122,8 @@ pub struct Aggregator {
     /// For each configured group, the state for the leader that currently uses the aggregator.
     /// `None` if no leader has armed (activated) it.
     armed: Vec<Option<Arming>>,
-    /// For each replication group, the time of the last message from the leader that uses the
-    /// aggregator. If there is no such leader, the time at which an unknown leader first asked to
-    /// use it (an Arm request).
+    /// For each replication group, when this aggregator last heard from the leader that it serves.
+    /// Until it has served one, this is when an unknown address first asked to be served.
     heard: Vec<Option<Instant>>,
     /// Number of Arm requests accepted so far, with which leaders set up this aggregator. The id of
     /// each new setup is derived from it.
@@ -137,7 +136,8 @@ pub struct Aggregator {
     counters: Counters,
 }
 
-/// Limit on the waiting replies, which suffices for one batch. Leaders retransmit their requests.
+/// Maximum number of the aggregator's replies that wait to be sent. It is enough for one batch of
+/// received packets. Further replies are dropped, and leaders retransmit their requests.
 const REPLIES_MAX: usize = 64;
 /// Maximum number of Append messages that wait for the aggregator to forward them. It suffices for
 /// one batch of received packets. Further Appends are dropped, and leaders retransmit them.
@@ -392,12 +392,13 @@ impl Aggregator {
     }
 }
 
-/// Sender in the messages of an aggregator, which is not a member.
+/// Placeholder sender id in the aggregator's messages. The aggregator is not a Raft member, so it
+/// has no id of its own.
 const NOBODY: MemberId = MemberId::new(NodeId::NONE, Incarnation(0));
 
-/// Returns the id for the `count`th Arm request that a process accepts. The id is never 0. Ids of
-/// one process differ for different counts. Ids of two processes are equal only with a negligible
-/// probability.
+/// Returns the id for the `count`th activation (Arm request) that this aggregator process accepts
+/// from a leader. The id is never 0. Within one process, different counts give different ids. Ids
+/// from two processes collide only with negligible probability.
 fn arm_id(boot_id: u64, count: u64) -> u64 {
     let mut id = boot_id.wrapping_add(count.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     id = (id ^ id >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

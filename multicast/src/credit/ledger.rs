@@ -82,8 +82,8 @@ impl<O: Copy> Credits<O> {
         self.held.len()
     }
 
-    /// Returns the credit that the request `rpc` holds while it is in flight behind the gateway or
-    /// router, if it has one.
+    /// Returns the record of the request `rpc` if it holds a credit, which is the gateway's or
+    /// router's permit to be in flight.
     pub fn get(&self, rpc: &RpcId) -> Option<&Held<O>> {
         self.held.get(rpc)
     }
@@ -116,10 +116,12 @@ impl<O: Copy> Credits<O> {
     }
 
     /// Processes a FEEDBACK packet, in which a server reports answered requests, and releases their
-    /// credits. The packet may be numbered, or in the format of R2P2's C implementation.
+    /// credits. A credit is the right of one request to be in flight. The packet may have sequence
+    /// numbers, or use the format of R2P2's C implementation.
     ///
-    /// The caller has checked that `from` may send FEEDBACK. `may` decides from a credit's data
-    /// whether `from` may release that credit. Each released credit is passed to `returned`.
+    /// The caller has checked that `from` may send FEEDBACK. The predicate `may` gets a credit's
+    /// data, and decides whether `from` may release that credit. Each released credit is passed to
+    /// `returned`.
     pub fn feedback(
         &mut self,
         from: Address,
@@ -164,8 +166,8 @@ impl<O: Copy> Credits<O> {
         self.held.next_end()
     }
 
-    /// Forgets which FEEDBACK items (reports of answered requests) have arrived from the server
-    /// `from`. That record serves to detect duplicates.
+    /// Discards the state used to detect duplicate reports from the server `from`. In these reports
+    /// (FEEDBACK items), a server says which requests it has answered.
     pub fn forget_sender(&mut self, from: Address) {
         self.inbox.forget(from);
     }

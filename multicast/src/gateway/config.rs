@@ -9,8 +9,9 @@ use r2p2::Address;
 /// Configuration of a [`Gateway`](super::Gateway).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GatewayConfig {
-    /// Destinations of requests to all nodes: a multicast address, or one address for each node
-    /// until the nodes report others.
+    /// Addresses to which the gateway sends a request that is meant for all nodes: a multicast
+    /// address, or one address per node. Per-node addresses are used only until the nodes report
+    /// different ones.
     pub receivers: Arc<[Address]>,
     /// Addresses from which nodes send FEEDBACK (reports of answered requests). Other senders are
     /// ignored unless a known node reports them as members.

@@ -53,7 +53,7 @@ pub(super) struct Directory {
 /// Effect of a node's membership report on the gateway's directory.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Update {
-    /// The members are known already.
+    /// The report lists the members that the gateway already knows, so nothing changes.
     Unchanged,
     /// The report is ignored, because it has an earlier membership epoch or names another cluster.
     Outdated,

@@ -76,8 +76,9 @@ const UPDATES_MAX: usize = 4096;
 const UPDATES_WINDOW: Duration = Duration::from_millis(100);
 /// Maximum length of a session update's body, including the authentication tag, in bytes.
 const UPDATE_LEN_MAX: usize = 9 + 16;
-/// Maximum length of a SACK, including the authentication tag, in bytes. A SACK is always longer
-/// than a session update.
+/// Maximum length of a client's selective acknowledgement (SACK) in bytes, including the
+/// authentication tag. A SACK is always longer than a session update such as a keep-alive, so the
+/// length tells them apart.
 const SACK_LEN_MAX: usize = r2p2::wire::Sack::LEN_MAX + 16;
 const _: () = assert!(UPDATE_LEN_MAX < r2p2::wire::Sack::LEN_MIN);
 /// Time by which the gateway delays the handling of its timeouts, so that it can process several of
@@ -95,9 +96,9 @@ pub struct Gateway {
     /// Number of admitted requests in flight, counted separately for each authentication key that
     /// clients use.
     shares: Shares,
-    /// Start of the current rate-limit window, and two message counts in that window for each
-    /// client credential. The first counts session updates such as keep-alives, and the second
-    /// counts selective acknowledgements (SACKs).
+    /// Rate-limiting state: the start of the current time window, and two sets of message counts
+    /// for that window, each kept per client credential. The first set counts session updates such
+    /// as keep-alives. The second counts selective acknowledgements (SACKs).
     updates: (Instant, [Shares; 2]),
     /// The operations that the gateway has recently admitted, so that it recognises their further
     /// packets and retransmissions.

@@ -9,20 +9,23 @@ use crate::id::{LogIndex, Term};
 /// aggregator too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendAck {
-    /// Highest index for which the follower has accepted an Append in this term: verified(term) in
-    /// protocol.md §1. A leader sends the highest index that it has persisted.
+    /// Highest log index for which the follower has accepted an Append in this term, which
+    /// protocol.md §1 calls verified(term). If the sender is the leader, this is the highest index
+    /// that it has persisted.
     pub matched: LogIndex,
     /// Highest applied index.
     pub applied: LogIndex,
     /// Highest index known to be committed.
     pub commit: LogIndex,
-    /// Id of the leader's current activation of the aggregator, copied from the Append; 0 if no
-    /// aggregator is used. If it is not 0, this acknowledgement goes to the aggregator instead of
-    /// the leader. It then neither answers a heartbeat nor rejects an Append.
+    /// Id of the leader's current activation of the aggregator, the process that merges
+    /// acknowledgements. It is copied from the Append, and is 0 if no aggregator is used.
+    ///
+    /// An acknowledgement with a nonzero id goes to the aggregator instead of the leader. Such an
+    /// acknowledgement never answers a heartbeat or rejects an Append.
     pub arm: u64,
-    /// Epoch (version number) of the latest membership in the sender's log, committed or not. The
-    /// aggregator counts the acknowledgement only for this membership. 0 in a message to the leader
-    /// (`arm` is 0).
+    /// Version number of the latest membership in the sender's log, committed or not. The
+    /// aggregator, which merges acknowledgements, counts this one only towards that membership. The
+    /// field is 0 if the message goes directly to the leader (`arm` is 0).
     pub epoch: u64,
     /// Authentication tag that proves to other members that the sender has acknowledged the log up
     /// to `matched`. The aggregator, which merges acknowledgements, passes the tag on but cannot
@@ -35,17 +38,18 @@ pub struct AppendAck {
     pub clock: u64,
     /// Version of the service in the sender's program; 0 if the message does not state it.
     pub version: u32,
-    /// The latest version of the data layouts that the sender's program knows. It is valid only if
-    /// `fingerprint` is not 0.
+    /// The newest format version for messages and files that the sender's program supports. This
+    /// field is valid only if `fingerprint` is not 0.
     pub format: Format,
     /// Hash of the name, version and type schemas of the sender's service. It is 0 while the sender
     /// does not agree to a change of the service's version. It is also 0 in a message to the
     /// aggregator (`arm` is not 0).
     pub fingerprint: u64,
-    /// Whether this message answers a Heartbeat. The leader may then retransmit a lost probe.
+    /// Whether this message answers a Heartbeat. If so, the leader may retransmit a lost probe, an
+    /// Append that tests where the follower's log matches its own.
     pub heartbeat: bool,
-    /// Whether this message answers a Heartbeat that came by unicast, while the follower has
-    /// received no multicast Heartbeat since its previous reply.
+    /// Whether this message answers the unicast copy of a Heartbeat. It is set only if the follower
+    /// has received no multicast Heartbeat since its previous reply.
     pub of_copy: bool,
     /// Mean time for which datagrams of clients have lately waited in the sender's socket, in
     /// microseconds. Only the reply to a Heartbeat carries it.
@@ -59,9 +63,10 @@ pub struct AppendAck {
     /// Number of the sender's request for a read index, or 0 for none (protocol.md §5.8). Always 0
     /// in a message to the aggregator.
     pub read_question: u64,
-    /// Last index of a catch-up Append that has arrived since the previous acknowledgement, or 0
-    /// for none. The follower may not have appended its entries yet. Always 0 in a message to the
-    /// aggregator.
+    /// Confirms receipt of an Append that the leader sent to help this follower catch up. The value
+    /// is that Append's last log index, or 0 if none has arrived since the previous
+    /// acknowledgement. The follower may not have appended the entries yet. Always 0 in a message
+    /// to the aggregator, the process that merges acknowledgements.
     pub arrived: LogIndex,
     /// Set if the Append did not match the follower's log, or if entries before it are missing.
     pub reject: Option<Reject>,

@@ -17,8 +17,9 @@ pub struct AppendHead {
     pub commit: LogIndex,
     /// Highest index that the leader itself has persisted as its durability setting demands.
     pub persisted: LogIndex,
-    /// The id that the aggregator gave the leader when it was armed (activated). Followers send
-    /// their acknowledgements to that aggregator, or to the leader if this is 0.
+    /// Id that the aggregator (the process that merges acknowledgements) assigned when the leader
+    /// activated it. If the id is 0, followers send their acknowledgements to the leader instead of
+    /// the aggregator.
     pub arm: u64,
     /// Term of all entries in this message.
     pub entries_term: Term,

@@ -65,8 +65,8 @@ pub struct AggCommit {
     pub arm: u64,
     /// Epoch (version number) of the cluster membership to which the indexes in this message refer.
     pub epoch: u64,
-    /// Highest index that a majority of the voters has persisted. 0 until this covers the first
-    /// entry of the term.
+    /// The commit index: the highest log index that a majority of the voters has persisted. It is 0
+    /// until a majority has persisted the first entry of the current term.
     pub commit: LogIndex,
     /// For each member of the group, the log indexes that it has acknowledged.
     pub members: Vec<Figures>,

@@ -24,13 +24,13 @@ pub fn is_for_aggregator(packet: &[u8]) -> bool {
     is_read && view.kind() == MessageType::RaftMessage && view.is_first() && view.is_last()
 }
 
-/// Returns whether `packet` is of a kind that the aggregator, which merges the followers'
-/// acknowledgements, may send to a node. These kinds are its setup reply (Armed), its commit
-/// announcement (AggCommit), and a leader's Append that it relays.
+/// Returns whether `packet` is a kind of message that a node may receive from the aggregator, which
+/// merges the followers' acknowledgements. The permitted kinds are its setup reply (Armed), its
+/// commit announcement (AggCommit), and an Append relayed from the leader.
 ///
-/// An Append must carry the header extension *digest*, a keyed hash whose key only the nodes have.
-/// It must have no other extension. With a session extension, the keyed hash that identifies a
-/// client's request would pass as the Append's digest.
+/// An Append must carry the header extension *digest*, a keyed hash that only nodes can compute,
+/// and no other extension. Client requests are identified by keyed hashes too. If a session
+/// extension were allowed, such a hash could be passed off as the digest of an Append.
 pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
     whole_message(packet).is_some_and(|(extensions, body)| match body.get(1) {
         Some(&kind::APPEND) => {

@@ -64,19 +64,21 @@ pub struct Envelope {
     /// Random number that the sender drew when it started without data; a durable node keeps it
     /// across restarts. It distinguishes two processes with the same member id (protocol.md §7.5).
     pub boot_id: u64,
-    /// Term of the sender. In a vote request and its reply it is the term of the election. In
-    /// [`Armed`] and [`AggCommit`] it is the term of the leader that armed the aggregator.
+    /// Raft term of the sender. In a vote request and its reply, it is the term of the election.
+    /// The aggregator, a process that merges the followers' acknowledgements, sends [`Armed`] and
+    /// [`AggCommit`] with the term of the leader that set it up.
     pub term: Term,
     /// Number of the last batch of writes that the sender has stored on its disk; 0 if it stores
     /// nothing.
     pub stored: u64,
-    /// Random number that the sending process drew at its start. It changes with every restart,
-    /// whereas a durable node keeps its `boot_id`.
+    /// Random number that the sending process chose when it started. It changes with every restart,
+    /// unlike `boot_id`, which a node with a disk keeps across restarts.
     pub process: u32,
 }
 
 impl Envelope {
-    /// Creates the envelope of a sender that knows no cluster id and has stored nothing on disk.
+    /// Creates the envelope (common header) of a message between nodes. It states that the sender
+    /// does not know the cluster id, and has stored nothing on disk.
     pub const fn new(group: GroupId, from: MemberId, boot_id: u64, term: Term) -> Self {
         Self { group, from, cluster: ClusterId::UNKNOWN, boot_id, term, stored: 0, process: 0 }
     }
@@ -89,7 +91,8 @@ impl Envelope {
         to
     }
 
-    /// Writes the envelope of a message of this kind.
+    /// Writes the header (envelope) with which every message between nodes begins. `kind` is the
+    /// message type.
     pub fn write(&self, kind: u8, to: &mut Writer) {
         to.u8(VERSION);
         to.u8(kind);
@@ -103,11 +106,12 @@ impl Envelope {
         to.u32(self.process);
     }
 
-    /// Parses an envelope, and returns it with the number of the message's kind.
+    /// Parses the envelope, the header of every message between nodes. Returns it together with the
+    /// numeric code of the message type.
     ///
     /// # Errors
-    /// [`MessageError`] if the bytes are not a valid envelope. Node ids are from 1 to
-    /// [`NodeId::MAX`], and 0 only in messages of an aggregator.
+    /// [`MessageError`] if the bytes are not a valid envelope. For example, the sender's node id
+    /// must be from 1 to [`NodeId::MAX`], or 0 if the sender is an aggregator.
     pub fn parse(from: &mut Reader<'_>) -> Result<(Self, u8), MessageError> {
         let version = from.u8()?;
         if version != VERSION {
@@ -133,7 +137,7 @@ impl Envelope {
 pub enum Seen {
     /// A leader's Append, without its entries.
     Append(AppendHead),
-    /// Acknowledgement of a member.
+    /// A member's acknowledgement of the leader's Append or Heartbeat.
     AppendAck(AppendAck),
     /// A leader's request to set up (arm) the aggregator, so that it merges the followers'
     /// acknowledgements in this term.

@@ -26,7 +26,8 @@ r2p2::counters! {
     packets_refused_malformed,
     /// Packets that are neither REQUEST nor FEEDBACK.
     packets_refused_unexpected_type,
-    /// Requests whose policy is not load-balanced.
+    /// Request packets refused because the routing policy in their header does not ask for load
+    /// balancing.
     packets_refused_wrong_policy,
     /// Requests whose source cannot receive a reply.
     packets_refused_unusable_source,
@@ -63,7 +64,7 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
-    /// Current values of one worker of a [`Router`](super::Router).
+    /// Gauges (metrics with a current value) for one backend server of a [`Router`](super::Router).
     pub struct WorkerGauges;
 
     /// Requests forwarded to a worker and not yet answered.

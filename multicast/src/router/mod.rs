@@ -60,8 +60,8 @@ pub use counters::{RouterCounters, RouterGauges, WorkerGauges};
 use waiting::{Full, Waiting};
 use workers::{WorkerRef, Workers};
 
-/// The router's state machine, without I/O. It distributes requests over workers, which are
-/// unreplicated servers. See the module.
+/// The router's state machine, without I/O. It load-balances requests across unreplicated servers,
+/// called workers. See the module documentation.
 #[derive(Debug)]
 pub struct Router {
     config: RouterConfig,
@@ -76,7 +76,7 @@ pub struct Router {
 /// A packet to send.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Transmit {
-    /// Sender address in the packet, if it is not the router's.
+    /// Source address with which the packet must be sent; `None` for the router's own address.
     pub from: Option<Address>,
     /// Destination.
     pub to: Address,
@@ -85,8 +85,8 @@ pub struct Transmit {
 }
 
 impl Router {
-    /// Creates a router. Its first workers are the servers of the configuration. `seed` determines
-    /// random choices and the hashes of addresses.
+    /// Creates a router that initially distributes requests over the servers listed in `config`.
+    /// `seed` seeds its random choices and its hashing of addresses.
     pub fn new(mut config: RouterConfig, seed: u64) -> Self {
         config.credit_deadline = config.credit_deadline.max(Duration::from_millis(1));
         let mut workers = Workers::new(config.choice, config.bound, config.workers_max, seed);
@@ -324,7 +324,8 @@ impl Router {
         }
     }
 
-    /// Sends a DROP. The request was never forwarded, so it is certainly not executed.
+    /// Refuses the request `rpc` by sending its client a DROP packet. The router has not forwarded
+    /// the request, so it was certainly not executed.
     fn refuse(&mut self, rpc: RpcId, request: &Extensions) {
         let packet = self.forwarder.write_drop(rpc.rid, request);
         self.transmits.push_back(Transmit { from: None, to: rpc.client, packet });

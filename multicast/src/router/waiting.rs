@@ -19,7 +19,7 @@ pub(super) struct Waiting {
 
 #[derive(Debug, Default)]
 struct Request {
-    /// Index of each packet, in the order of `packets`.
+    /// For each element of `packets`, that packet's position within the multi-packet request.
     orders: Vec<u16>,
     packets: Vec<Bytes>,
 }

@@ -175,13 +175,13 @@ impl RunningRole {
         self.name
     }
 
-    /// Returns the address of the role.
+    /// Returns the address of this running aggregator, gateway or router.
     pub fn address(&self) -> Address {
         self.address
     }
 
-    /// Returns a channel of capacity one that tells the role of its new addresses. The role adopts
-    /// them before it reads the next packets.
+    /// Returns a channel of capacity one for passing new addresses to this aggregator, gateway or
+    /// router. It adopts them before it reads the next packets.
     pub fn relocator(&self) -> mpsc::SyncSender<Location> {
         self.relocator.clone()
     }
@@ -198,7 +198,7 @@ impl RunningRole {
         }
     }
 
-    /// Asks the role to stop, and returns immediately.
+    /// Asks the running aggregator, gateway or router to stop, and returns without waiting for it.
     pub fn stop(&self) {
         self.stopper.stop();
     }

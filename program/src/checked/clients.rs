@@ -64,8 +64,7 @@ pub struct Plan {
 pub struct Progress {
     /// Time since the clients began the current round of submitting operations.
     pub elapsed: Duration,
-    /// Number of operations that one client has submitted in this round of load: the client that
-    /// asks whether it may submit another.
+    /// Number of operations that this client has submitted in the current round of test load.
     pub own: u64,
     /// Operations that all clients have submitted in this round.
     pub all: u64,
@@ -209,7 +208,8 @@ impl Clients {
         self.assign(self.tasks.len(), |now| Task::Work(Arc::clone(load), now));
     }
 
-    /// Makes client 0 send these reads. No client may be working.
+    /// Makes the first of the test clients send these read requests. Must be called only while all
+    /// clients are idle.
     pub fn read(&mut self, requests: &[Bytes]) {
         self.assign(1, |_| Task::Read(requests.to_vec()));
     }

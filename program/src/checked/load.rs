@@ -9,7 +9,8 @@ use crate::output::Failure;
 /// Operations of the clients: kind and body of each request, and the body of its reply.
 pub type ClientHistory = History<(Kind, Bytes), Bytes>;
 
-/// Requests of the clients of `demo`, and the check of the replies.
+/// A workload for the `demo` command: it generates the clients' requests, and checks that the
+/// service's replies are correct.
 pub trait CheckedLoad: Send + Sync {
     /// Names the kinds of operations, such as "get, set, del".
     fn operations(&self) -> String;
@@ -46,7 +47,8 @@ pub struct Judgement {
     pub duplicated: i128,
     /// Whether one order of all operations explains every reply.
     pub linearizable: bool,
-    /// Set if no violation was found, but the check of some part gave up.
+    /// Whether the consistency check is inconclusive: it found no violation, but gave up on some
+    /// part of the history of operations.
     pub undecided: bool,
     /// The first violation, or else why the check could not decide.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -13,8 +13,8 @@ use crate::replica::Call;
 /// First byte of a request that carries a client's operation for the recorded service. The
 /// operation's 8-byte number and the service's own request follow.
 pub(super) const OPERATION: u8 = 0;
-/// First byte of a request that fetches the recorded calls. The number of the first call to return
-/// follows.
+/// First byte of a request that fetches the recorded calls of the service. After this byte comes
+/// the number of the first call to fetch.
 pub(super) const RECORD: u8 = 1;
 /// Length of a request's header in bytes: one byte for the kind, and an 8-byte number.
 pub(super) const HEAD_LEN: usize = 9;
@@ -64,8 +64,9 @@ pub(crate) struct Executed {
     pub(super) operation: Option<u64>,
 }
 
-/// A service that remembers all calls that change its state. Only for the duration of a demo: the
-/// record grows with each of them, and the clients limit their number.
+/// Wraps a service and records every call that changes its state, so that a copy can replay them.
+/// The record grows with each call, so this suits only a demo, whose clients limit the number of
+/// calls.
 pub(crate) struct Recorded<M> {
     pub(super) machine: M,
     pub(super) executed: Vec<Executed>,

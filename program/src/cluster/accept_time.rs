@@ -67,8 +67,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether the cluster has accepted the new time. No node may refuse a jump of its clock, and on a
-/// majority of the voters the cluster's time of day must be close to the node's own clock.
+/// Whether the cluster has adopted the new time of day after the system clocks have jumped. This
+/// requires that no node still distrusts its clock. A majority of the voters must also report that
+/// the cluster's time is close to their own.
 fn is_accepted(reports: &[StatusReport]) -> bool {
     let is_near = |report: &&StatusReport| {
         report.unready().is_none()

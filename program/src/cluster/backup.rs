@@ -29,7 +29,7 @@ use crate::output::{Failure, say, tell, tell_progress};
         hovercraft cluster backup ./backup-monday\n  \
         hovercraft cluster backup ./backup --from 2      read from n2, to spare the leader")]
 pub(super) struct Args {
-    /// Directory for the backup: a new one, or one with earlier backups. None is deleted.
+    /// Directory for the backup. It may be new, or contain earlier backups, which are all kept.
     #[arg(value_name = "DIRECTORY")]
     directory: PathBuf,
     /// Node to read from [default: the leader].

@@ -60,7 +60,8 @@ pub(super) fn no_leader() -> Failure {
 
 #[doc(hidden)]
 impl From<OperatorError> for Failure {
-    /// Adds to an error what it means and what to do.
+    /// Converts the error into a message for the user. Where possible, adds an explanation and a
+    /// remedy.
     fn from(error: OperatorError) -> Self {
         let failure = Self::new(&error);
         match error {

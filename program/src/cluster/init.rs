@@ -21,8 +21,9 @@ use crate::output::Failure;
         hovercraft cluster init --config cluster.toml\n  \
         hovercraft cluster init --config cluster.toml --without 3     n3 takes its place when it starts")]
 pub(super) struct Args {
-    /// Begin although these nodes do not answer, because they have never run or are lost for good.
-    /// They must be a minority of the nodes without `join = true`.
+    /// Initialise the cluster without waiting for these nodes, which have never run or are
+    /// permanently lost. They must be a minority of the initial members (the nodes that do not have
+    /// `join = true`).
     #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = parse_node)]
     without: Vec<NodeId>,
     #[command(flatten)]

@@ -31,7 +31,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Epoch and leader in one line.
+/// Returns the heading of the member list: one line with the membership's epoch (version number)
+/// and the leader.
 pub(super) fn heading(report: &MembersReport) -> String {
     let epoch = report.membership.epoch;
     let leader = report.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));

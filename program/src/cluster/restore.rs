@@ -43,7 +43,8 @@ pub(super) struct Args {
     /// Service that must be able to load the backup [default: the one that was backed up].
     #[arg(long, value_parser = Catalog::names(catalog().apps.iter()))]
     app: Option<String>,
-    /// Do not load the backup, because the nodes run a service that this program does not have.
+    /// Skip the check that the service can load the backup. Use this if the nodes run a service
+    /// that this program does not contain.
     #[arg(long, conflicts_with = "app")]
     unchecked: bool,
     /// Configuration of the new cluster.
@@ -52,7 +53,7 @@ pub(super) struct Args {
     /// Key file of the cluster that was backed up [default: the key of the new cluster].
     #[arg(long, value_name = "FILE", conflicts_with = "trust")]
     key: Option<PathBuf>,
-    /// Accept a backup without checking who has written it.
+    /// Accept a backup without verifying which cluster wrote it.
     #[arg(long)]
     trust: bool,
     /// Create the data of this node only [default: all nodes without `join = true`].

@@ -46,8 +46,8 @@ pub(crate) struct Report {
     pub p50_us: u64,
     /// 99th percentile of the time from submission to completion, in microseconds.
     pub p99_us: u64,
-    /// Longest time from submission to completion, in microseconds. It belongs to an operation that
-    /// waited for the new leader.
+    /// Highest latency of any operation, from submission to completion, in microseconds. The demo
+    /// kills the leader, so this is the latency of an operation that waited for the failover.
     pub max_us: u64,
     /// Node id of the killed leader.
     pub killed: u16,

@@ -93,7 +93,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(if problems == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Counts the findings that make the command fail.
+/// Counts the findings that are warnings or worse. Any such finding makes the `doctor` command
+/// fail.
 fn problems(findings: &[Finding]) -> usize {
     findings.iter().filter(|finding| finding.severity <= Warning).count()
 }

@@ -20,7 +20,7 @@ const MISSED_MIN: u64 = 3;
 /// Largest harmless difference between two clocks, in seconds.
 const SKEW_MAX: f64 = 2.0;
 
-/// Name of the finding about an overload.
+/// Name under which the health diagnosis reports an overload.
 pub const OVERLOADED: &str = "Overloaded";
 
 /// Whether less than a tenth of a disk is available.
@@ -67,8 +67,9 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     findings
 }
 
-/// Finds nodes of one configuration that belong to different clusters. Unreplicated nodes behind a
-/// router each are a cluster of their own.
+/// Reports a problem if nodes from the same configuration belong to different clusters.
+/// Unreplicated nodes behind a router are ignored, because each of them is a separate cluster by
+/// design.
 pub(crate) fn two_clusters<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<Finding> {
     let mut known =
         reports.into_iter().filter(|report| report.cluster != 0 && report.mode != Mode::Unreplicated.name());
@@ -105,8 +106,8 @@ fn without_leader(interval: &Interval) -> Option<Finding> {
     })
 }
 
-/// Returns the finding for a node that has no data, and waits to be added or for a cluster to
-/// start. The remedy is taken from the node's own report.
+/// Returns the diagnosis for a node without data, which is waiting to be added to a cluster or for
+/// a new cluster to start. The suggested remedy comes from the node's own status report.
 fn waiting(interval: &Interval, node: &Activity) -> Finding {
     let severity = if interval.leader().is_some() { Warning } else { Critical };
     let reason = node.now.unready().unwrap_or_default();

@@ -11,8 +11,9 @@ pub struct Interval {
     pub nodes: Vec<Activity>,
     /// Ids of the nodes that have not answered.
     pub silent: Vec<u32>,
-    /// The names of aggregator, gateway and router, each with the number of requests that it has
-    /// refused. The number is `None` if that process has not answered.
+    /// One pair for each auxiliary process (aggregator, gateway or router): its name, and the
+    /// number of requests that it has refused. The number is `None` if that process has not
+    /// answered the status poll.
     pub roles: Vec<(&'static str, Option<u64>)>,
 }
 

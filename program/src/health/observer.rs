@@ -20,10 +20,11 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Observer {
     options: ClientOptions,
-    /// A connection for each node, so that a silent one delays no other.
+    /// The address of each node and a separate connection to it, by node id. An unresponsive node
+    /// therefore does not delay queries to the others.
     nodes: BTreeMap<u32, (Address, Operator)>,
-    /// Aggregator, gateway and router: the name, the address, and the number of requests that each
-    /// had refused by its last report.
+    /// The cluster's helper processes: aggregator, gateway and router. Each has its name, its
+    /// address, and the number of refused requests in its last status report.
     roles: Vec<(&'static str, Address, Option<u64>)>,
     /// Epoch (version number) of the membership that `nodes` reflects; 0 while the nodes come from
     /// the configuration file.

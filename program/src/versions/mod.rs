@@ -83,7 +83,8 @@ fn compare(candidate: &Candidate, name: &str, recording: &Recording, directory: 
         .todo(format!("{remedy}\n{way_out}").trim_start()))
 }
 
-/// The command line that records the present version in `directory`.
+/// Returns the shell command that saves a recording of the service's current version in
+/// `directory`. Tests later check newer code against that recording.
 fn record_command(directory: &Path) -> String {
     if directory == Path::new(DIRECTORY) {
         "cargo run -- record".to_owned()

@@ -69,7 +69,8 @@ pub(super) struct Part {
 /// One call of the service, with its results.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Step {
-    /// Index of the log entry. Timers have the index of the entry that they precede.
+    /// Index of the log entry that caused this call to the service. For a timer, it is the index of
+    /// the entry before which the timer fired.
     pub(super) index: u64,
     pub(super) now: Instant,
     /// The client that sent the request. `None` for a timer or a session callback.

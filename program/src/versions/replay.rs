@@ -13,7 +13,8 @@ const RESTART_REMEDY: &str = "A node that restarts must give the same results as
 const UPGRADE_REMEDY: &str = "Correct the migration, or the defaults of the new fields. They must accept every state \
     of the old version, and depend on nothing else.";
 
-/// The first difference between today's code and a recording.
+/// The first difference found between the service's current code and the recorded behaviour of a
+/// version of that service.
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) what: String,
@@ -127,8 +128,9 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// Replays the calls that were recorded for a service version on today's code, and compares
-    /// results and snapshots with the recorded ones. Returns the replica after the last call.
+    /// Runs the current code on the calls that were recorded for a version of the service. Compares
+    /// the results and snapshots with the recorded ones. Returns the replica as it is after the
+    /// last call.
     fn history(&self, course: Course) -> Result<Replica, String> {
         let (replica, written) =
             course.run(&self.old, self.recording, &mut |replica, step| self.step(replica, step))?;

@@ -75,13 +75,14 @@ impl Candidate {
     }
 }
 
-/// A test run of a service's current code, as it behaves while the cluster runs a given version of
-/// the service. A panic of the service is returned as an ordinary result.
+/// Runs a service's current code for a test, with a given version of the service set as the
+/// cluster's active version. If the service panics, the panic is returned as an ordinary result.
 pub(super) struct Trial<'a> {
     candidate: &'a Candidate,
     in_force: &'a Descriptor,
-    /// Whether the current types can decode the replies and messages of the active version for
-    /// display. After a migration they might show wrong values.
+    /// Whether the current code's types can decode the replies and messages of the service version
+    /// under test. If not, these are displayed as hex, because decoding them after a migration
+    /// might show wrong values.
     knows_values: bool,
 }
 
@@ -149,9 +150,10 @@ impl<'a> Trial<'a> {
 
     /// Whether two snapshots contain the same service state.
     ///
-    /// A state may contain a `HashMap`, whose entries are serialized in any order. So snapshots
-    /// with the same bytes in a different order can also count as equal. They do so only if
-    /// restoring and rewriting one of them changes its bytes.
+    /// Identical snapshots do. But a state may contain a `HashMap`, whose entries are serialized in
+    /// arbitrary order. So two snapshots with the same bytes in a different order also count as
+    /// equal, provided that the serialization is unstable. It is unstable if restoring one of the
+    /// snapshots and serializing it again gives different bytes.
     pub(super) fn is_same_state(&self, one: &Snapshot, other: &Snapshot) -> bool {
         let loses_order = |snapshot: &Snapshot| {
             let copy = || self.restore(snapshot).and_then(|replica| write(&replica));
@@ -161,7 +163,7 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// Whether two states consist of the same bytes, in any order.
+/// Whether the serialized states in two snapshots contain the same bytes, ignoring their order.
 pub(super) fn has_same_bytes(one: &Snapshot, other: &Snapshot) -> bool {
     let sorted = |snapshot: &Snapshot| {
         let mut bytes = snapshot.state.clone();

@@ -26,7 +26,8 @@ pub struct StaleStore {
     /// The member that has detected the rollback. It knows that this node once stored newer data
     /// than its data directory now contains.
     pub by: NodeId,
-    /// Number of the last journal batch that the node had stored before it lost data.
+    /// Sequence number of the last batch of writes that the node had stored in its write-ahead log
+    /// before it lost data.
     pub stored: u64,
 }
 
@@ -60,7 +61,8 @@ impl Mode {
         }
     }
 
-    /// Whether all nodes receive requests from the clients, and any node may answer.
+    /// Whether this mode spreads the client traffic over the cluster: clients send their requests
+    /// to all nodes, and any node may answer.
     pub fn is_spread(self) -> bool {
         matches!(self, Self::Hovercraft | Self::HovercraftPlusPlus)
     }
@@ -109,17 +111,18 @@ pub struct NodeConfig {
     /// [`crate::storage`]. Otherwise it suffices that a majority has them in memory, and a process
     /// that has ended must not return under the same identity.
     pub durable: bool,
-    /// Evidence that the data directory has returned to an earlier state, if an earlier process of
-    /// this node has received such evidence ([`Node::stale_store`](crate::Node::stale_store)).
+    /// Evidence that this node's data directory has been rolled back to an earlier state. It is set
+    /// if the node received such evidence in a previous run
+    /// ([`Node::stale_store`](crate::Node::stale_store)).
     pub stale_store: Option<StaleStore>,
     /// Number that distinguishes this executable from others with the same version of the service.
     /// It decides whether a difference between replicas is blamed on an upgrade (protocol.md
     /// §7.13).
     pub build: u64,
-    /// Lets the node continue although replaying its log gives another state hash than a quorum
-    /// confirmed before the restart. The operator sets it to the log index in the
-    /// [`ChangedReplies`](crate::node::ChangedReplies) error. It does not accept a difference that
-    /// is reported at another index.
+    /// Operator override that lets a restarted node continue although replaying its log gives a
+    /// different state hash than a quorum had confirmed. Set it to the log index in the
+    /// [`ChangedReplies`](crate::node::ChangedReplies) error. A mismatch that is reported at any
+    /// other index is still an error.
     pub accept_changed_replies: Option<LogIndex>,
     /// Seed for random choices, such as election timeouts and the peer asked first.
     pub seed: u64,
@@ -158,8 +161,10 @@ pub struct Timing {
     /// ticks. A follower suspects its leader after 7 to 80 silent ticks (protocol.md §7.3). Without
     /// a leader it starts an election after 20 to 40 ticks: see [`Timing::ELECTION_TICKS`].
     pub tick: Duration,
-    /// The parameter R: maximum age of a node's last acknowledgement. Beyond it, the leader neither
-    /// chooses the node to send replies, nor counts it as in step (receiving the shared Append).
+    /// Time after a node's last acknowledgement for which the leader treats that node as responsive
+    /// (the protocol's parameter R). After that, the leader stops choosing the node to reply to
+    /// clients. It also excludes the node from the up-to-date followers, which all receive the same
+    /// Append.
     pub fresh: Duration,
     /// Minimum time before an unacknowledged Append is retransmitted. The timeout adapts upwards,
     /// and doubles while there is no reply.
@@ -179,9 +184,9 @@ pub struct Timing {
     /// while another node makes progress. The leader also does so if its disk is late for this
     /// long.
     pub stuck_after: Duration,
-    /// Maximum age at which the leader still appends a request to the log. Nodes drop requests
-    /// without a log entry at a higher age, more than two client retransmission timeouts later.
-    /// Without this margin, followers could drop a request's body while the request is still queued
+    /// Maximum age of a request that the leader still appends to the log. Nodes keep requests that
+    /// have no log entry for longer than this, by more than two client retransmission timeouts.
+    /// Without that margin, followers could drop a request's body while the request is still queued
     /// at the leader (§7.1).
     pub order_age_max: Duration,
     /// Maximum time before a follower reports its applied index, if no acknowledgement that would
@@ -201,9 +206,10 @@ pub struct Timing {
     /// Minimum pause between two passes in which a durable node checks its stored data for damage
     /// (§7.5). It also sets the speed of a pass: 256 KiB are read per `scrub_pause / 50`.
     pub scrub_pause: Duration,
-    /// Maximum time since the last heartbeat that a new leader adds to log time, the clock in log
-    /// entries by which sessions expire (§3.3). The limit exists because no client can keep its
-    /// session alive without a leader.
+    /// Limit on how much of a leaderless period counts towards the expiry of client sessions
+    /// (§3.3). A new leader advances the log's clock by the time since the last heartbeat, but at
+    /// most by this much. Without the limit, sessions would expire during an outage, when clients
+    /// cannot renew them.
     pub leaderless_max: Duration,
 }
 
@@ -248,14 +254,14 @@ impl Default for Timing {
 /// Limits on taking, keeping and transferring snapshots (protocol.md §7.4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotLimits {
-    /// A durable node takes a snapshot when it has written this many bytes of log since the last
-    /// one. The log takes about twice as much on the disk, and up to four times while another node
-    /// reads an older snapshot.
+    /// Number of bytes that a durable node writes to its log between two snapshots. The log
+    /// occupies about twice this amount on disk, and up to four times while another node is reading
+    /// an older snapshot.
     pub after_bytes: usize,
     /// A durable node takes a snapshot when it has written this many entries since the last one.
     pub after_entries: u64,
-    /// Upper bound on the bytes of table changes after which a checkpoint is due. Up to four times
-    /// this amount may be in memory.
+    /// Upper bound, in bytes, on the amount of unsaved table changes that triggers a checkpoint (an
+    /// incremental save to disk). Up to four times this amount may be in memory.
     pub checkpoint_bytes_max: usize,
     /// Minimum number of bytes of on-disk log (journal) that a node keeps, even though its saved
     /// state already covers these entries. It is the size of one journal segment.
@@ -280,13 +286,14 @@ pub struct SnapshotLimits {
 }
 
 impl SnapshotLimits {
-    /// Divisors for the (bytes, entries) thresholds that trigger a snapshot. The quotients trigger
-    /// a checkpoint, an incremental save of the state to disk. With the default thresholds, they
-    /// are 16 MiB and 62 500 entries.
+    /// How much more often checkpoints (incremental saves of the state to disk) are due than
+    /// snapshots. The snapshot thresholds in bytes and in entries are divided by these two numbers.
+    /// By default, a checkpoint is thus due after 16 MiB or 62 500 entries.
     const CHECKPOINT_RATIOS: (usize, u64) = (32, 128);
 
-    /// Returns these limits with `after_bytes` and `after_entries` lowered to the thresholds at
-    /// which a checkpoint of tables is due (protocol.md §7.18).
+    /// Returns a copy of these snapshot limits for use with checkpoints, which save only the
+    /// changes to the service's on-disk tables (protocol.md §7.18). The copy has lower thresholds
+    /// `after_bytes` and `after_entries`, so checkpoints are due more often than snapshots.
     pub(crate) fn for_checkpoints(self) -> Self {
         let (bytes, entries) = Self::CHECKPOINT_RATIOS;
         Self {
@@ -329,9 +336,9 @@ pub struct Limits {
     pub request_max: usize,
     /// Maximum length of a reply in bytes.
     pub reply_max: usize,
-    /// The HovercRaft parameter B: maximum number of log entries whose clients one node must
-    /// answer, and that it has not reported as applied. Each node's own limit begins at 32 entries,
-    /// and grows up to this number.
+    /// Maximum number of unapplied log entries for which one node may be chosen to answer the
+    /// clients (the HovercRaft parameter B). An entry counts until that node reports it as applied.
+    /// Each node's own limit starts at 32 entries and grows up to this number.
     pub replier_queue_max: usize,
     /// Maximum number of log entries that the leader has ordered and the group has not applied yet.
     /// The protocol specification calls this limit P.
@@ -342,7 +349,7 @@ pub struct Limits {
     /// The parameter W: maximum number of entries by which a follower may lag the leader's last
     /// index and still count as in step (receiving the shared Append).
     pub in_step_entries_max: u64,
-    /// Maximum number of entries per proposal.
+    /// Maximum number of log entries that the leader proposes to Raft in one batch.
     pub batch_entries_max: usize,
     /// Maximum number of unacknowledged entries that the leader sends to a node during catch-up or
     /// retransmission. The node must be able to buffer that many after a gap ([`Self::held`]).
@@ -350,14 +357,15 @@ pub struct Limits {
     /// Maximum UDP payload between nodes in bytes: 1472 on Ethernet, more on the loopback
     /// interface.
     pub packet_max: usize,
-    /// Maximum number of direct reads (reads without a log entry) that a node holds and does not
-    /// know to be executed. Writes must wait for the reads that the applier already has.
+    /// Maximum number of pending reads on a node that bypass the log. A read is pending until the
+    /// node knows that it has been executed. Writes must wait for the reads that were already
+    /// handed over for execution.
     pub direct_reads_max: usize,
     /// Maximum number of clients' session updates, such as keep-alives, that wait for the leader to
     /// put them into a log entry. Further ones are dropped, and their clients retransmit them.
     pub session_updates_max: usize,
-    /// Maximum number of pieces of request bodies that other members have requested and that must
-    /// first be read from the journal. Further requests count as lost, and the members retry them.
+    /// Maximum number of pending disk reads for other members, each for one piece of a request body
+    /// in the on-disk log. The node drops requests for further pieces, and the members retry them.
     pub deferred_pieces_max: usize,
     /// Maximum size in bytes of partly received messages. The limit applies once to clients, and
     /// once to other nodes.
@@ -424,7 +432,8 @@ impl Limits {
 }
 
 impl NodeConfig {
-    /// How long after a request is ordered a follower can be expected to still have its body.
+    /// Returns how long a follower can be expected to keep a request's body after the leader has
+    /// appended that request to the log.
     pub(crate) fn bodies_kept_for(&self) -> Duration {
         self.limits.unordered.age_max.saturating_sub(self.timing.order_age_max)
     }
@@ -435,8 +444,8 @@ impl NodeConfig {
         self.digest_key != DigestKey::default()
     }
 
-    /// Random number that all messages of this process carry. The boot id of a durable node stays
-    /// the same when it restarts, this number does not.
+    /// Returns the random id of this process, which all its messages carry. It changes at every
+    /// restart, unlike the id of a durable node's stored data (the boot id).
     pub fn process(&self) -> u32 {
         (self.feedback_epoch >> 32) as u32 ^ self.feedback_epoch as u32
     }

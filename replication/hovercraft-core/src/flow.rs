@@ -9,7 +9,8 @@ use std::time::Duration;
 use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 use r2p2::{Instant, RttEstimator};
 
-/// Maximum number of bytes in flight in one flow: enough for 1 Gbit/s with a round trip of 67 ms.
+/// Maximum number of bytes in flight in one bulk transfer between nodes, such as a snapshot
+/// transfer. It is enough for 1 Gbit/s with a round trip of 67 ms.
 pub(crate) const FLOW_BYTES_MAX: usize = 8 << 20;
 
 /// Initial congestion window in bytes. That much data occupies a link of 10 Mbit/s for half an
@@ -39,9 +40,9 @@ pub(crate) enum Queueing {
     /// The message is not known to have waited in a queue, so the congestion window may grow.
     #[default]
     None,
-    /// The message has waited in a queue, perhaps only because of a burst. The congestion window
-    /// stays unchanged: otherwise it would grow severalfold before the queue has lasted long enough
-    /// to count as congestion.
+    /// The message was delayed by a queue, which may be only a short burst. The congestion window
+    /// neither shrinks nor grows. If it kept growing, it would be several times larger by the time
+    /// the queue counts as congestion.
     Begun,
     /// The network path has a persistent (standing) queue, so the congestion window shrinks. The
     /// value is the delay in excess of the target.
@@ -150,11 +151,12 @@ impl RoundTrip {
         self.estimator.smoothed()
     }
 
-    /// Records a reply that arrived `elapsed` after the first transmission of its message.
+    /// Updates the round-trip estimate with a reply that arrived `elapsed` after its message was
+    /// first sent.
     ///
-    /// If the message was retransmitted, the round trip may be shorter. Such replies still raise
-    /// the maximum timeout step by step. Otherwise every message to a distant node would be
-    /// retransmitted, and its round trip would never be measured.
+    /// If the message was retransmitted, `elapsed` may overstate the round trip, so it only raises
+    /// the maximum timeout gradually. Without that increase, every message to a distant node would
+    /// be retransmitted, and the round trip to it would never be measured.
     pub(crate) fn answered(&mut self, elapsed: Duration, was_retransmitted: bool) {
         if was_retransmitted {
             let before = self.bound.max(self.near_wait_max);

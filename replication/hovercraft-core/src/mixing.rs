@@ -10,7 +10,7 @@ const ROUND: u64 = 0x9e37_79b9_7f4a_7c15;
 const LANES: [u64; 4] = [0xa076_1d64_78bd_642f, 0xe703_7ed1_a0b4_28db, 0x8ebc_6af0_9c88_c6e3, 0x5899_65cc_7537_4cc3];
 const BLOCK_LEN: usize = 16 * LANES.len();
 
-/// Hashes a short list of words.
+/// Hashes a short list of 64-bit integers.
 #[inline]
 pub(crate) const fn mix(words: &[u64]) -> u64 {
     let (mut state, mut rest) = (ROUND, words);

@@ -13,7 +13,7 @@ use std::str::FromStr;
 
 macro_rules! mutations {
     ($($(#[$doc:meta])* $variant:ident $name:literal $section:literal $description:literal;)*) => {
-        /// A deliberate mistake.
+        /// A deliberate bug that a test can switch on, to check that the simulator detects it.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Mutation {
             $(#[doc = concat!($section, ": ", $description, ".")] $variant,)*

@@ -38,7 +38,7 @@ pub enum RestoreError {
     /// The service returned an error or panicked.
     #[error("the service cannot restore its part of the snapshot: {0}")]
     Service(String),
-    /// The service restored another state than the one that was saved.
+    /// The state that the service restored differs from the state that was saved.
     #[error(
         "the service restored another state than it had saved: its state hash is {found:016x} instead of \
          {expected:016x}"

@@ -20,7 +20,8 @@ use sled::{Config, Db};
 /// Name of sled's log file.
 pub(super) const LOG_FILE: &str = "db";
 
-/// Number of attempts to open the database while its lock is taken, and the pause between them.
+/// Maximum number of attempts to open the database while it is locked. `OPEN_PAUSE` is the pause
+/// between them.
 const OPEN_ATTEMPTS_MAX: u32 = 500;
 const OPEN_PAUSE: Duration = Duration::from_millis(10);
 

@@ -40,7 +40,8 @@ pub enum RoleStartError {
     /// The socket cannot be opened at the role's address.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The role cannot send to the multicast group of requests.
+    /// The gateway or router cannot send to `request_group`, the multicast address for client
+    /// requests.
     #[error("`request_group`: {0}")]
     Sender(#[from] SenderError),
     /// The aggregator cannot send to the nodes' multicast group.
@@ -283,8 +284,8 @@ fn start<R: Role>(
     Ok(StartedRole { running, _metrics, interfaces: None, _names, _keys })
 }
 
-/// A network role that runs on threads of this process. Dropping it stops the role and waits for
-/// its threads.
+/// A gateway, router or aggregator that runs on threads of this process. Dropping this handle stops
+/// it and waits for its threads.
 #[derive(Debug)]
 pub struct StartedRole {
     running: RunningRole,
@@ -313,7 +314,7 @@ impl StartedRole {
         self.running.name()
     }
 
-    /// Address of the role.
+    /// Address of this running gateway, router or aggregator.
     pub fn address(&self) -> Address {
         self.running.address()
     }

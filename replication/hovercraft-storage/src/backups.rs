@@ -37,7 +37,8 @@ pub struct Backup {
     pub path: PathBuf,
     /// Index and id of the snapshot.
     pub info: SnapshotInfo,
-    /// The cluster that has taken the snapshot; unknown if another version of the program did.
+    /// Id of the cluster that took the snapshot. It is `ClusterId::UNKNOWN` if a different version
+    /// of the program wrote the snapshot.
     pub cluster: ClusterId,
     /// The contents of the label file beside the snapshot file: the backup's cluster, service and
     /// time of writing. `None` for backups of earlier program versions, which wrote no label.

@@ -49,7 +49,8 @@ pub(crate) fn bookmark_path(path: &Path) -> PathBuf {
 }
 
 impl Bookmark {
-    /// Writes this bookmark to the store in `path`, and replaces the previous one. `boot_id`
+    /// Writes this bookmark, a summary of the journal that speeds up a restart, to the store in the
+    /// directory `path`. It replaces the previous bookmark. `boot_id` is the random id that
     /// identifies the store.
     pub(crate) fn write(&self, files: &Files, path: &Path, boot_id: u64) -> io::Result<()> {
         let mut to = Vec::new();

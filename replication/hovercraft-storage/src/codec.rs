@@ -34,8 +34,8 @@ const FLAG_STARTS: u16 = 4;
 const FLAG_HASHES: u16 = 8;
 const FLAG_REPAIR: u16 = 16;
 const FLAG_SUMMARY: u16 = 32;
-/// Maximum length in bytes of an encoded journal batch without its variable parts: process starts,
-/// state hashes, terms, boot ids, peers and log records.
+/// Maximum length in bytes of the fixed part of an encoded write-ahead log batch. It excludes the
+/// variable-length lists: process starts, state hashes, terms, boot ids, peers and log records.
 const HEAD_LEN: usize = 74;
 
 /// The contents of a journal record: a batch of changes to persist, and extra data for recovery in
@@ -44,13 +44,14 @@ const HEAD_LEN: usize = 74;
 pub(super) struct Payload<'a> {
     pub(super) before: Position,
     pub(super) batch: Cow<'a, Persist>,
-    /// The terms of all log entries. Only a summary, which repeats the store's whole state without
-    /// the entries, has them.
+    /// The Raft term of every log entry. Present only in a summary record, which restates the
+    /// store's whole state except the entries themselves.
     pub(super) log: Option<Terms>,
 }
 
-/// The state of a node's storage before a batch of writes: its revision, and the end of its log.
-/// The revision counts the batches that did more than append entries of the last term.
+/// The position of a node's storage before a batch of writes: a revision number, and the end of the
+/// log. Each batch increments the revision, unless it only appends entries with the same term as
+/// the last entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Position {
     pub(super) revision: u32,

@@ -35,9 +35,9 @@ impl Contents {
         Payload { before: self.position(), batch: Cow::Borrowed(batch), log: None }
     }
 
-    /// Returns the empty payload of the journal record that follows `batch` and states that it is
-    /// persisted (a safety marker). The batch may only append log entries: it must not begin a new
-    /// [revision](Self::is_revision).
+    /// Returns the payload of a safety marker: an empty journal record that follows `batch` and
+    /// states that `batch` is persisted. `batch` may only append log entries; it must not begin a
+    /// new [revision](Self::is_revision).
     pub(super) fn mark_after(&self, batch: &Persist) -> Payload<'static> {
         let appended = if batch.is_repair { 0 } else { batch.records.len() as u64 };
         let before = Position { last: self.stored.log.last() + appended, ..self.position() };
@@ -102,8 +102,9 @@ impl Contents {
         }
     }
 
-    /// Returns the parts of the state that ordinary journal records do not repeat, such as term and
-    /// vote. If they are lost, only a summary of the whole state restores them.
+    /// Returns the parts of the store's state that are not repeated in every write-ahead log
+    /// record, such as the term and vote. If they are lost, they can only be recovered from a
+    /// record that summarizes the whole state.
     fn unstated(&self) -> impl PartialEq + use<> {
         let Stored { hard_state, boot_ids, starts, log, .. } = &self.stored;
         (*hard_state, boot_ids.len(), starts.iter().last(), log.base(), log.last_term())
@@ -136,8 +137,9 @@ impl Contents {
         true
     }
 
-    /// Skips lost batches by extending the log to `position`, which the next intact record states.
-    /// Returns `false` if a lost batch did more than append entries of the last term.
+    /// Bridges a gap of lost journal writes by extending the log to `position`, which comes from
+    /// the first intact record after the gap. This works only if the lost writes did nothing but
+    /// append entries of the last term. Otherwise it returns `false` and changes nothing.
     pub(super) fn skip_to(&mut self, position: Position) -> bool {
         let is_same = position.revision == self.revision;
         if is_same && !mutated!(LostEntriesForgotten) {

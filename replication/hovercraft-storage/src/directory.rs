@@ -51,8 +51,9 @@ pub(crate) fn remove_file(files: &Files, path: &Path) -> Result<(), StorageError
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(io_error(error)) })
 }
 
-/// Files and directories that file systems, storage appliances and tools create at the top of a
-/// volume. Hidden ones are recognised by their first character.
+/// Names, such as `lost+found`, that file systems, storage appliances and tools create in the root
+/// directory of a volume. Hidden names are not listed, because they are recognised by their leading
+/// dot.
 const OF_VOLUMES: [&str; 8] = [
     "lost+found",
     "aquota.user",
@@ -73,8 +74,8 @@ pub fn is_of_volume(name: &str) -> bool {
     name.starts_with('.') || name.starts_with(STALE_STORE) || OF_VOLUMES.contains(&name)
 }
 
-/// Returns the names of all files in a directory, or none if the directory does not exist. Leaves
-/// out what an empty volume may contain.
+/// Returns the names of all files in a directory, or none if the directory does not exist. Omits
+/// names that do not show that the directory is in use, such as `lost+found` and hidden files.
 pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = match files.list(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -109,7 +110,8 @@ pub fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Locks the directory for this process, if no other user can change it.
+/// Takes the lock on the directory for this process. Fails if another user could modify the
+/// directory.
 pub(crate) fn lock(files: &Files, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
     files.check_trusted(path)?;
     files.lock(path)

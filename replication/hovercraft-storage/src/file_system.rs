@@ -94,7 +94,8 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Opens a temporary copy of the database in a directory, and changes no file there.
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
 
-    /// Starts `job` in the background. It runs at the latest when the caller waits for it.
+    /// Starts `job` in the background. An implementation may defer the job until the caller waits
+    /// for it, but no longer.
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>>;
 }
 
@@ -132,8 +133,8 @@ pub trait File: Debug + Send {
     fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>>;
 }
 
-/// A region of a file, [`WINDOW_BYTES`] long, that can be written without blocking for a limited
-/// time.
+/// A region of a file, [`WINDOW_BYTES`] long, to which writes do not block. It expires after a
+/// limited time, and then accepts no more writes.
 pub trait Window: Debug + Send {
     /// Number of bytes from the file offset `at` to the end of this window, the part of the file
     /// that can be written without blocking.

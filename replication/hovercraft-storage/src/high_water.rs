@@ -15,12 +15,13 @@ use super::file_system::{File, PAGE};
 #[derive(Debug)]
 pub(super) struct HighWater {
     salt: u64,
-    /// Position in the segment file at which the value of the high-water mark is stored. The next
-    /// field, `ahead`, says how many bytes beyond the end of the records the mark is set whenever
-    /// it is raised.
+    /// Position in the segment file where the high-water mark is stored. The mark is an offset
+    /// beyond which no record was ever written. Whenever it is raised, it is set `ahead` bytes past
+    /// the end of the records.
     at: u64,
     ahead: u64,
-    /// The high-water mark that was last written to the file, and the one that was last synced.
+    /// The high-water mark that was last written to the file: an offset beyond which no record was
+    /// ever written. The next field, `safe`, is the mark that was last synced.
     written: u64,
     safe: u64,
 }

@@ -64,6 +64,6 @@ pub use reader::DiskJournal;
 pub use safety::Safety;
 pub use store::DiskStorage;
 
-/// Names and version numbers of the layouts of files that this program writes.
+/// The name and version number of each file format that this program writes.
 pub const LAYOUTS: [(&str, u16); 3] =
     [("identity", identity::VERSION), ("journal", record::VERSION), ("snapshot file", snapshot_store::format::VERSION)];

@@ -29,7 +29,8 @@ pub(super) enum ManifestKey {
     First,
     /// Key under which the manifest stores the number of the journal's last segment file.
     Last,
-    /// The random secret from which the salts of all segments are derived.
+    /// Key of the random secret from which each journal segment's salt is derived. The salt is a
+    /// number that marks the records of that segment file.
     Secret,
 }
 
@@ -68,9 +69,9 @@ impl Manifest {
 
     /// Writes the whole manifest of a new store. From then on, the store counts as existing.
     ///
-    /// The write-ahead log consists only of the file with the number `segment`, and the salts of
-    /// its files derive from `secret`. `safe` is the number of the first batch that is not
-    /// persisted yet, and `summary` summarizes the batches before it.
+    /// `segment` is the number of the write-ahead log's only file so far. `secret` is the value
+    /// from which the salts of all log files are derived. `safe` is the number of the first write
+    /// batch that is not persisted yet, and `summary` summarizes the batches before it.
     pub(super) fn initialize(
         &self,
         identity: &Identity,
@@ -140,9 +141,10 @@ impl Manifest {
 /// (u16) and the stored number (u64).
 const NUMBER_END: usize = 10;
 
-/// Encodes one value of the store's manifest: the format version, `number`, the optional `summary`,
-/// and a checksum. `number` is the value itself, such as a segment number. A `summary` accompanies
-/// a batch number, and summarises the earlier batches of writes.
+/// Encodes one record of the store's manifest: the format version, `number`, the optional
+/// `summary`, and a checksum. `number` is the record's value, such as the number of a journal
+/// segment. If it is the number of a batch of journal writes, `summary` summarises the earlier
+/// batches.
 fn emit(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
     let mut to = Vec::new();
     to.put_u16(record::VERSION);

@@ -40,7 +40,8 @@ struct Pass {
     /// Number of the journal segment in which the check for damage continues, at the offset `at`.
     segment: u64,
     at: u64,
-    /// Extent of the journal's last segment when this checksum verification of the journal began.
+    /// The write-ahead log's last segment and its end offset, as they were when this pass of
+    /// checksum verification began.
     last: Extent,
 }
 

@@ -151,7 +151,8 @@ pub(super) fn put(
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) number: u64,
-    /// All batches before this number were persisted when the record was written.
+    /// Number of the first write batch that was not yet known to be durable when this record was
+    /// written. All earlier batches were already persisted.
     pub(super) safe: u64,
     /// The encoded payload with its padding.
     pub(super) batch: &'a [u8],

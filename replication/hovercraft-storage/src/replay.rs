@@ -15,12 +15,13 @@ pub(super) struct Replay {
     contents: Contents,
     /// Number of the next batch.
     next: u64,
-    /// Number of the first lost batch whose changes are unknown. It is reset to `None` by a
-    /// summary, a record that repeats the whole state.
+    /// Sequence number of the first batch of writes that was lost from the journal and whose
+    /// effects are unknown. It is reset to `None` when the replay reaches a summary record, which
+    /// restates the store's whole state.
     unknown_since: Option<u64>,
-    /// The summary of the store's whole state that was read from the manifest, with the number of
-    /// the first journal batch that it does not cover. `None` once the replay has applied or passed
-    /// it.
+    /// A summary of the store's whole state, read from the manifest, and the number of the first
+    /// journal batch written after that summary. `None` once the replay has applied the summary or
+    /// moved past that batch.
     registered: Option<(u64, Payload<'static>)>,
 }
 
@@ -52,9 +53,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Applies a journal record's `payload` to the contents replayed so far. The record either is
-    /// the batch `number`, or belongs directly before that batch. Afterwards `number` is the next
-    /// expected batch.
+    /// Applies a journal record's `payload` to the contents replayed so far. The journal is a
+    /// sequence of numbered write batches. The record is either batch `number` itself, or comes
+    /// directly before that batch. This call sets the next expected batch to `number`.
     pub(super) fn apply_before(&mut self, number: u64, payload: &Payload<'_>) -> Result<(), StorageError> {
         self.apply_registered(number);
         let lost = (number > self.next).then_some(self.next);
@@ -89,9 +90,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Continues the journal replay from the summary of the store's whole state that is saved in
-    /// the manifest. Does so at most once, and only if the summary covers nothing but journal
-    /// batches before the batch `number`.
+    /// Skips the journal replay ahead to the summary of the store's state that is saved in the
+    /// manifest. Does nothing if that summary was already used, or if it includes the write batch
+    /// `number` or a later one.
     fn apply_registered(&mut self, number: u64) {
         if let Some((at, summary)) = self.registered.take_if(|(at, _)| *at <= number) {
             self.contents.adopt(&summary);

@@ -20,7 +20,8 @@ use crate::{DiskStorage, StoreConfig};
 /// The reason why the data of a node was not created.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RestoreError {
-    /// The directory has the data of a node, or a part of an earlier restore. It is unchanged.
+    /// The target directory already contains a node's data, or the remains of an earlier restore.
+    /// The directory was left unchanged.
     HasData,
     /// The node cannot continue from this backup.
     Refused(RestoreRefusal),
@@ -41,8 +42,9 @@ pub fn has_data(files: &Files, path: &Path, group: GroupId, node: NodeId) -> Res
 }
 
 /// Creates the data of `node` in the directory `path` from `backup`. The node becomes a member of a
-/// new group, which consists of the nodes in `first`. If the backup has tables, they go straight into the
-/// files that `tables` returns for a directory.
+/// new group, which consists of the nodes in `first`. If the backup contains key-value tables, they
+/// are written directly into their files. The callback `tables` provides those files for a given
+/// directory.
 ///
 /// # Errors
 /// See [`RestoreError`].

@@ -15,8 +15,8 @@ use crate::file_system::{Access, Files};
 
 const BALLAST: &str = "ballast";
 
-/// Whether the disk has enough free space to preallocate `bytes`. It needs twice that many bytes,
-/// plus four times the reserve (`Room::floor`).
+/// Whether the disk has enough free space to preallocate `bytes`. That requires twice `bytes`, plus
+/// four times `Room::floor`, the free space below which a node accepts no new log entries.
 pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
     files.room(path).is_none_or(|room| room.available >= 4 * room.floor() + 2 * bytes)
 }
@@ -28,8 +28,10 @@ pub(crate) fn release_spare(files: &Files, path: &Path, segment_bytes: u64) -> R
 
 /// Frees disk space in the store's directory `path`. Removes the spare segment file if space is
 /// scarce. If the disk is full, also removes the ballast, a file that only reserves space for this
-/// case. Only a starting store does this, because a program that is still filling the disk would
-/// take the freed space too.
+/// case.
+///
+/// This is done only at startup. If it were done as soon as the disk fills, the program that is
+/// filling the disk would take the freed space too.
 pub(crate) fn release(files: &Files, path: &Path, segment_bytes: u64) -> Result<(), StorageError> {
     release_spare(files, path, segment_bytes)?;
     let is_full = files.room(path).is_some_and(|room| room.available < room.floor());

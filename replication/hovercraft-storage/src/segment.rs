@@ -49,7 +49,7 @@ pub(super) struct Segment {
     /// longer than its records has one.
     high_water: Option<HighWater>,
     buffer: Vec<u8>,
-    /// Part of the file that can be written without blocking.
+    /// Memory-mapped part of the segment file, which can be written without blocking.
     window: Option<Box<dyn Window>>,
     /// Whether the memory-mapped `window` is full or expired. Unmapping it takes time, so that is
     /// left to a thread that may block.
@@ -57,7 +57,8 @@ pub(super) struct Segment {
     /// Whether the file system supports memory-mapped windows. It is `false` after a window could
     /// not be opened.
     may_map: bool,
-    /// Length of the last batch that was written through the buffer.
+    /// Length in bytes of the last batch of records that was written through the write buffer, as
+    /// opposed to a memory mapping.
     last_len: u64,
     /// Whether a batch was added since the segment was last persisted.
     has_unsafe: bool,
@@ -267,8 +268,9 @@ impl Segment {
     }
 }
 
-/// Number of bytes by which a file grows at a time, and size of the buffer. If a group of batches
-/// exceeds it, the buffer is written early.
+/// Returns the number of bytes by which a journal segment file grows at a time. This is also the
+/// size of the write buffer. If the batches of one write exceed this size, the buffer is flushed
+/// early.
 pub(super) fn stride(config: &StoreConfig) -> u64 {
     (config.segment_bytes() / 64).clamp(1, STRIDE_MAX).next_multiple_of(PAGE)
 }

@@ -6,7 +6,8 @@ use hovercraft_core::storage::{StorageError, io_error};
 
 use crate::file_system::{Background, Files};
 
-/// A job that runs beside the writes of a store.
+/// A background job that runs concurrently with the writes to a node's on-disk store, and yields a
+/// `T`.
 #[derive(Debug)]
 pub(crate) struct Task<T> {
     background: Box<dyn Background>,

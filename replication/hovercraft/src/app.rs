@@ -116,9 +116,11 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Makes `up` also start a front end: the program's [command](crate::Program::command) of this
-    /// name, with the options `--config FILE --listen ADDRESS`. `client` gets the front end's TCP
-    /// port, and returns the client command line that `up` suggests.
+    /// Makes `up`, the command that starts a local cluster, also start a front end: a proxy to
+    /// which clients connect over TCP. To do so, `up` runs this program's
+    /// [command](crate::Program::command) named `command`, with the options `--config FILE --listen
+    /// ADDRESS`. The function `client` takes the proxy's TCP port, and returns the client command
+    /// line that `up` suggests to the user.
     #[must_use]
     #[doc(hidden)]
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
@@ -134,8 +136,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Sets the load that `demo` generates, with its own correctness check. `new` gets the number
-    /// of operations that all clients together keep in flight.
+    /// Sets the workload that the `demo` command generates. The workload includes its own
+    /// correctness check. `new` creates it, given the total number of operations that the clients
+    /// keep in flight.
     #[must_use]
     #[doc(hidden)]
     pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {

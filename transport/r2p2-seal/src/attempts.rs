@@ -52,9 +52,9 @@ impl Attempts {
         (hash, &mut self.slots[hash as usize % self.slots.len()])
     }
 
-    /// Returns the cache slot for the decryption key derived from `salt`, the id of a sender's
-    /// packet sequence. The cache serves sequences that this receiver has not accepted yet. The
-    /// slot may currently hold the key of another salt.
+    /// Returns the cache slot for the decryption key of `salt`, which identifies one sender's
+    /// sequence of packets. The cache holds the derived keys of sequences that have not passed the
+    /// replay check yet. Slots are shared, so this one may still hold another sequence's key.
     pub(crate) fn key(&mut self, salt: SaltId) -> &mut Option<(SaltId, Traffic)> {
         &mut self.slot(salt).1.key
     }
@@ -76,9 +76,9 @@ impl Attempts {
         Some(slot)
     }
 
-    /// Whether the rate limit permits sending another challenge (a packet that the sender must
-    /// answer to be accepted) because of `host`. A gateway has named `host` as the client of a
-    /// forwarded packet, and a compromised gateway can invent such packets.
+    /// Counts an anti-replay challenge for a packet that a gateway has forwarded on behalf of the
+    /// client `host`. Returns whether the rate limit for `host` allows sending the challenge. The
+    /// limit is needed because a compromised gateway can forge such packets.
     pub(crate) fn may_disturb(&mut self, now: WallTime, host: impl Hash) -> bool {
         let (second, count) = &mut self.slot(host).1.forwarded;
         *count = if *second == now / SECOND { count.saturating_add(1) } else { 1 };

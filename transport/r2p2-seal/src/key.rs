@@ -88,7 +88,7 @@ impl fmt::Debug for Tagger {
     }
 }
 
-/// Compares two tags in a time that does not depend on their bytes.
+/// Compares two authentication tags in constant time: the duration does not depend on their bytes.
 #[must_use]
 pub fn is_equal(one: &[u8], other: &[u8]) -> bool {
     // This is the comparison in constant time that ring offers. The key does not matter.
@@ -135,7 +135,8 @@ impl Purpose {
         })
     }
 
-    /// Whether a key of this purpose may protect a packet of the R2P2 message type `kind`.
+    /// Whether keys with this purpose may be used to encrypt and authenticate packets of the R2P2
+    /// message type `kind`.
     pub(crate) fn covers(self, kind: u8) -> bool {
         use MessageType::{Ack, Drop, Event, Feedback, RaftMessage, Request, Response};
         let kinds: &[MessageType] = match self {
@@ -149,9 +150,11 @@ impl Purpose {
         kinds.iter().any(|covered| *covered as u8 == kind)
     }
 
-    /// Whether the sender of a packet of type `kind` can be challenged to prove that the packet is
-    /// no replay. The thread that sends replies and FEEDBACK receives nothing, so it could not
-    /// answer. The receivers of those packets recognise old ones by their numbers.
+    /// Whether a receiver may challenge the sender of a packet of type `kind` to prove that the
+    /// packet is not a replay.
+    ///
+    /// Replies and FEEDBACK packets are exempt, because the thread that sends them never receives,
+    /// and so could not answer. Their receivers detect replays by sequence number instead.
     pub(crate) const fn demands_proof(self, kind: u8) -> bool {
         match self {
             Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
@@ -254,7 +257,7 @@ impl Gates {
     /// Length of the encoded secret in bytes.
     pub const LEN: usize = GATE_KEY_LEN;
 
-    /// Decodes the secret of a key file.
+    /// Creates the secret from its bytes, as they are stored in a key file.
     pub const fn new(bytes: [u8; Self::LEN]) -> Self {
         Self(GateKey(bytes))
     }

@@ -154,7 +154,8 @@ pub(crate) fn receiver(address: Address) -> u32 {
     (fingerprint(address) as u32).max(1)
 }
 
-/// The AES-128-GCM key for the packets under one salt, derived from that salt and a long-term key.
+/// The AES-128-GCM key for one sequence of packets from a sender. It is derived from a long-term
+/// key and the salt that identifies the sequence.
 #[derive(Debug)]
 pub(crate) struct Traffic(Box<LessSafeKey>);
 

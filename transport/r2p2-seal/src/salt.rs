@@ -17,8 +17,9 @@ const YOUNG_FOR: WallTime = 35 * SECOND;
 pub(crate) const FORGET_AFTER: WallTime = 40 * SECOND;
 const _: () = assert!(RENEW_AFTER + CLOCK_TOLERANCE < YOUNG_FOR && YOUNG_FOR + CLOCK_TOLERANCE < FORGET_AFTER);
 
-/// The value from which one sending thread derives its current encryption keys, and under which it
-/// numbers its packets. It has 48 bits of time in milliseconds, and 48 random bits.
+/// A salt from which a sending thread derives its current encryption keys. The thread's packets are
+/// numbered separately for each salt. A salt consists of a 48-bit timestamp in milliseconds and 48
+/// random bits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Salt(pub(crate) [u8; Self::LEN]);
 

@@ -46,8 +46,9 @@ struct Sequence {
     /// Maximum number of packets that are encrypted under one salt, the value from which the
     /// encryption keys derive. The sender then takes a new salt.
     packets_max: u32,
-    /// Whether new salts carry this clock's time. False once a receiver's clock is known to be
-    /// behind this one. Salts then have the time 0, and every receiver challenges the sender.
+    /// Whether new key-derivation salts include a timestamp from the local clock. It becomes false
+    /// once a receiver's clock is found to be behind the local one. The timestamp is then 0, which
+    /// makes every receiver verify this sender by challenge and response.
     trusts_clock: bool,
     buffer: BytesMut,
 }
@@ -114,9 +115,10 @@ impl Sealer {
         self.sequence.next = PACKETS_MAX;
     }
 
-    /// Compares the timestamp in the current salt (the id of this sender's packet sequence) with
-    /// `theirs`, the time that a receiver has reported. If the local clock is ahead, all later
-    /// salts carry the time 0, so that every receiver challenges this sender.
+    /// Checks whether this sender's clock is ahead of `theirs`, the time that a receiver has
+    /// reported. The check uses the timestamp in the salt, the id of the current packet sequence.
+    /// If the clock is ahead, the sender switches to salts with the timestamp 0. Every receiver
+    /// then verifies it by a challenge instead of trusting its clock.
     pub(crate) fn compare_clock(&mut self, theirs: WallTime) {
         if self.sequence.salt.is_from_the_future(theirs) {
             self.sequence.trusts_clock = false;

@@ -79,7 +79,8 @@ impl ClusterSecrets {
         &self.clients
     }
 
-    /// Returns the archive secret, which key rotation never replaces.
+    /// Returns the one secret that key rotation never replaces. Nodes use it for the hashes that
+    /// identify requests in the log, and for the tokens that validate client addresses.
     pub const fn archive(&self) -> &Secret {
         &self.archive
     }
@@ -110,15 +111,16 @@ impl ClusterSecrets {
         Ok(())
     }
 
-    /// Returns the key of the digests that identify requests. No client has it, so no client can
-    /// construct two requests with one identity.
+    /// Returns the key for the keyed hashes (digests) that identify requests. Clients do not have
+    /// this key, so they cannot construct two different requests with the same digest.
     pub fn digest_key(&self) -> DigestKey {
         let secret = self.archive.derive("digest");
         DigestKey::new(std::array::from_fn(|i| secret.bytes()[i]))
     }
 
-    /// Derives the keys of the client with this serial number from the secret in use. For `rights`
-    /// see [`ClientKey`], and for `expiry` see [`KeyName`].
+    /// Derives a client's keys from the cluster's current secret for clients. `serial` is the
+    /// client's serial number. `rights` says what the client may do, as in [`ClientKey`], and
+    /// `expiry` says when its key expires, as in [`KeyName`].
     pub fn client(&self, serial: u32, rights: u8, expiry: u32) -> ClientKeys {
         let (epoch, secret) = &self.clients[0];
         let (number, source) = (ClientKey::number(*epoch, serial), Source::new(secret));
@@ -130,8 +132,7 @@ impl ClusterSecrets {
         }
     }
 
-    /// Derives the keys with which the owners of these secrets act as a client. They have all
-    /// rights.
+    /// Derives the client keys for a holder of the cluster's secrets. These keys grant all rights.
     pub fn owner(&self) -> ClientKeys {
         self.client(ClientKey::OWNER, ClientKey::WRITE | ClientKey::OPERATE, 0)
     }
@@ -151,9 +152,10 @@ impl ClusterSecrets {
         AggregatorKeys { roles: derive(&self.members, ROLES), aggregation: derive(&self.members, AGGREGATION) }
     }
 
-    /// Returns `blank` with the keys that one thread of a node needs to encrypt and authenticate
-    /// its packets. `sockets` are the node's sockets, by index. `messages` selects the messages
-    /// that use the key shared with the aggregator, which merges the followers' acknowledgements.
+    /// Completes the configuration `blank` with the keys that one thread of a node needs to encrypt
+    /// and authenticate its packets, and returns it. `sockets` are the node's sockets, by index.
+    /// `messages` selects which messages use the key shared with the aggregator, the process that
+    /// merges the followers' acknowledgements.
     pub fn protector(
         &self,
         blank: ProtectorConfig,
@@ -214,8 +216,8 @@ pub struct GatewayKeys {
     /// Secrets that protect the packets in which a gateway or router refuses a client's request, or
     /// challenges the client to prove itself.
     pub refusals: Epochs,
-    /// Secrets with which a gateway or router checks that a request comes from a client with a key,
-    /// without decrypting the request.
+    /// Secrets that let a gateway or router verify, without decrypting a request, that its sender
+    /// holds a valid client credential.
     pub gates: Epochs<Gates>,
 }
 
@@ -278,9 +280,9 @@ const FEEDBACK: &str = "feedback";
 const AGGREGATION: &str = "aggregation";
 const REFUSALS: &str = "refusals";
 
-/// Returns `blank` with the keys that a gateway, router or aggregator needs to answer status
-/// requests. It then sends its status only to requesters that have proved their address with a
-/// token.
+/// Adds to the configuration `blank` the keys that a gateway, router or aggregator needs to answer
+/// status requests. With this configuration, a requester must first present a token that proves its
+/// source address.
 fn role(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     let addresses = Some(blank.seed.derive("addresses"));
     ProtectorConfig {

@@ -11,18 +11,19 @@ use crate::packet::{SaltId, Sealed, Traffic};
 use crate::salt::{CLOCK_TOLERANCE, FORGET_AFTER, Salt, WallTime};
 use crate::window::Window;
 
-/// Maximum number of remembered salts (packet sequences) of clients. Each takes about 1.3 KiB. One
-/// client key gets a further salt only while it holds fewer salts than there are free slots.
+/// Maximum number of client packet sequences for which a receiver keeps anti-replay state. Each
+/// sequence is identified by a salt and takes about 1.3 KiB. A client credential may add a sequence
+/// only while it occupies fewer slots than remain free.
 pub(crate) const CLIENT_SALTS_MAX: usize = if cfg!(test) { 256 } else { 65_536 };
 /// Maximum number of anti-replay windows for each class of traffic other than client requests.
 /// There is one window of 9 KiB for each salt, which identifies one sender's sequence of packets.
 /// Each class has its own limit, so that neither clients nor an aggregator can crowd out the
 /// group's members.
 const OTHER_SALTS_MAX: usize = 4096;
-/// Maximum number of salts that a receiver remembers although their packets may be replays. A salt
-/// is a timestamped value that identifies one sender's sequence of packets. The limit applies to
-/// salts that were already old when first accepted, from senders that need not answer a challenge
-/// to prove freshness.
+/// Maximum number of anti-replay windows that a receiver keeps for packet sequences that might be
+/// replays. Each sequence is identified by a salt, which contains a timestamp. A sequence counts
+/// here if its salt was already old when first accepted, and its sender need not prove freshness by
+/// answering a challenge.
 const OLD_SALTS_MAX: usize = 64;
 /// Size of the anti-replay window, in packet numbers, for each packet sequence of a client. A
 /// sequence is identified by the salt from which its keys derive.
@@ -39,8 +40,8 @@ pub(crate) const NODE_WINDOW: u64 = 65_536;
 #[derive(Debug)]
 pub(crate) struct Known {
     pub(crate) gate: GateKey,
-    /// The key that decrypts the packets of this sequence, which one salt identifies. `None` in a
-    /// gateway or router, which cannot decrypt requests.
+    /// The key that decrypts this sequence of packets from one sender. `None` in a gateway or
+    /// router, because these proxies cannot decrypt requests.
     pub(crate) traffic: Option<Traffic>,
     pub(crate) window: Window,
     /// Packet number of the sender's response to an anti-replay challenge, or 0 if this packet
@@ -52,27 +53,31 @@ pub(crate) struct Known {
     pub(crate) source: Option<Address>,
 }
 
-/// Identifies the quota against which a remembered salt (the id of one sender's packet sequence)
-/// counts. The first field is the purpose of the sender's encryption key. The second is that key's
-/// number for a client, and 0 for other senders. `None` for old salts that were accepted without an
-/// anti-replay challenge.
+/// Identifies the quota that an anti-replay window counts against. A receiver keeps one window for
+/// each salt, the id of one sender's packet sequence.
+///
+/// The first field is the purpose of the sender's encryption key. The second is the number of that
+/// key if the sender is a client, and otherwise 0. The value is `None` for old salts that were
+/// accepted without an anti-replay challenge.
 type Owner = Option<(Purpose, u32)>;
 
-/// All salts (packet sequences of senders) that a receiver has accepted, each with its keys and
-/// anti-replay window.
+/// A receiver's keys and anti-replay windows for all the packet sequences that it has accepted.
+/// Each sequence comes from one sender, and is identified by a salt.
 #[derive(Debug)]
 pub(crate) struct Windows {
     known: HashMap<SaltId, Known, RandomState>,
-    /// The accepted salts (ids of senders' packet sequences) in `known`, oldest first. Each has the
-    /// time of its acceptance, and the owner against whose limit on salts it counts.
+    /// The senders' packet sequences in `known`, oldest first. Each element holds the time at which
+    /// the sequence was accepted, the salt that identifies it, and its owner. The number of
+    /// sequences per owner is limited.
     by_age: VecDeque<(WallTime, SaltId, Salt, Owner)>,
     counts: HashMap<Owner, usize, RandomState>,
     /// Cut-off time for replay protection. A sender's packet sequence that began at or before this
     /// time may have been accepted and then forgotten, perhaps before a restart. The value never
     /// decreases, so setting the clock back cannot make a replayed packet look new.
     horizon: WallTime,
-    /// Last time at which this receiver accepted a node's announcement to gateways and routers
-    /// although its timestamp showed a wrong clock. The node had answered a challenge first.
+    /// When this receiver last accepted an announcement whose timestamp showed that a clock is
+    /// wrong. Nodes send announcements to gateways and routers. The sender had first answered a
+    /// challenge, to prove that the packet was not a replay.
     wrong_clock_at: Option<WallTime>,
     /// Limit on the length of each anti-replay window, in packet numbers.
     window_max: u64,
@@ -110,9 +115,9 @@ impl Windows {
     /// packets report finished requests to a gateway or router. The salt is the value from which
     /// the node derives its encryption keys.
     ///
-    /// The timestamp may differ from `now` by as much time as this receiver remembers a salt. The
-    /// reason is that a known salt may stay in use that long after either clock has jumped. A
-    /// node's announcement reveals a wrong clock only if its salt is new to this receiver.
+    /// The timestamp may differ from `now` by as long as this receiver remembers a salt. After
+    /// either machine's clock jumps, a salt that is already known may stay in use for that long.
+    /// The receiver detects the wrong clock only when the node announces itself with a new salt.
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
         now.abs_diff(salt.time()) <= FORGET_AFTER
             || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)

@@ -35,9 +35,10 @@ impl Provider {
     /// The names that no program can [register](Self::register).
     pub const BUILT_IN: [&str; 3] = [Self::AUTO, Self::LINUX, Self::PORTABLE];
 
-    /// Creates a provider. A process calls `open` from any thread, once for each node, gateway,
-    /// router, aggregator and client. A node has clients of its own, to join its group and for its
-    /// metrics.
+    /// Creates a provider: a named factory for datapaths (backends for UDP I/O). `open` creates one
+    /// datapath. It may be called from any thread, once for each node, gateway, router, aggregator
+    /// and client in the process. That includes the clients that a node uses internally, to join
+    /// its group and for its metrics.
     pub fn new<D: Datapath + 'static>(
         name: &'static str,
         open: impl Fn(Setup) -> Result<D, SetupError> + Send + Sync + 'static,
@@ -128,7 +129,8 @@ fn registered() -> MutexGuard<'static, Vec<Provider>> {
     REGISTERED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The error for a name that no [`Provider`] of this process has.
+/// Error: the requested datapath (a backend for sending and receiving UDP) does not exist. No
+/// [`Provider`] in this process has that name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "datapath = \"{name}\" does not exist in this program on this system; choose one of {}. Each process may have its \

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use crate::datapath::{Datapath, ReceiveBatch, Sender, SocketId, TransmitBatch};
 
-/// Receives and transmits as a [`Datapath`] does. Encryption and injected faults wrap this, and
-/// leave waiting to the datapath itself.
+/// The receive and transmit operations of a [`Datapath`], without its blocking wait. The layers for
+/// encryption and fault injection wrap this trait, while callers wait on the underlying datapath
+/// directly.
 pub trait Queues {
     /// See [`Datapath::receive`]. A wrapper may remove and duplicate datagrams of the batch.
     ///

@@ -21,7 +21,8 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// Creates a forwarder that has allocated nothing yet.
+    /// Creates a `Forwarder`, which rewrites the packets of clients so that they can be forwarded
+    /// on their behalf. This call allocates no memory.
     pub fn new() -> Self {
         Self::default()
     }

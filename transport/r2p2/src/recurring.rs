@@ -27,8 +27,8 @@ const OVER_AFTER: Duration = Duration::from_secs(30);
 pub struct Recurring {
     /// Last value passed to `observe`, for a failure that is detected by a rising counter.
     count: u64,
-    /// Time of the last occurrence of the failure, and of the last one that counted as separate (at
-    /// least `APART` after the previous separate one).
+    /// The time of the failure's latest occurrence, and the time of its latest counted occurrence.
+    /// An occurrence is counted only if it comes at least `APART` after the previous counted one.
     last: Option<(Instant, Instant)>,
     /// Number of times that the failure has occurred since it began. An occurrence counts only if
     /// it is at least `APART` after the last counted one.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// When clients compete for a limited resource, those with the same key (credential) may together
-/// hold at most this multiple of the amount that stays free.
+/// Limits the share of a contended resource that clients with the same credential may hold
+/// together. They may hold at most this many times the amount that remains free.
 const HELD_PER_FREE: usize = 7;
 
 /// Tracks how much of a limited resource each client key (the credential of a client) holds. Key
@@ -13,8 +13,8 @@ const HELD_PER_FREE: usize = 7;
 /// comparison.
 #[derive(Clone, Debug, Default)]
 pub struct Shares {
-    /// The id of the first client credential that has used the limited resource, and the amount
-    /// that this credential now holds.
+    /// Id of the first client credential that used the limited resource, and the amount that this
+    /// credential currently holds.
     first: Option<(u32, usize)>,
     /// Amount of the resource held by each client key (credential) other than the one in `first`.
     /// Keys that hold nothing have no entry.
@@ -96,9 +96,9 @@ impl Shares {
         !self.is_contended || self.held(key) <= free.saturating_mul(HELD_PER_FREE)
     }
 
-    /// Returns whether the client key `key` holds at least the average amount of the shared
-    /// resource, among the keys that hold any. That depends on the current amounts alone, not on
-    /// their history.
+    /// Returns whether the client credential numbered `key` holds at least an average share of the
+    /// limited resource. The average is over the credentials that currently hold any of it; past
+    /// usage does not count.
     pub fn is_heavy(&self, key: u32) -> bool {
         let keys = self.others.len() + usize::from(self.first.is_some_and(|(_, held)| held > 0));
         self.held(key).saturating_mul(keys) >= self.total()

@@ -14,7 +14,7 @@ thread_local! {
     static IS_ON: Cell<bool> = const { Cell::new(cfg!(debug_assertions)) };
 }
 
-/// Switches the assertions on in this thread.
+/// Enables the `verify!` assertions for the calling thread.
 pub fn switch_on() {
     IS_ON.set(true);
 }

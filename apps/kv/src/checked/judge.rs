@@ -20,7 +20,7 @@ pub type KvHistory = History<Op, Ret>;
 /// Result of checking a history that ends with a read of every key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Findings {
-    /// Operations that may have been executed.
+    /// Number of operations in the checked history, including those whose outcome is unknown.
     pub operations: u64,
     /// Acknowledged writes of all kinds.
     pub acknowledged_writes: u64,
@@ -32,8 +32,8 @@ pub struct Findings {
     pub increments: u64,
     /// Acknowledged increments that are missing from the counters.
     pub lost: i128,
-    /// Increments that the counters contain beyond all that clients sent, which shows duplicate
-    /// execution.
+    /// Amount by which the counters exceed the total of all increments that clients have sent. An
+    /// excess shows that an increment was executed more than once.
     pub doubled: i128,
     /// Number of keys whose history is not linearizable.
     pub not_linearizable: u64,
@@ -70,7 +70,8 @@ pub fn judge(history: &KvHistory) -> Findings {
 }
 
 impl Findings {
-    /// Adds the result for another history, which has other keys.
+    /// Merges `other` into these results. `other` must come from checking a history with a
+    /// different set of keys.
     pub fn add(&mut self, other: Self) {
         self.operations += other.operations;
         self.acknowledged_writes += other.acknowledged_writes;
@@ -117,8 +118,9 @@ impl Findings {
         }
     }
 
-    /// Compares a counter's value with its increments. Returns a description of the difference, if
-    /// there is one.
+    /// Checks `last`, the final value of the counter `key`, against the increments in the clients'
+    /// history `part`. Returns a description of the problem, such as a lost or duplicated
+    /// increment, or `None` if they agree.
     fn count(&mut self, key: &Bytes, part: &KvHistory, last: Option<&Bytes>) -> Option<String> {
         let last = match last {
             None => 0,

@@ -22,7 +22,8 @@ const REGISTERS_MIN: usize = 8;
 /// Average number of operations in flight per register (a key that clients read and write). With
 /// many more, the linearizability check would have to try too many orders.
 const IN_FLIGHT_PER_REGISTER: usize = 4;
-/// Number of registers per counter.
+/// Number of registers (keys that clients read and write) in the test load for each key that
+/// clients increment as a counter.
 const REGISTERS_PER_COUNTER: usize = 2;
 /// Number of operations on a [short-lived key](Mix::short_lived_keys).
 const SHORT_LIFE: u64 = 2;
@@ -41,10 +42,11 @@ pub struct Mix {
     pub shares: Shares,
     /// Number of registers. There are half as many counters.
     pub registers: usize,
-    /// Number of operations after which a register or counter gets a new key.
+    /// Number of operations after which the test load replaces a key by a fresh one. This keeps
+    /// each key's history short, and so quick to check for linearizability.
     pub operations_per_key: u64,
-    /// Number of short-lived keys that each register and counter uses at the start. A short-lived
-    /// key is replaced after only two operations.
+    /// Number of short-lived keys that each register or counter of the test load goes through at
+    /// the start of the run. Such a key is replaced by a new one after only two operations.
     pub short_lived_keys: u64,
     /// Percentage of the written values that are padded by 1 to 6 kB, mostly beyond one packet.
     pub long_value_percent: u32,
@@ -91,8 +93,9 @@ impl Load {
         })
     }
 
-    /// Picks a random register, or a random counter if `counter` is set, and returns its current
-    /// key in the store. Each moves to a new key after a number of uses.
+    /// Picks a random register, or a random counter if `counter` is set, and returns the key under
+    /// which it is currently stored. Each register and counter switches to a fresh key after a
+    /// certain number of uses.
     fn key(&self, rng: &mut SmallRng, counter: bool) -> Bytes {
         let slots: &[AtomicU64] = if counter { &self.counters } else { &self.registers };
         let slot = rng.random_range(0..slots.len());

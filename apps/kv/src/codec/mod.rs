@@ -76,10 +76,12 @@ pub enum Request<B = Bytes> {
         /// The prefix; all keys if it is empty.
         prefix: B,
     },
-    /// Returns the [usage](Response::Usage) of the store, and may set its quota first.
+    /// Asks for the store's [usage](Response::Usage) in bytes, and optionally sets a new quota
+    /// first.
     ///
-    /// Keys, values and expiries count. Each of the 8 partitions may have an eighth of the quota.
-    /// Beyond that, a write that would add bytes gets an error, the same on all replicas.
+    /// Keys, values and expiry times count towards the quota. The store is split into 8 partitions,
+    /// each of which may use an eighth of the quota. A write that would add bytes beyond that limit
+    /// gets the same error on all replicas.
     Quota {
         /// The new quota in bytes, if it is to change.
         bytes: Option<u64>,
@@ -264,7 +266,7 @@ impl<B> Request<B> {
         };
     }
 
-    /// Decodes a request whose fields are parts of `from`.
+    /// Decodes a request from `from`. Its keys and values are slices of `from`, not copies.
     #[inline(always)]
     pub(super) fn read(mut from: B) -> Result<Self, CodecError>
     where

@@ -139,7 +139,8 @@ enum Input {
     Command(Command),
     /// An unknown command or a wrong number of arguments, with the error.
     Invalid(String),
-    /// Input after which the connection ends, with the error.
+    /// Input that violates the Redis protocol. The client gets this error message, and the
+    /// connection is then closed.
     Fatal(String),
 }
 
@@ -159,7 +160,8 @@ pub(super) struct Connection {
     /// Whether reads and writes must be sent in separate batches, because the user has only read
     /// permission.
     separates_writes: bool,
-    /// Bytes of the replies to the last batch of commands, as an estimate for the next batch.
+    /// Total length in bytes of the replies to the last batch of commands. It serves as the
+    /// estimate for the next batch.
     output_len: usize,
     phase: Phase,
     /// Whether the connection ends when its output is sent.
@@ -176,8 +178,9 @@ pub(super) struct Connection {
     is_sentinel_client: bool,
     /// Whether the client has asked the sentinel for the address of the master.
     has_asked: bool,
-    /// Whether the client has acted as a data client, by doing something that a client of Redis
-    /// Sentinel would not do.
+    /// Whether the client uses this connection as an ordinary Redis connection, and not only to
+    /// talk to Redis Sentinel. It is set once the client does something that a Sentinel client
+    /// would not do.
     uses_data: bool,
     listening: Listening,
     /// The answered commands that [`count`](Self::count) has not yet added to the statistics.
@@ -262,8 +265,8 @@ impl Connection {
         self.phase != Phase::Idle
     }
 
-    /// Whether the first command is blocked, like `BLPOP`, in the service's replicated queue of
-    /// blocked clients.
+    /// Whether this connection's oldest unanswered command is a blocking command, such as `BLPOP`,
+    /// that is now waiting in the replicated service.
     pub(super) fn is_blocked(&self) -> bool {
         self.phase == Phase::Blocked
     }
@@ -276,8 +279,8 @@ impl Connection {
         Usage { host: self.host, is_user: self.uses_data, is_listener: self.has_asked && !self.listening.is_empty() }
     }
 
-    /// Whether the client treats this port as the port of a Redis Sentinel. The front end serves as
-    /// master and as sentinel on one port.
+    /// Whether the client treats this port as a Redis Sentinel rather than as a data server. This
+    /// proxy acts as both Redis master and Sentinel on the same port.
     fn expects_sentinel(&self) -> bool {
         self.is_sentinel_client && !self.uses_data
     }
@@ -379,14 +382,15 @@ impl Connection {
         yield_if(has_read)
     }
 
-    /// Decides what to do while the output buffer is full. Returns `None` if the next command must
-    /// run anyway.
+    /// Decides what to do while the connection's output buffer is full. Returns `None` if the next
+    /// command must run anyway.
     ///
-    /// Commands pause as long as the client reads its replies. A client that does not read may be
-    /// waiting for this server: to send the rest of its pipeline, or for the effect of a command.
-    /// Redis reads and executes without a limit. This front end first buffers more input, which is
-    /// shorter than its replies, and only then executes. The memory limit for all connections
-    /// bounds both.
+    /// As long as the client keeps reading its replies, further commands wait. A client that has
+    /// stopped reading may itself be blocked, either sending the rest of its pipeline or waiting
+    /// for a command to take effect. Redis never blocks such a client, because it reads and
+    /// executes without a limit. This proxy first buffers more input, since commands are shorter
+    /// than their replies, and only then executes more commands. The memory limit for all
+    /// connections bounds both the buffered input and the replies.
     fn await_reader(&mut self, now: Instant, scratch: &mut [u8]) -> Option<Served> {
         self.stream.flush();
         if self.stream.output().len() < OUTPUT_MAX {
@@ -558,7 +562,8 @@ impl Connection {
         context.probe.refusal().filter(|_| self.user.is_some() && !is_local() && !self.is_for_sentinel(command))
     }
 
-    /// Checks whether the connection may use the command now.
+    /// Checks whether this client may run `command` in the connection's current state, for example
+    /// before authentication or inside a transaction. `Err` holds the error reply for the client.
     fn permit(&self, command @ &Command { name, kind, .. }: &Command, context: &Context<'_>) -> Result<(), String> {
         // A client may have to load the script with which it frees memory.
         let grows = |name, kind| kind == Kind::Grow && name != "script|load";
@@ -786,8 +791,8 @@ impl Connection {
         tally.add_traffic(self.stream.take_traffic());
     }
 
-    /// Sends Sentinel events to the client, if it subscribes to them. `changes` lists the front
-    /// ends that have appeared or disappeared.
+    /// Sends Redis Sentinel events to the client, if it has subscribed to them. `changes` lists the
+    /// front ends (the proxies to which Redis clients connect) that have appeared or disappeared.
     pub(super) fn announce(&mut self, sentinel: &Sentinel, changes: &Changes) {
         if self.listening.is_empty() {
             return;

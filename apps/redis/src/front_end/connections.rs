@@ -46,8 +46,9 @@ pub(super) struct Connections {
     /// Ids of the connections whose output buffer is full, and the time at which they are all
     /// served again.
     stalled: (BTreeSet<u64>, Instant),
-    /// Whether a connection has a [`Usage`] that is missing from the list of client hosts that this
-    /// front end publishes to the other front ends.
+    /// Whether this proxy's published list of client hosts lacks the [`Usage`] of some connection:
+    /// its host and what it uses the proxy for. The list is published to the other Redis proxies
+    /// (front ends).
     has_unlisted: bool,
     /// Closed connections that [`take_closed`](Self::take_closed) has yet to return.
     closed: VecDeque<Connection>,
@@ -199,7 +200,8 @@ impl Connections {
         self.iter().map(Connection::usage)
     }
 
-    /// The counts of all connections since the last report.
+    /// Returns the usage statistics, such as calls per command, that all connections have
+    /// accumulated since they were last reported to the service.
     pub(super) fn tally(&mut self) -> &mut Tally {
         &mut self.tally
     }
@@ -243,8 +245,9 @@ impl Connections {
         None
     }
 
-    /// Returns the id and the user index of a connection that has sent `SYNC`. The caller must
-    /// answer that command.
+    /// Takes a pending `SYNC` command (a request for an RDB dump), which the caller must answer.
+    /// Returns the id of the connection that sent it, and the index of that connection's Redis
+    /// user.
     pub(super) fn take_export(&mut self) -> Option<(u64, usize)> {
         self.exports.pop()
     }

@@ -26,7 +26,8 @@ const EXPORTS_MAX: usize = 2;
 const OUTPUT_MAX: usize = 256 << 10;
 /// Bytes of one read from a pipe.
 const STEP_LEN: usize = 64 << 10;
-/// Number of reads from a pipe after which the other connections are served.
+/// Maximum number of consecutive reads from the pipe that delivers an RDB file. The event loop then
+/// serves the other connections.
 const STEPS_MAX: usize = 8;
 
 #[derive(Debug)]

@@ -20,9 +20,9 @@ use hovercraft::Instant;
 const INTERVAL_PER_PART: Duration = Duration::from_micros(80);
 /// Upper bound on the time for which commands are held back, however many connections are active.
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
-/// Time that the front end allows a client to send its next command after a reply, while it gathers
-/// commands into one request. The times of all answered connections add up, because one client
-/// thread may serve many connections.
+/// Expected time for a Redis client to send its next command after a reply. The proxy waits for
+/// these commands, to batch them into one request to the cluster. It waits this long per connection
+/// that got a reply, because one client thread may serve many connections.
 const TURNAROUND: Duration = Duration::from_micros(20);
 /// Time without a new command after which the front end stops waiting for slow clients, and sends
 /// the commands that it has.
@@ -32,10 +32,12 @@ const GAP: Duration = Duration::from_micros(100);
 const PAUSE_PER_PART: Duration = Duration::from_micros(5);
 const PAUSE_MIN: Duration = Duration::from_micros(25);
 const PAUSE_MAX: Duration = Duration::from_micros(250);
-/// Number of active connections up to which commands are sent at once. With so few connections,
-/// parallel requests gain more than sharing a log entry.
+/// With at most this many active connections, commands are sent to the cluster without delay. For
+/// so few connections, sending requests in parallel is faster than batching them into one log
+/// entry.
 const FEW_PARTS: usize = 4;
-/// Number of waiting commands that justifies a separate log entry, without waiting for more.
+/// Number of queued commands that make a batch large enough for its own log entry, so that it need
+/// not wait for more commands.
 const ENOUGH_COMMANDS: usize = 64;
 /// Bytes of waiting commands that justify a separate log entry, without waiting for more.
 const ENOUGH_BYTES: usize = 64 << 10;
@@ -43,9 +45,9 @@ const ENOUGH_BYTES: usize = 64 << 10;
 /// connections take turns in two groups. It is less than half, so that a group does not wait for
 /// its slowest clients.
 const GROUP_PERCENT: usize = 45;
-/// Number of command batches, each from one connection, over which the clients' speed is compared
-/// with the cluster's. The result decides whether the commands of all connections go to the cluster
-/// together, or in two alternating groups.
+/// Number of command batches that are sampled to compare the speed of the Redis clients with that
+/// of the cluster. Each batch comes from one connection. The comparison decides whether all
+/// connections send their commands to the cluster together, or take turns in two groups.
 const SAMPLE_PARTS: usize = 256;
 
 /// The size of a set of parts (batches of commands from one connection each), counted in parts,
@@ -108,9 +110,9 @@ pub(super) struct GroupCommit {
     /// Number of connections that got their replies and are expected to send their next commands
     /// soon.
     expected: usize,
-    /// Earliest and latest time until which a group commit waits for further commands from the
-    /// `expected` connections, which have just been answered. Both times are set once their replies
-    /// have been written.
+    /// The current deadline of a group commit, and the latest time to which that deadline may be
+    /// extended. Until then, the commit waits for new commands from the `expected` connections,
+    /// which have just been answered. `None` until their replies have been written.
     expected_until: Option<(Instant, Instant)>,
     /// Whether a part (batch of commands) was queued in this iteration of the event loop.
     has_news: bool,

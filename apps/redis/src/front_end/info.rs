@@ -6,8 +6,9 @@ use std::fmt::Write as _;
 use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 use crate::resp::read;
 
-/// Names of the `INFO` counters for which the Redis servers of all replicas count roughly the same
-/// events. The service stores the CPU times among them in microseconds.
+/// Names of the `INFO` counters that have roughly the same value on every replica's Redis server,
+/// such as `expired_keys`. Some of them are CPU times, which the replicated service stores in
+/// microseconds.
 const READINGS: [&str; 7] = [
     "expired_keys",
     "lazyfreed_objects",
@@ -56,9 +57,10 @@ pub(super) fn commands(totals: &Counts) -> u64 {
     totals.with_prefix(CALLS).fold(0, |sum, (_, calls)| sum.saturating_add(calls))
 }
 
-/// Rewrites the `INFO` text of a Redis server. Fields get the `totals` of the service, or the front
-/// end's values that `own` returns. Other counters are omitted, because they could decrease when
-/// another server replies.
+/// Rewrites one Redis server's `INFO` text so that it describes the whole replicated service. A
+/// field takes its value from `own`, which looks up this proxy's own values, or else from the
+/// service-wide `totals`. All other counters are omitted, because they could decrease when a
+/// different server answers the next `INFO`.
 pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u64>) -> String {
     let (mut amended, mut section) = (String::new(), "");
     for line in text.lines() {

@@ -20,10 +20,11 @@ use crate::notice::{FIRST, LAST, MAGIC};
 use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, Origin, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
 use crate::resp::write;
 
-/// Time after which the nodes end the waits and subscriptions of a silent front end.
+/// Time without contact after which the cluster ends the session of a front end (the proxy to which
+/// Redis clients connect). That cancels its clients' blocking commands and subscriptions.
 const SESSION_EXPIRY: Duration = Duration::from_secs(4);
-/// Time without any reply after which a link that reaches no leader gives up on its pending
-/// commands.
+/// How long this session with the cluster waits without any reply before it gives up on its pending
+/// commands. It gives up only if it cannot reach a leader, or if the cluster rejects its key.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Placeholder connection id for [`Job::Collect`], which belongs to no connection.
 pub(super) const COLLECT: u64 = u64::MAX;
@@ -33,12 +34,14 @@ const GIVE_UP: Duration = Duration::from_secs(300);
 /// Limit on the number of commands that a link has in flight. The last batch of commands may exceed
 /// it.
 const COMMANDS_MAX: usize = 16_384;
-/// Limit on the bytes that a link has in flight. The last batch of commands may exceed it.
+/// Maximum number of bytes in flight on one session with the cluster. The last batch of commands
+/// that is sent may exceed the limit.
 const BYTES_MAX: usize = 1 << 20;
 /// Maximum size in bytes of a request that combines the commands of several connections.
 const SHARED_LEN_MAX: usize = 32 << 10;
-/// Number of read-only parts (batches of commands) that justifies a separate read request. One node
-/// executes all parts of a read request.
+/// Minimum number of read-only command batches per request, when the waiting batches are split over
+/// several read requests. Splitting spreads the load, because a single node executes all batches of
+/// one read request.
 const READ_PARTS_MIN: usize = 16;
 
 pub(super) const UNKNOWN: &str =
@@ -54,7 +57,8 @@ pub(super) enum News {
     /// Encoded notices (the service's output for a front end), taken from a reply or from the
     /// messages of one log entry.
     Notices(Bytes),
-    /// The commands of `parts` were not executed. Each command gets the error `reply`.
+    /// The cluster did not execute the commands of the client connections listed in `parts`. Each
+    /// of these commands is answered with the error `reply`.
     Refused { parts: Parts, reply: Vec<u8> },
     /// The commands of these connections were not executed, and must be sent again.
     Retry(Parts),
@@ -103,12 +107,15 @@ pub(super) struct Link {
     /// them.
     hold: Option<Hold>,
     /// Reassembly buffer for the service's output of one log entry, which may span several
-    /// messages. `None` until a first piece arrives, and so also if that piece was missed.
+    /// messages. It is `None` until the first of these messages arrives. If that message is lost,
+    /// it stays `None` and the rest are discarded.
     pieces: Option<Vec<u8>>,
 }
 
 impl Link {
-    /// Opens a session with the key in `key_file`, or else with that of `options`.
+    /// Opens the session with the cluster that all Redis connections of `user` share. It
+    /// authenticates with the key in `key_file`, or with the key from `options` if no file is
+    /// given.
     pub(super) fn open(
         user: &str,
         key_file: Option<&Path>,
@@ -195,11 +202,11 @@ impl Link {
     }
 
     /// Gives up on all pending commands if none was answered for [`TIMEOUT`] and no leader is
-    /// reachable. Returns the refusal for the commands that were not sent. The next
-    /// [`receive`](Self::receive) reports the outcome of the commands in flight.
+    /// reachable. In that case, returns an error reply for the commands that were not sent yet. The
+    /// next [`receive`](Self::receive) reports the outcome of the commands in flight.
     ///
-    /// If there is a leader, its Redis server is only paused, and commands wait for up to
-    /// [`GIVE_UP`].
+    /// If a leader is reachable, the silence only means that its Redis server is paused. Commands
+    /// then wait for up to [`GIVE_UP`].
     pub(super) fn give_up_if_lost(&mut self, now: Instant) -> Option<News> {
         let is_needed = |part: &Part| !part.job.is_housekeeping();
         if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
@@ -255,8 +262,8 @@ impl Link {
     }
 
     /// Returns the ids of the connections whose pending commands are reads, or have not been sent
-    /// to the cluster yet. Such commands cannot have made the service push a message to this front
-    /// end.
+    /// to the cluster yet. Such commands cannot have caused the cluster to push a message to this
+    /// Redis proxy.
     pub(super) fn without_messages(&self) -> BTreeSet<u64> {
         let reads = self.in_flight.values().filter(|sent| !sent.is_write).flat_map(|sent| &sent.parts);
         reads.map(|(id, _)| *id).chain(self.waiting.iter().map(|part| part.connection)).collect()
@@ -335,7 +342,8 @@ impl Link {
         self.transmit(request.map_err(io::Error::other)?.into(), 0, sent)
     }
 
-    /// Sends a request, or its piece at `offset`.
+    /// Sends a request to the cluster. A long write is uploaded in pieces; in that case, only the
+    /// piece that starts at byte `offset` is sent.
     fn transmit(&mut self, mut request: Bytes, offset: usize, mut sent: Sent) -> io::Result<()> {
         if sent.is_write && request.len() > PIECE_LEN {
             let end = offset + PIECE_LEN;
@@ -446,7 +454,8 @@ impl Link {
     }
 }
 
-/// Whether a request has failed only because it has waited for too long.
+/// Whether a request has failed for a temporary reason: the cluster was overloaded, or the client
+/// gave up before it had sent the request or received a reply.
 fn is_transient(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) | Outcome::Unknown)
 }

@@ -68,8 +68,9 @@ impl Listener {
         (Origin { place: hash(&format!("{machine} {}", self.address)), started }, hash(&machine))
     }
 
-    /// Returns the address at which clients can reach this port, and which clients can. If the port
-    /// listens on all addresses, this is the source address of packets to the `nodes`.
+    /// Returns the address that Redis clients should connect to, and whether clients on other
+    /// machines can use it. If this listener is bound to all addresses, the result is the local
+    /// address that the machine uses to reach the `nodes`.
     pub(super) fn reach(&self, nodes: impl Iterator<Item = Address>) -> Reach {
         let ip = self.address.ip().to_canonical();
         let source = |node: Address| {

@@ -82,7 +82,8 @@ impl Listening {
     }
 }
 
-/// Whether a pattern with `*`, `?` and lists such as `[-+]` matches a text of less than 64 bytes.
+/// Whether the glob `pattern` matches `text`, which must be shorter than 64 bytes. The pattern may
+/// contain `*`, `?` and character classes such as `[-+]`.
 fn matches(mut pattern: &[u8], text: &[u8]) -> bool {
     // Bit n says that the pattern so far matches the first n bytes. Backtracking could take years.
     let mut ends = 1_u64;

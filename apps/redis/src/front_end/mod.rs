@@ -72,7 +72,7 @@ const LISTENER: Token = Token(usize::MAX);
 const LINKS: Token = Token(usize::MAX - 1);
 const STOP: Token = Token(usize::MAX - 2);
 
-/// Options of a [`FrontEnd`].
+/// Options of a [`FrontEnd`], the proxy through which Redis clients reach the cluster.
 #[derive(Debug)]
 pub struct Options {
     /// TCP address for clients.
@@ -99,8 +99,8 @@ pub struct Options {
     pub tls: Option<(PathBuf, PathBuf)>,
     /// Whether users with the right of operators may use `DEBUG`.
     pub allows_debugging: bool,
-    /// Whether only local clients are served that run as root or as the same operating system user
-    /// as the front end.
+    /// Whether to serve only clients on this machine that run as root or as the same operating
+    /// system user as this process.
     pub is_private: bool,
     /// Bytes of a server's memory above which commands that add data are refused.
     pub memory_max: Option<u64>,
@@ -119,8 +119,8 @@ pub struct FrontEnd {
     connections: Connections,
     exports: Exports,
     users: Users,
-    /// One link (session with the cluster) per user, at that user's index in `users`. An additional
-    /// last link serves the probe, which polls the state of the service.
+    /// The sessions with the cluster, one per Redis user, in the same order as `users`. One extra
+    /// session at the end is used to poll the state of the service.
     links: Vec<Link>,
     scripts: Scripts,
     probe: Probe,
@@ -129,10 +129,11 @@ pub struct FrontEnd {
 }
 
 impl FrontEnd {
-    /// Opens all sockets.
+    /// Creates the proxy for Redis clients, and opens all its sockets.
     ///
     /// # Errors
-    /// The address or a file cannot be used, or the limit of requests leaves no room for commands.
+    /// Fails if the listening address or a file named in `options` cannot be used. Also fails if
+    /// the maximum request length is too small to hold a command.
     pub fn bind(options: Options) -> io::Result<Self> {
         let (limit, least) = (options.client.request_max, 2 * OVERHEAD_MAX);
         if limit < least {
@@ -412,9 +413,9 @@ impl FrontEnd {
         });
     }
 
-    /// Handles the `reply` to this front end's periodic poll of the service's state. If the cluster
-    /// has become unreachable, closes the connections of all Redis clients, so that they look for
-    /// another front end.
+    /// Handles the `reply` to the periodic status poll that this front end, a proxy for Redis
+    /// clients, sends to the cluster. If the cluster has become unreachable, closes all client
+    /// connections, so that the clients look for another front end.
     fn answer_probe(&mut self, reply: &[u8]) {
         let is_cut_off = self.own_link().is_cut_off();
         if self.probe.answered(reply, is_cut_off, self.now) {

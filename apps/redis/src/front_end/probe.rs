@@ -23,11 +23,11 @@ use crate::resp::{Command, Pipeline, read, write};
 
 /// Default time between two rounds of the probe. Each round reads `INFO` from one Redis server.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Shortened time between two polls of the service's state by this Redis front end. It applies if a
-/// memory limit is set, or if the other front ends need an update.
+/// Shorter interval at which this front end (a proxy for Redis clients) polls the state of the
+/// replicated service. It applies if a memory limit is set, or if the other proxies need an update.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Minimum time between two statistics reports to the service, unless a client is waiting for a
-/// report.
+/// Minimum time between two reports of this Redis proxy's statistics to the replicated service. It
+/// does not apply while a client is waiting for a report.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -53,13 +53,13 @@ pub(super) struct Probe {
     /// When this front end last reported its statistics to the service; `None` before the first
     /// report.
     reported: Option<Instant>,
-    /// The `INFO` commands of Redis clients that wait for a poll of the service's state, each with
-    /// the index of its user. The three lists hold those that wait for the next poll, those that
-    /// wait for the current poll, and those that may now proceed.
+    /// Clients' `INFO` commands, which are held until this proxy has polled the replicated
+    /// service's status. Each is paired with the index of the Redis user who sent it. List 0 waits
+    /// for the next poll, list 1 waits for the poll in progress, and list 2 is ready to proceed.
     askers: [Vec<(usize, Part)>; 3],
     has_result: bool,
     version: Option<String>,
-    /// The error for commands while the cluster is out of reach.
+    /// The error with which Redis commands are answered while the cluster is unreachable.
     refusal: Option<String>,
     used_memory: u64,
     status: Status,
@@ -76,8 +76,9 @@ impl Probe {
         Self { memory_max, ..Self::default() }
     }
 
-    /// Returns the time at which the periodic status poll next has work: a request from
-    /// [`ask`](Self::ask), or delayed `INFO` commands from [`take_released`](Self::take_released).
+    /// Returns when the caller should next call [`ask`](Self::ask), which polls the service's
+    /// status, and [`take_released`](Self::take_released), which returns the `INFO` commands that
+    /// have waited for a poll.
     pub(super) fn due(&self) -> Instant {
         match self.phase {
             Phase::Reading | Phase::Reporting => Instant::FAR_FUTURE,
@@ -181,8 +182,8 @@ impl Probe {
         self.due = now + if self.memory_max().is_some() && self.refusal.is_none() { INTERVAL_MIN } else { INTERVAL };
     }
 
-    /// Records the `status` that the replicated service has reported, unless the known one has a
-    /// higher log index. `is_own` says that it answers the front end's own poll.
+    /// Stores the `status` that the replicated service has reported, unless the stored status has a
+    /// higher log index. `is_own` is true if `status` is the reply to this proxy's own poll.
     pub(super) fn note_status(&mut self, status: Status, is_own: bool) {
         // The reply to a client's `CONFIG SET` can overtake a reading, and the reverse. A cluster
         // that has started again has lower indices, so the second such reading counts.

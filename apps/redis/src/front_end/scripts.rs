@@ -39,7 +39,8 @@ impl Scripts {
         self.threshold = (millis > 0).then(|| Duration::from_millis(millis));
     }
 
-    /// Notes that a connection sends a job, which may contain a script.
+    /// Starts tracking the script, if any, among the commands (`job`) that `connection` is sending
+    /// to the cluster. The tracking serves `BUSY` errors and `SCRIPT KILL`.
     pub(super) fn begin(&mut self, connection: u64, job: &Job, began: Instant) {
         let kill = |command: &Command| match command.name {
             "eval" | "evalsha" | "eval_ro" | "evalsha_ro" => Some("script|kill"),
@@ -51,7 +52,8 @@ impl Scripts {
         }
     }
 
-    /// Returns the error `BUSY` if a script has run too long for this command to wait behind it.
+    /// Checks whether the command `name` may proceed. Returns Redis's `BUSY` error if the command
+    /// would have to wait for a script that has already been running for too long.
     pub(super) fn permit(&self, name: &str, kind: Kind, now: Instant) -> Result<(), String> {
         let is_local = kind == Kind::Connection && !matches!(name, "exec" | "script|kill" | "function|kill");
         let Some(threshold) = self.threshold.filter(|_| !is_local && name != "function|stats") else { return Ok(()) };
@@ -71,8 +73,9 @@ impl Scripts {
         oldest.map(|script| script.killers.push(killer)).ok_or(NOT_BUSY)
     }
 
-    /// Notes that the commands in flight of `connection` have ended with `output`. If other
-    /// connections wait to kill a script among those commands, returns their ids and their reply.
+    /// Records that the commands that `connection` had in flight have completed, with the replies
+    /// `output`. Other connections may be waiting in `SCRIPT KILL` for a script among those
+    /// commands. If so, returns their ids and the reply to send them.
     pub(super) fn end(&mut self, connection: u64, output: &[u8]) -> Option<(Vec<u64>, Vec<u8>)> {
         let killers = self.by_connection.remove(&connection).filter(|script| !script.killers.is_empty())?.killers;
         let was_killed = output.windows(KILLED.len()).any(|text| text == KILLED);

@@ -34,13 +34,13 @@ pub(super) struct Sentinel {
     /// address to which they have connected.
     announced: Option<(String, u16)>,
     peers: Vec<Listing>,
-    /// Version of `peers`, the local copy of the cluster's list of front ends (Redis proxy
-    /// processes): the log index of the list's last change. `None` while that list lacks `own`, the
-    /// current entry for this process.
+    /// Log index of the last change to the cluster's list of Redis proxies, as of the local copy in
+    /// `peers`. `None` while this proxy's current entry (`own`) is missing from that list.
     listed_at: Option<u64>,
 }
 
-/// A connection, as the [`Sentinel`] sees it.
+/// The information about a client's connection that [`Sentinel`], the emulation of Redis Sentinel,
+/// needs to answer its commands.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Client {
     /// The address to which the client has connected.
@@ -61,16 +61,16 @@ pub(super) struct Cluster {
     pub(super) nodes: usize,
 }
 
-/// How a Redis client's connection uses this proxy process: from which host, whether for data
-/// commands, and whether for Sentinel events.
+/// Describes one Redis client connection to this proxy: the client's host, whether it sends data
+/// commands, and whether it listens for Sentinel events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Usage {
     pub(super) host: Host,
     /// Whether the connection reads or writes Redis data, as opposed to only using Sentinel
     /// commands. Its client's host then belongs in [`Listing::users`].
     pub(super) is_user: bool,
-    /// Whether the connection has asked for the master and subscribes to Sentinel events, so that
-    /// its host belongs in [`Listing::listeners`].
+    /// Whether this connection has asked for the master's address and has subscribed to Sentinel
+    /// events. If so, the client's host is recorded in [`Listing::listeners`].
     pub(super) is_listener: bool,
 }
 
@@ -96,18 +96,17 @@ impl Sentinel {
         Self { own, announced, peers: Vec::new(), listed_at: None }
     }
 
-    /// Returns the hash that identifies the host of a client at `ip`. A loopback address stands for
-    /// this machine, because every machine has its own loopback network.
+    /// Returns a hash that identifies the host of the client at `ip`. A loopback address is the
+    /// same on every machine, so in that case this machine's identity is hashed instead.
     pub(super) fn host(&self, ip: IpAddr) -> Host {
         let name =
             if ip.to_canonical().is_loopback() { self.own.machine.to_string() } else { ip.to_canonical().to_string() };
         digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
     }
 
-    /// Rebuilds the description that this front end (a proxy for Redis clients) publishes to the
-    /// other front ends: its address, and the client hosts of `connections`. `reach` says where
-    /// clients can reach this front end. It is ignored if the configuration names an address to
-    /// announce.
+    /// Rebuilds the description that this Redis proxy publishes to the other proxies: its own
+    /// address, and the hosts of the clients in `connections`. `reach` says where clients can reach
+    /// this proxy, and is ignored if the configuration names an address to announce.
     pub(super) fn refresh(&mut self, reach: Reach, connections: impl Iterator<Item = Usage>) {
         let reach = self.announced.as_ref().map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
         let mut own = Listing { reach, users: BTreeSet::new(), listeners: BTreeSet::new(), ..self.own.clone() };
@@ -124,16 +123,17 @@ impl Sentinel {
         &self.own
     }
 
-    /// Whether a connection's `host` is already in the lists of client hosts that this Redis proxy
-    /// shares with the other proxies. With `is_user`, the host must be listed as accessing data.
-    /// With `is_listener`, it must be listed as subscribing to changes of the master.
+    /// Whether this Redis proxy already lists a client's `host` in the lists that it shares with
+    /// the other proxies. If `is_user` is set, the host must be in the list of hosts that access
+    /// data. If `is_listener` is set, it must be in the list of hosts that subscribe to master
+    /// changes.
     pub(super) fn covers(&self, Usage { host, is_user, is_listener }: Usage) -> bool {
         (!is_user || may_contain(&self.own.users, host)) && (!is_listener || may_contain(&self.own.listeners, host))
     }
 
-    /// Whether this front end (proxy process) is in sync with the cluster's list of front ends,
-    /// from which Sentinel queries are answered. The cluster's list must contain this front end's
-    /// current entry. The local copy must include the list's last change, made at log index
+    /// Whether this Redis proxy (front end) is in sync with the cluster's list of proxies, which is
+    /// used to answer Sentinel queries. That requires two things. The cluster's list has this
+    /// proxy's current entry, and the local copy includes the list's last change, made at log index
     /// `changed_at`.
     pub(super) fn is_current(&self, changed_at: u64) -> bool {
         self.listed_at == Some(changed_at)
@@ -152,11 +152,12 @@ impl Sentinel {
         changes
     }
 
-    /// Returns the Sentinel events for a subscribed client, as (channel, message). `by_pattern`
-    /// says that the client subscribes to [`SWITCH`] through a pattern.
+    /// Returns the Redis Sentinel events to publish to a subscribed client, as (channel, message).
+    /// `by_pattern` is whether the client subscribes to the channel [`SWITCH`] through a pattern.
     ///
-    /// Libraries use separate connections for events and for data. So the client's host is used to
-    /// tell which front end the client has used.
+    /// The events depend on which proxy (front end) the client has used for its data. Client
+    /// libraries use separate connections for events and for data, so the client is recognised by
+    /// its host.
     pub(super) fn events(&self, changes: &Changes, client: Client, by_pattern: bool) -> Vec<(&'static str, String)> {
         let (name, master) = (&self.own.master, self.usual_master(client).join(" "));
         let has_other = self.peers.iter().chain([&self.own]).any(|it| it.users.contains(&client.host));
@@ -206,8 +207,9 @@ impl Sentinel {
         others.split_off(1)
     }
 
-    /// Returns the address to name as master to `client`. This is the Redis front end (proxy to the
-    /// cluster) that the client's host already uses, or else this front end.
+    /// Returns the address to report to `client` as the Redis master. Several proxies can serve the
+    /// cluster. If the client's host already uses another proxy and not this one, returns that
+    /// proxy's address, and otherwise this proxy's.
     fn usual_master(&self, client: Client) -> Address {
         let is_used = |it: &&Listing| it.users.contains(&client.host) && !self.own.users.contains(&client.host);
         let used = self.peers.iter().filter(is_used).find_map(|peer| self.address_of(peer, client));

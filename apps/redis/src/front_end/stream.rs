@@ -10,8 +10,8 @@ use mio::net::TcpStream;
 
 use super::tls::Session;
 
-/// A buffer that has never held more bytes than this is used again. Larger ones are freed when they
-/// are empty.
+/// Size limit in bytes for reusing a socket buffer. A buffer that has ever held more than this is
+/// freed once it is empty.
 pub(super) const KEPT_MAX: usize = 2048;
 
 /// The result of a read or write that was made on behalf of a [`Stream`].
@@ -37,8 +37,9 @@ pub(super) struct Stream {
     /// A byte counter that grows whenever the socket accepts only part of the buffered output. It
     /// shows whether a slow client is still reading; see [`progress`](Self::progress).
     sent: u64,
-    /// Whether `input` has exceeded [`KEPT_MAX`]. Its capacity cannot tell, because that omits the
-    /// bytes that were consumed.
+    /// Whether `input` has held more than [`KEPT_MAX`] bytes, and so should be freed once it is
+    /// empty. The buffer's capacity does not show this, because it excludes the bytes already
+    /// consumed.
     is_input_large: bool,
     /// Whether `output` has exceeded [`KEPT_MAX`].
     is_output_large: bool,

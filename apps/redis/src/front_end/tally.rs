@@ -11,7 +11,7 @@ pub(super) struct Answered {
     pub(super) name: &'static str,
     /// The first word of the reply, if that is an error.
     pub(super) error: Option<String>,
-    /// Whether the front end has refused the command.
+    /// Whether this process rejected the command with an error instead of having it executed.
     pub(super) is_rejected: bool,
 }
 

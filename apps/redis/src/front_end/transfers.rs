@@ -73,9 +73,10 @@ impl Transfers {
         )
     }
 
-    /// Writes the output, or reads the next commands, of the first [`SOCKETS_MAX`] streams, which
-    /// must be distinct. Each item is (connection id, stream, whether the connection has executed
-    /// all its commands). The caller must pass the [`results`](Self::results) to the streams.
+    /// Performs one batch of socket I/O on the first [`SOCKETS_MAX`] streams, which must be
+    /// distinct. It writes each stream's pending output, or reads its next commands if there is no
+    /// output. Each item is a connection id, its stream, and whether the connection has executed
+    /// all its commands. The caller must then pass the [`results`](Self::results) to the streams.
     pub(super) fn run<'a>(&mut self, streams: impl Iterator<Item = (u64, &'a Stream, bool)>) {
         self.operations.clear();
         self.completions.clear();
@@ -115,10 +116,11 @@ impl Transfers {
         })
     }
 
-    /// Executes the operations, as far as the kernel accepts them.
+    /// Submits the queued socket reads and writes to the kernel with one system call. Waits for
+    /// those that the kernel has accepted, and returns their completions.
     ///
     /// # Safety
-    /// Their buffers are valid during this call.
+    /// The buffers of the queued operations must stay valid until this call returns.
     unsafe fn submit(&mut self) -> Vec<Completion> {
         let pointers: Vec<_> = self.operations.iter_mut().map(|(_, operation)| &raw mut *operation).collect();
         // SAFETY: the loop below waits until the kernel has finished with the operations.

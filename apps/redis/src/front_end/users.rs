@@ -154,7 +154,7 @@ impl Users {
         self.users.iter().position(|user| user.name.as_bytes() == name && admits(user))
     }
 
-    /// Whether a client may ask the sentinel without any password.
+    /// Whether clients may use the emulated Redis Sentinel without a password.
     pub(super) fn is_sentinel_open(&self) -> bool {
         self.sentinel.is_none()
     }

@@ -29,11 +29,12 @@ pub struct Export {
 }
 
 impl Export {
-    /// Copies a snapshot of the leader into the empty `directory`, which the caller may remove
-    /// afterwards. `progress` gets the bytes so far, and their total.
+    /// Downloads a snapshot from the leader into the empty `directory`, which the caller may remove
+    /// afterwards. Calls `progress` with the number of bytes copied so far and the total number.
     ///
     /// # Errors
-    /// What has happened, and what to do.
+    /// Fails if the snapshot cannot be obtained or stored. The error message says what happened and
+    /// what to do.
     pub fn take(options: &ClientOptions, directory: &Path, mut progress: impl FnMut(u64, u64)) -> io::Result<Self> {
         let no_room = |error| {
             io::Error::other(format!("cannot use {}: {error}; free disk space, or set TMPDIR", directory.display()))
@@ -79,8 +80,9 @@ impl Read for Export {
     }
 }
 
-/// The bytes that the service has written into a snapshot. `hovercraft_core::applier::Frozen`
-/// defines the format around them: a head, sections, and blocks.
+/// A reader that extracts the Redis service's own bytes from a node's snapshot. It skips the
+/// surrounding format (header, sections and block framing), which
+/// `hovercraft_core::applier::Frozen` defines.
 struct ServicePart<R> {
     /// Reader of the snapshot, limited to the rest of the current block.
     block: io::Take<R>,

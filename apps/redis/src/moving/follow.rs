@@ -68,9 +68,9 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Handles a pending interrupt from the user. The first interrupt starts to finish the import,
-    /// if the cluster has a copy of the source. Any other interrupt fails with
-    /// `Error::Interrupted`.
+    /// Checks whether the user has interrupted the import. If the cluster already has a copy of the
+    /// source Redis, the first interrupt only tells the import to finish. An interrupt before that
+    /// point, or a second interrupt, fails with `Error::Interrupted`.
     fn note_interrupt(&mut self) -> Result<(), Error> {
         if self.observer.take_interrupt()
             && (!self.importer.has_copy() || std::mem::replace(&mut self.is_finishing, true))

@@ -116,11 +116,12 @@ impl Importer {
         })
     }
 
-    /// Imports an RDB file, which may be a pipe, into an empty cluster. Returns the number of its
-    /// keys.
+    /// Imports an RDB file, which may be a pipe, into an empty cluster. Returns the number of keys
+    /// in the file.
     ///
     /// # Errors
-    /// The cluster then has either none of the data or, if only a reply was lost, all of it.
+    /// After an error, the cluster has none of the data, unless only a reply was lost; in that case
+    /// it has all of the data.
     pub fn file(&mut self, file: &File, observer: &mut dyn Observer) -> Result<u64, Error> {
         let len = file.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
         let mut sent = 0;
@@ -160,13 +161,16 @@ impl Importer {
         Ok(piece)
     }
 
-    /// Copies a running Redis into an empty cluster, and follows it as its replica. It connects
-    /// again after a failure, and continues the copy that an earlier importer has left.
+    /// Copies the data of a running Redis server into an empty cluster, and then follows that
+    /// server as its replica. It reconnects after a failure, and resumes any copy that an earlier
+    /// importer has left.
     ///
-    /// After an interrupt it catches up with the source, lets clients write, and returns.
+    /// When the user interrupts it, it catches up with the source, allows clients to write to the
+    /// cluster, and returns.
     ///
     /// # Errors
-    /// Why it cannot continue. [`has_copy`](Self::has_copy) then tells the state of the cluster.
+    /// The reason why the import cannot continue. [`has_copy`](Self::has_copy) then says whether
+    /// the cluster holds a copy of the source.
     pub fn follow(&mut self, source: &Source, observer: &mut dyn Observer) -> Result<(), Error> {
         Follower::new(self, source, observer).run()?;
         self.finish()
@@ -225,8 +229,8 @@ impl Importer {
         if observer.take_interrupt() { Err(Error::Interrupted) } else { Ok(()) }
     }
 
-    /// Checks and loads the uploaded file, and returns the number of its keys. Calls `waiting` at
-    /// least every second meanwhile.
+    /// Has the cluster validate and load the uploaded RDB file, and returns the number of keys in
+    /// it. Calls `waiting` at least once a second until the cluster is done.
     pub(super) fn load(
         &mut self,
         position: Option<Position>,

@@ -18,24 +18,24 @@ pub(crate) const CHECK: u8 = 17;
 
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) enum Step {
-    /// Starts importing a Redis data set: makes an empty cluster read-only, or takes over from
-    /// another importer. `follows` says that the importer keeps replicating a running Redis. Only
-    /// such an importer may take over data that was already imported.
+    /// Starts importing a Redis data set. This makes an empty cluster read-only, or replaces the
+    /// importer of an unfinished import. `follows` is true if the importer continuously replicates
+    /// a running Redis server. Only such an importer may take over once data has been imported.
     Begin { follows: bool },
     /// Restarts an import of Redis data after a failure, unless the import has ended or another
     /// importer has taken it over.
     Resume,
     /// Appends to the RDB file. The offset 0 begins a new file.
     Upload { offset: u64, bytes: Blob },
-    /// Replaces all data with the uploaded RDB file, which has passed the check. With a position,
-    /// the import continues with the source's replication stream from there. With `None`, the
-    /// import ends.
+    /// Replaces all data with the contents of the uploaded RDB file, which has already been
+    /// validated. If a position is given, the import continues from that position in the source
+    /// server's replication stream. With `None`, the import ends.
     Load(Option<Position>),
     /// The next bytes of the replication stream, which may be split at any byte, and the stream
     /// position after them.
     Stream { bytes: Blob, end: Position },
-    /// Ends the import, keeps the data copied from the source, and lets clients write. Accepted
-    /// with any importer's token.
+    /// Ends the import, keeps the data copied from the source, and lets clients write. Any importer
+    /// may send this step, even if another importer has begun the import.
     Finish,
     /// Discards all imported data, and lets clients write. Any importer may send this step, even if
     /// another importer has begun the import.

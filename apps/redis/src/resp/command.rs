@@ -97,8 +97,8 @@ impl Command {
         self.arguments().skip(from).any(|argument| is_keyword(argument, keyword))
     }
 
-    /// Whether the front end rewrites the reply to this command with values that the Redis server
-    /// does not know.
+    /// Whether the proxy in front of the Redis server rewrites this command's reply, to add values
+    /// that the server does not know. True for `INFO` and `CONFIG GET`.
     pub(crate) fn is_amended(&self) -> bool {
         matches!(self.name, "info" | "config|get")
     }

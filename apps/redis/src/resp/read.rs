@@ -2,8 +2,8 @@
 
 use std::io::{self, BufRead};
 
-/// Parses a number as strictly as Redis does. A command that only this program accepts would make
-/// the server close its connection.
+/// Parses an integer as strictly as Redis does. A more lenient parser would let malformed commands
+/// through to the Redis server, which would then close the connection.
 pub(crate) fn number(text: &[u8]) -> Option<i64> {
     let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     str::from_utf8(text).ok().filter(|_| is_canonical)?.parse().ok()

@@ -16,11 +16,13 @@ use crate::table::Kind;
 /// log entry. Otherwise the write is refused.
 const CROWDED: usize = 1 << 20;
 
-/// Length in bytes up to which a reply is always kept, however little room the batch has left.
+/// Replies of at most this many bytes are always kept, even if the batch has used up its space for
+/// replies.
 const SHORT: usize = 1024;
 
-/// A run of commands that ends at a [mark](super::marks), an `ECHO` that delimits their replies.
-/// The mark itself has no position in the batch.
+/// A sequence of commands in a batch, followed by a [mark](super::marks): an `ECHO` command whose
+/// reply shows where their replies end. The `ECHO` is not counted when the batch's commands are
+/// numbered.
 #[derive(Clone, Copy, Debug)]
 struct Segment {
     /// Position in the batch of the first command in this run of commands that comes from a Redis
@@ -29,8 +31,8 @@ struct Segment {
     /// Position in the batch of the first Redis command after this run of commands, and after the
     /// `ECHO` that delimits their replies.
     end: usize,
-    /// Whether the segment ends with `EXEC`, and each command of that transaction is followed by an
-    /// inner mark (an `ECHO` that delimits its reply).
+    /// Whether this run of Redis commands ends with `EXEC`, and each command in that transaction is
+    /// followed by an `ECHO` that delimits its reply.
     has_inner_marks: bool,
 }
 
@@ -316,7 +318,8 @@ impl Replies {
         self.cut != usize::MAX
     }
 
-    /// Returns `positions` without the commands that are deferred to a later log entry.
+    /// Shortens `positions`, a range of commands in the batch, to those that have a reply. The
+    /// commands that are cut off are deferred to a later log entry.
     pub(crate) fn answered(&self, positions: Range<usize>) -> Range<usize> {
         positions.start..self.cut.clamp(positions.start, positions.end)
     }

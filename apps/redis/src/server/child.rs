@@ -125,8 +125,9 @@ impl Installation {
     }
 }
 
-/// Returns the module as a sealed in-memory file. Servers inherit the descriptor, so the seals keep
-/// a server from changing the code that the next server loads.
+/// Returns this crate's Redis module (a shared library) as an in-memory file that is sealed against
+/// changes. Redis server processes inherit the file descriptor. Without the seals, one of them
+/// could change the code that the next one loads.
 fn sealed_module() -> io::Result<File> {
     // SAFETY: the name is a C string, and the new descriptor has no other owner.
     let mut module = unsafe {
@@ -173,7 +174,7 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Starts the program, and connects to it once it has loaded the data.
+    /// Starts the Redis server as a child process, and connects to it once it has loaded `data`.
     pub(super) fn start(installation: &Installation, data: Option<&Dump>) -> io::Result<(Self, UnixStream)> {
         let mut child = Self::spawn(installation, installation.prepare(data)?)?;
         let loading = Duration::from_secs(data.map_or(Ok(0), Dump::len)? / LOADED_PER_SECOND);

@@ -10,8 +10,8 @@ use super::files;
 
 pub(super) const NAME: &str = "dump.rdb";
 
-/// An RDB file in a directory of its own. The writer locks the directory, and the file appears when
-/// it is complete.
+/// An RDB file (a Redis dump) in its own directory. The process that writes the file locks the
+/// directory, and the file appears there only once it is complete.
 #[derive(Debug)]
 pub(crate) struct Dump {
     directory: PathBuf,

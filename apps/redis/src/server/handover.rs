@@ -1,7 +1,7 @@
 //! Constants shared by a node and the module library in its Redis server process. Both compile this
 //! file.
 
-/// Variable with the directory of the node's Redis files.
+/// Name of the environment variable that holds the directory of the node's Redis files.
 pub(crate) const DIRECTORY_VARIABLE: &str = "HOVERCRAFT_REDIS_DIRECTORY";
 
 /// Environment variable that holds the file descriptor of the Landlock ruleset for the Redis server

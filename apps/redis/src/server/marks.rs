@@ -59,14 +59,16 @@ impl Mark {
     }
 }
 
-/// A buffered reader of the Redis server's replies. Within a segment (the replies between two
-/// delimiting marks), its input ends at the next mark. End-of-file of the source is an error.
+/// A buffered reader of the Redis server's replies. Delimiters (marks) in the stream separate the
+/// replies for different client connections. Between two delimiters, the reader treats the next one
+/// as the end of its input. End-of-file on the underlying stream is an error.
 #[derive(Debug)]
 pub(super) struct Reader<R> {
     source: R,
     buffer: Box<[u8]>,
-    /// Offset of the first unread byte in the buffer; the unread bytes are `start..end`. Those up
-    /// to `searched` precede the next delimiter between the replies for different connections.
+    /// Offset of the first unread byte in the buffer. The unread bytes are `start..end`. The bytes
+    /// in `start..searched` are known to contain no delimiter, which separates the replies for
+    /// different connections.
     start: usize,
     searched: usize,
     end: usize,

@@ -174,8 +174,8 @@ impl Server {
         }
     }
 
-    /// Sends the Redis process those of the oldest `count` in-flight command batches that it has
-    /// not been sent yet. Returns the replies to the oldest batch.
+    /// Ensures that the oldest `count` in-flight command batches have been sent to the Redis
+    /// process. Then receives and returns the replies to the oldest batch.
     fn exchange(&mut self, count: usize, room: usize) -> Result<Replies, Failure> {
         let sent = std::mem::take(&mut self.sent);
         let mut process = self.process.take().map_or_else(|| self.recover(), Ok).map_err(Failure::Recovery)?;
@@ -234,7 +234,8 @@ impl Server {
         }
     }
 
-    /// Replaces the process by one with the data of an RDB file, and drops all batches in flight.
+    /// Replaces the Redis server process with a new one that loads the RDB file `rdb`. Drops all
+    /// batches of commands that are in flight.
     pub(crate) fn restore(&mut self, rdb: &mut dyn Read, setup: Batch) -> io::Result<()> {
         (self.process, self.next, self.written, self.in_flight, self.sent) = Default::default();
         self.journal.clear();

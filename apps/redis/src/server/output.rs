@@ -40,7 +40,8 @@ const EXPECTED: [&str; 6] = [
 /// Number of the server's last output lines that an error message quotes.
 const LAST_LINES: usize = 3;
 
-/// Time to wait for the end of the output. A process that writes a snapshot keeps the pipe open.
+/// Maximum time to wait for the Redis server's output pipe to close. A limit is needed because a
+/// process that is writing a snapshot keeps the pipe open.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The thread that reads the output of one server. It ends when all writers have closed the pipe.

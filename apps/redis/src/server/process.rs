@@ -67,7 +67,8 @@ impl Process {
         Ok(process)
     }
 
-    /// Finds out why sending or receiving has failed with `error`.
+    /// Diagnoses an I/O `error` on the connection to the Redis server. The result says whether the
+    /// process has exited, does not answer, or has only lost the connection.
     pub(super) fn ending(&mut self, error: &io::Error) -> Ending {
         self.child.ending(error)
     }

@@ -24,9 +24,9 @@ struct Session {
     /// Id of the client key with which the session has authenticated; `None` in a cluster without
     /// keys.
     key: Option<u32>,
-    /// What the front end (a Redis proxy process) has published to other front ends: its address,
-    /// and the hosts of its Redis clients. `Some` only for the session that the front end uses for
-    /// its own requests.
+    /// The information that this session's Redis proxy shares with the other proxies: its address
+    /// and the hosts of its clients. `Some` only for the session in which the proxy sends its own
+    /// requests.
     listing: Option<Listing>,
 }
 
@@ -39,12 +39,12 @@ pub(super) struct FrontEnds {
 }
 
 impl FrontEnds {
-    /// Records that the session `client` belongs to the Redis front end process `origin`. `key` is
-    /// the number of the credential with which the session has authenticated.
+    /// Records that the session `client` belongs to the process `origin`, a proxy for Redis
+    /// clients. `key` is the id of the credential with which the session has authenticated.
     ///
-    /// Returns all sessions of the processes that `origin` replaces, including those opened for
-    /// their Redis users. These are earlier processes at the same address that announced themselves
-    /// to other front ends with the same credential.
+    /// Returns all sessions of the predecessors of `origin`, including the sessions that they
+    /// opened for their Redis users. A predecessor is an earlier proxy process at the same address
+    /// that used the same credential to announce itself to the other proxies.
     pub(super) fn note(&mut self, client: ClientId, origin: Origin, key: Option<u32>) -> Vec<ClientId> {
         if self.by_session.contains_key(&client) {
             return Vec::new();
@@ -56,9 +56,9 @@ impl FrontEnds {
         self.by_session.iter().filter(|(_, it)| has_ended(it)).map(|(client, _)| *client).collect()
     }
 
-    /// Stores the address and client hosts (the listing) that the front end with session `client`
-    /// publishes at log index `index`. Returns the listings of the other front ends that
-    /// authenticate with the same key.
+    /// Stores `listing`, in which a Redis proxy publishes its address and the hosts of its clients.
+    /// `client` is the proxy's session, and `index` is the current log index. Returns the listings
+    /// of the other proxies that authenticate with the same key.
     pub(super) fn list(&mut self, client: ClientId, listing: &Listing, index: u64) -> Vec<Listing> {
         let Some(own) = self.by_session.get_mut(&client) else { return Vec::new() };
         if own.listing.as_ref() != Some(listing) {

@@ -10,16 +10,17 @@ use crate::request::{LEN_MAX, Part};
 use crate::resp::Command;
 use crate::table::Kind;
 
-/// Number of commands after which the estimated length of the longest Redis value is recomputed.
-/// Only commands that ran one at a time, as they do while values are long, count.
+/// Number of commands after which the service recomputes its estimate of the longest Redis value.
+/// While values are long, commands that return them run one at a time instead of in batches. Only
+/// those commands are counted.
 const PERIOD: usize = 1024;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Lengths {
     /// Estimated length of the longest value, in bytes: a power of two, or 0.
     longest: usize,
-    /// Length of the longest argument or reply since the estimate was last recomputed, in bytes,
-    /// rounded up to a power of two.
+    /// Length in bytes of the longest argument or reply, rounded up to a power of two. It covers
+    /// only the commands since the estimate in `longest` was last recomputed.
     recent: usize,
     /// Number of Redis commands that have run alone, not in a batch, since the estimate of the
     /// longest value was last recomputed.

@@ -41,8 +41,9 @@ use plan::Plan;
 use state::{State, StateV2};
 use turn::Turn;
 
-/// First bytes of a snapshot. Two lengths follow: of the [`State`], and of the file that an import
-/// has uploaded so far. Then come that state, that file, and an RDB file with the data.
+/// Magic bytes at the start of a snapshot. They are followed by the length of the [`State`], and
+/// the length of the file uploaded so far by an import. After that come the state, the uploaded
+/// file, and an RDB file with the Redis data.
 const FORMAT: [u8; 8] = *b"redis/3\n";
 /// First bytes of a snapshot with a [`StateV2`].
 const FORMAT_V2: [u8; 8] = *b"redis/2\n";
@@ -50,7 +51,8 @@ const FORMAT_V2: [u8; 8] = *b"redis/2\n";
 const MALFORMED: &str = "this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
 
-/// A replicated Redis. Call [`start`](Self::start) before a node gets it.
+/// A replicated service that executes commands on a Redis server process. Call
+/// [`start`](Self::start) before passing the service to a node.
 #[derive(Debug, Default)]
 pub struct Redis {
     server: Option<RefCell<Server>>,
@@ -58,8 +60,8 @@ pub struct Redis {
     /// replies are still pending. The oldest is first.
     in_flight: RefCell<VecDeque<Plan>>,
     state: State,
-    /// A random id of this node, by which front ends tell the counters of its Redis server from
-    /// those of other servers.
+    /// Random id of this node. The proxies for Redis clients (front ends) use it to tell which
+    /// node's Redis server a set of counters comes from.
     node: u64,
 }
 

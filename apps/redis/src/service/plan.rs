@@ -12,8 +12,8 @@ use crate::resp::write;
 use crate::server::{Batch, Replies};
 use crate::table::Kind;
 
-/// Maximum number of increments of `INFO` counters that the reply to a read reports to the front
-/// end, so that they fit into [`OVERHEAD_MAX`].
+/// Maximum number of increments to Redis `INFO` counters that one reply to a read can report. The
+/// limit makes them fit into [`OVERHEAD_MAX`].
 const COUNTED_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -52,9 +52,9 @@ impl Plan {
         Self(parts.iter().map(span).collect())
     }
 
-    /// Writes the results of as many read commands as fit into `room` bytes to `reply`. If the
-    /// front end (the proxy for Redis clients) has sent a read on its own behalf, also writes
-    /// `status` and `node`. These are the status of the service and the number of this node.
+    /// Writes the results of read commands to `reply`, as many as fit into `room` bytes. If one of
+    /// the reads comes from the Redis proxy itself rather than from a client, also writes the
+    /// service's `status` and this node's number, `node`.
     pub(super) fn answer_reads(self, status: Status, node: u64, replies: &Replies, room: usize, reply: &mut Reply) {
         reply.write(MAGIC);
         let mut emit = |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));

@@ -29,7 +29,7 @@ pub(super) struct Scripts {
     /// The SHA-1 of each script that a Redis server may have, by the script's text. This includes
     /// scripts that the service has evicted.
     shas: BTreeMap<Blob, Sha>,
-    /// The scripts of `SCRIPT LOAD`.
+    /// SHA-1 hashes of the scripts that were cached with `SCRIPT LOAD`.
     loaded: BTreeSet<Sha>,
     /// The cached scripts from `EVAL`, each with the value of `uses` at its last use.
     recent: BTreeMap<Sha, u64>,
@@ -94,8 +94,8 @@ impl Scripts {
         }
     }
 
-    /// Returns `commands` with each SHA-1 of an evicted or unknown script replaced by zeros, which
-    /// match no script.
+    /// Returns `commands`, in which the SHA-1 of every evicted or unknown script is replaced by
+    /// zeros. The Redis server then finds no script under that hash.
     pub(super) fn hide_evicted<'a>(&self, commands: &'a [Command]) -> Cow<'a, [Command]> {
         let mut visible = Cow::Borrowed(commands);
         for (at, command) in commands.iter().enumerate().filter(|_| self.shas.len() > self.len()) {
@@ -114,9 +114,10 @@ impl Scripts {
         visible
     }
 
-    /// Forgets the Lua scripts that the service has evicted, once they are more than half of the
-    /// Redis server's script cache. Returns whether it has done so. The server then needs `SCRIPT
-    /// FLUSH` and [`restore`](Self::restore).
+    /// Drops the records of evicted Lua scripts, if these make up more than half of the scripts
+    /// that are still loaded in the Redis server. Returns whether it has dropped them. If so, the
+    /// caller must send `SCRIPT FLUSH` to the server, and reload the remaining scripts with
+    /// [`restore`](Self::restore).
     pub(super) fn purge(&mut self) -> bool {
         let is_due = self.shas.len() > 2 * self.len();
         if is_due {

@@ -72,8 +72,9 @@ impl Settings {
         self.0.extend(changes.0);
     }
 
-    /// Adds the commands that give a server these settings. `CONFIG SET` is one command, so the
-    /// server takes all of its values or none.
+    /// Appends to `batch` the commands that apply these settings to a Redis server, and returns
+    /// their positions in the batch. The `CONFIG SET` values share one command, so the server
+    /// accepts all of them or none.
     pub(super) fn restore(&self, batch: &mut Batch) -> Range<usize> {
         let (first, mut pairs) = (batch.len, Vec::new());
         for (name, value) in self.0.iter().filter(|(name, _)| !LIMITS.contains(&name.as_str())) {

@@ -39,7 +39,8 @@ pub(super) struct Turn<'a> {
     server: &'a mut Server,
     state: &'a mut State,
     context: Context<'a>,
-    /// The reply to the request so far, as encoded notices.
+    /// The reply to the current request, as built so far. It is a sequence of encoded `Notice`
+    /// records for the Redis proxy that sent the request.
     response: Vec<u8>,
     messages: BTreeMap<ClientId, Vec<u8>>,
     /// Bytes of Pub/Sub messages that this write or callback has published to each front end.
@@ -56,10 +57,12 @@ pub(super) struct Turn<'a> {
     batches: u64,
     /// Keys that have changed and on which clients wait in a blocking command such as `BLPOP`.
     ready: VecDeque<Key>,
-    /// Whether the Redis keys in `ready`, on which commands such as `BLPOP` are blocked, are being
-    /// rechecked although they have not changed. A recheck follows after a front end (a proxy for
-    /// Redis clients) was notified of new elements. It happens when that front end answers, times
-    /// out or ends its session.
+    /// Whether the service is rechecking the Redis keys in `ready` although they have not changed.
+    /// Commands such as `BLPOP` are blocked on these keys.
+    ///
+    /// The service notifies a front end (a proxy for Redis clients) when new elements arrive for
+    /// its blocked commands. It rechecks the keys when that proxy answers, times out or ends its
+    /// session.
     is_revisiting: bool,
     /// Keys whose time of expiry may have changed.
     expiring: BTreeSet<Key>,
@@ -287,9 +290,9 @@ impl<'a> Turn<'a> {
 
 /// Execution of writes that need several round trips to the Redis server.
 impl Turn<'_> {
-    /// Executes a front end's request that needs several round trips to the Redis server. The
-    /// request has parts, each with commands of one connection. Consecutive parts that need only
-    /// one round trip are still sent to the server together.
+    /// Executes a request that needs several round trips to the Redis server. The request consists
+    /// of parts, each with the commands of one client connection. Consecutive parts that each need
+    /// only one round trip are sent to the server together.
     pub(super) fn execute(&mut self, request: &Request) {
         request.origin.into_iter().for_each(|origin| self.introduce(origin));
         let mut parts = &request.parts[..];
@@ -485,8 +488,9 @@ impl Turn<'_> {
         })
     }
 
-    /// Adds the statistics that a front end reports to the service's totals. Replies with those
-    /// totals and with the list of the other front ends.
+    /// Handles a statistics `report` from a front end, a proxy that accepts Redis clients. Adds the
+    /// statistics to the service's totals, and replies with those totals and the list of the other
+    /// front ends.
     fn report(&mut self, connection: u64, report: &Report, listing: &Listing) {
         let peers = self.state.front_ends.list(self.client(), listing, self.context.index());
         self.respond(&Notice::Peers(peers, self.state.front_ends.changed_at()), b"");
@@ -501,8 +505,8 @@ impl Turn<'_> {
         self.respond(&Notice::Done { connection, answered: 1 }, write::OK);
     }
 
-    /// Records `origin` as the front end (the process that serves Redis clients) that has sent the
-    /// current request. Ends the sessions of earlier front ends at the same address.
+    /// Registers `origin` as the Redis proxy (front end) that sent the current request. Ends the
+    /// sessions of any earlier proxies at the same address.
     fn introduce(&mut self, origin: Origin) {
         let Some(client) = self.context.client() else { return };
         for earlier in self.state.front_ends.note(client, origin, self.context.client_key()) {
@@ -550,19 +554,22 @@ impl Turn<'_> {
 /// Id of the timer that resumes serving blocked connections after a log entry has run out of room
 /// for their replies.
 const RESUME: u64 = u64::MAX;
-/// Delay before blocked connections are served again, after one log entry has produced as many
-/// replies for them as it may. It gives front ends time to consume those replies.
+/// Delay before the service resumes answering blocked commands such as `BLPOP`, after one log entry
+/// has reached its limit on such replies. The delay gives the proxies for Redis clients time to
+/// consume those replies.
 const RESUME_AFTER: Duration = Duration::from_millis(50);
-/// Id of the timer that fires when a front end (a process that accepts Redis clients) is late in
-/// collecting elements for its blocked commands. Other blocked connections may then take these
-/// elements.
+/// Id of the timer that limits how long new elements of a Redis key stay reserved for blocked
+/// commands such as `BLPOP`. It fires if the proxy that serves those commands has not fetched the
+/// elements in time. Other blocked connections may then take them.
 const OVERDUE: u64 = u64::MAX - 1;
 
-/// Blocking commands such as `BLPOP`. The Redis server runs them in a transaction, where they
-/// return null instead of waiting. When one of their keys changes, the service runs them again.
+/// Methods for blocking commands such as `BLPOP`. The Redis server runs such a command in a
+/// transaction, where it returns null instead of waiting. When one of its keys changes, the service
+/// runs it again.
 ///
-/// A command that removes an element runs only during a request from its client's front end
-/// (proxy), which is then known to be alive. See [`wake_ups`](super::wake_ups).
+/// A command that removes an element runs only while the service handles a request from the proxy
+/// that holds the client's connection. That request proves that the proxy is still alive. See
+/// [`wake_ups`](super::wake_ups).
 impl Turn<'_> {
     /// Executes a blocking command such as `BLPOP`. Returns its reply, or `None` if the command now
     /// blocks.
@@ -715,7 +722,8 @@ const OUT_OF_ORDER: &str = "a part of the import is missing; run it again";
 enum Stop {
     /// This step of a data import was refused for the given reason, and has had no effect.
     Refused(&'static str),
-    /// The cluster's copy has diverged from the source Redis, for this reason.
+    /// The data imported into the cluster has diverged from the Redis server that it is being
+    /// copied from. The string gives the reason.
     Broken(String),
 }
 
@@ -822,7 +830,8 @@ impl Turn<'_> {
         self.wake_all();
     }
 
-    /// Notes when the keys of a database expire.
+    /// Scans all keys of the Redis database `db`, and records their expiry times in the service's
+    /// state.
     fn find_expiries(&mut self, db: u8) {
         // A page may have long keys, and replicas must not drop different pages.
         let (room, mut cursor) = (std::mem::replace(&mut self.room, usize::MAX), b"0".to_vec());

@@ -74,7 +74,8 @@ impl Waiter {
         }
     }
 
-    /// Returns the command with only one of its keys.
+    /// Returns a copy of this waiter's blocking command, such as `BLPOP`, that names only `key`
+    /// instead of all its keys.
     pub(super) fn for_key(&self, key: &[u8]) -> Command {
         let all: Vec<_> = self.command.arguments().collect();
         let mut rest = &all[self.keys.end..];

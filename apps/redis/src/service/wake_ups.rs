@@ -20,12 +20,12 @@ use super::expiries::Key;
 /// service has notified it. Until then, clients that blocked later cannot take those elements.
 const TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The front ends (proxies for Redis clients) that have not yet answered a notice that their
-/// blocked clients can pop elements. The map is indexed by the front end's session.
+/// The unanswered wake-up notices, by the session of the Redis proxy that was notified. A notice
+/// tells a proxy that elements are available for its blocked clients to pop.
 ///
-/// Each value has a deadline, in nanoseconds of the cluster's replicated clock, and the Redis keys
-/// that have elements. Until the deadline, those clients keep priority over clients that blocked
-/// later.
+/// Each value holds a deadline, in nanoseconds of the cluster's replicated clock, and the Redis
+/// keys that have elements. Until the deadline, the proxy's blocked clients keep priority over
+/// clients that blocked later.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct WakeUps(BTreeMap<ClientId, (u64, BTreeSet<Key>)>);
 
@@ -51,8 +51,8 @@ impl WakeUps {
         self.0.remove(&client).unwrap_or_default().1
     }
 
-    /// Returns the Redis keys for which a front end (client proxy) was told that its blocked
-    /// clients can proceed, and has not answered within `TIMEOUT`.
+    /// Returns the Redis keys whose wake-up notice has gone unanswered for `TIMEOUT`. Such a notice
+    /// tells a Redis proxy that its clients that are blocked on the key can proceed.
     pub(super) fn overdue(&self, now: Instant) -> impl Iterator<Item = &Key> {
         self.0.values().filter(move |(end, _)| *end <= now.as_nanos()).flat_map(|(_, keys)| keys)
     }

@@ -171,7 +171,7 @@ fn owner() -> String {
 struct Limits {
     /// Maximum time to wait for the lock while the cluster does not reply.
     silence: Duration,
-    /// Time at which the wait ends if the lock is not free.
+    /// Deadline at which `hovercraft lock` stops waiting for the lock to become free.
     free: Instant,
 }
 

@@ -17,7 +17,7 @@ use hovercraft_program::command::start_logging;
 use hovercraft_program::health::{Finding, Severity};
 use hovercraft_redis::{FrontEnd, Options, Redis, configure, password};
 
-/// Adds the service and its command to a program.
+/// Adds the replicated Redis service and the `redis` subcommand to a command-line program.
 pub(super) fn add(program: Program) -> Program {
     let app = App::new(super::REDIS, Redis::default)
         .about("Your own redis-server or valkey-server, for Redis clients")
@@ -83,17 +83,19 @@ pub(super) struct Args {
     /// Require the password in this file for SENTINEL commands [default: they need no AUTH].
     #[arg(long, value_name = "FILE")]
     sentinel_password: Option<PathBuf>,
-    /// Address that clients of Redis Sentinel are told, behind NAT or for the name in a certificate
-    /// [default: the one to which they have connected].
+    /// Address to give Redis Sentinel clients as the master's address. Set it behind NAT, or to
+    /// match the name in a TLS certificate [default: the address to which the client has
+    /// connected].
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_host)]
     announce: Option<(String, u16)>,
-    /// Require TLS, with this chain of certificates (PEM). Replaced files count for new connections.
+    /// Require TLS, using this certificate chain (PEM). If the file is replaced, new connections
+    /// use the new certificates.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
     /// Private key of the certificate (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Permit DEBUG to users whose key may operate the cluster.
+    /// Allow the Redis command DEBUG for users whose key file has operator rights on the cluster.
     #[arg(long)]
     enable_debug_command: bool,
     #[command(flatten)]

@@ -32,8 +32,9 @@ pub enum Group {
     /// The sender makes the copies (`fan_out = "unicast"`). This works in every network, and costs
     /// one datagram per member.
     Unicast {
-        /// Address at which each member receives datagrams to the group. Its port differs from the
-        /// one for datagrams to that member alone, so that the member can distinguish them.
+        /// For each member, the address at which it receives its copy of datagrams meant for the
+        /// whole group. Datagrams meant only for that member go to a different port, so the member
+        /// can tell the two kinds apart.
         members: Vec<Address>,
     },
 }

@@ -28,14 +28,15 @@ pub enum AdminCommand {
     /// Report the service that the group executes. The reply is a
     /// [`ServiceReport`](super::ServiceReport).
     Service,
-    /// Make a node a member of the group. Repeat the command until the reply contains the node's
-    /// new identity.
+    /// Add a node to the group. The sender repeats the command until the reply contains the member
+    /// identity that was assigned to the node.
     Add(Applicant),
-    /// Initialise a new cluster. Only a process without data carries this out, and only if
-    /// `boot_ids` lists it.
+    /// Initialise a new cluster. The receiving node obeys only if it has no data yet, and if
+    /// `boot_ids` contains the random id that it drew at startup.
     Init {
-        /// For each initial member, the boot id (a random id) of its waiting process. The value is
-        /// [`UNCLAIMED`] for a node without which the cluster starts.
+        /// Maps each initial member to its boot id, the random id of the process that is waiting to
+        /// start as that member. The value [`UNCLAIMED`] means that the cluster starts without that
+        /// node.
         boot_ids: BTreeMap<NodeId, u64>,
     },
     /// Remove a node from the group.
@@ -57,8 +58,8 @@ pub enum AdminCommand {
     },
     /// Keep the active version of the service, even if all members run a newer program.
     Hold,
-    /// Undo `Hold`, so that the version of the service changes when all members run the same newer
-    /// program.
+    /// Allow upgrades of the service again, after `Hold` has blocked them. The cluster then
+    /// switches to the newer service version once all members run the same newer executable.
     Release {
         /// Nodes that are down. If the list is not empty, the version changes immediately without
         /// waiting for these nodes, or the command is refused.
@@ -85,9 +86,9 @@ pub enum AdminCommand {
         /// one is taken, so a retry is harmless. 0 means all entries that the node has executed.
         enough: u64,
     },
-    /// Confirm that the clock of the receiving node is right, although it has jumped. If that node
-    /// leads, then for a short time it lets the cluster's time of day follow the clocks, forwards
-    /// or backwards.
+    /// Confirm that the receiving node's clock is correct, although it has jumped. If that node is
+    /// the leader, it briefly allows the cluster's agreed time of day to jump forwards or backwards
+    /// to match the clocks.
     AcceptTime,
     /// Let the receiving node replace its state by that of its leader. This applies if no majority
     /// agrees on a state, or if the node has diverged and waits for an operator's decision
@@ -124,18 +125,18 @@ pub struct Applicant {
     pub addresses: Addresses,
     /// Host name of the node, if it has one.
     pub name: Option<HostName>,
-    /// Boot id (random id) of the process that asks to join, or [`UNCLAIMED`] if an operator adds
-    /// the node before its start.
+    /// Random id that the joining process drew when it started without data. It is [`UNCLAIMED`] if
+    /// an operator adds the node before the node has started.
     pub boot_id: u64,
-    /// The last incarnation number of this node that the joining process knows; 0 if none. A node
-    /// gets the next number when it rejoins after losing its storage. The leader removes the member
-    /// with this number, if there still is one. It never removes a later incarnation, so a delayed
-    /// duplicate of the command has no effect.
+    /// The node's previous incarnation number, as far as the joining process knows; 0 if there is
+    /// none. A node's incarnation number increases each time it rejoins after losing its storage.
+    /// The leader removes the old member with this incarnation, if it still exists. It never
+    /// removes a later incarnation, so a delayed duplicate of the command has no effect.
     pub after: Incarnation,
     /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
     pub learner: bool,
-    /// Whether to add the node even if the membership does not already list its id with this
-    /// address or host name.
+    /// Whether the node may join as a newcomer. If false, the node is added only if the membership
+    /// already lists its id with this address or host name.
     pub join: bool,
 }
 
@@ -147,9 +148,9 @@ impl Applicant {
     }
 }
 
-/// Derives the provisional id of a new cluster from `boot_ids`, the random ids that the processes
-/// of its first members have drawn. The first leader adds the rest of the id later. So two `Init`
-/// commands that name the same processes start the same cluster.
+/// Derives the provisional id of a new cluster from `boot_ids`, the random ids of its initial
+/// members' processes. Two `Init` commands that name the same processes therefore start the same
+/// cluster. The result is only part of the cluster id; the first leader adds the rest later.
 pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
     let words: Vec<u64> = boot_ids.iter().flat_map(|(node, boot_id)| [node.0.into(), *boot_id]).collect();
     ClusterId::of_origin(mix(&words) as u32)
@@ -305,7 +306,7 @@ pub enum InvalidCommand {
         /// Name of the command.
         name: String,
     },
-    /// This version has no such command.
+    /// The program version that this node runs does not know the command.
     #[error("this node does not know the command `{name}`; upgrade the node, or use the program of its version")]
     Unknown {
         /// Name of the command.
@@ -320,8 +321,9 @@ pub enum InvalidCommand {
 }
 
 impl InvalidCommand {
-    /// Returns the reason with which a node refuses the command. A command that only a later
-    /// version knows is not the operator's mistake.
+    /// Returns the reason code that a node sends when it refuses this invalid command. A command
+    /// that may come from a later program version is reported as unsupported, because it is not the
+    /// operator's mistake.
     pub(crate) fn reason(&self) -> RefusalReason {
         match self {
             Self::Newer { .. } | Self::Unknown { .. } => RefusalReason::Unsupported,

@@ -25,7 +25,7 @@ pub enum AdminReply {
 /// Refusal of a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
-    /// The reason, for programs.
+    /// Machine-readable reason why the command was refused.
     pub reason: RefusalReason,
     /// The reason in one sentence that says what to do.
     pub text: String,
@@ -33,7 +33,7 @@ pub struct Refusal {
     pub leader: Option<LeaderHint>,
 }
 
-/// Reason of a refusal, for programs.
+/// Machine-readable reason why a node has refused an admin command.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, prost::Enumeration)]
 #[repr(i32)]
 pub enum RefusalReason {
@@ -108,8 +108,9 @@ impl AdminReply {
         Self::refusal(bytes, RefusalReason::Forbidden)
     }
 
-    /// Returns the refusal, if `bytes` say that the node is not a member yet. Such a node sends
-    /// this refusal instead of any report except its status.
+    /// Decodes the reply `bytes` as a refusal with the reason "this node is not a member yet".
+    /// Returns `None` for any other reply. Such a node answers all queries with this refusal,
+    /// except a query for its status.
     pub fn waiting(bytes: &[u8]) -> Option<Refusal> {
         Self::refusal(bytes, RefusalReason::Waiting)
     }
@@ -156,7 +157,7 @@ struct ReplyMessage {
 struct AcceptedMessage {
     #[prost(uint64, tag = "1")]
     epoch: u64,
-    /// Id of the added member in the form of the `raft` crate, or 0 for none.
+    /// Id of the added member as the `raft` crate encodes it, or 0 if no member was added.
     #[prost(uint64, tag = "2")]
     member: u64,
 }

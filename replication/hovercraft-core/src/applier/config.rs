@@ -37,9 +37,10 @@ pub struct ApplierConfig {
     /// gateways and routers ([`r2p2::feedback`]). Each process needs a new id. The node core sends
     /// its own stream from the same address, so the two ids must differ.
     pub feedback_epoch: u64,
-    /// Initial value of the counter that numbers the rounds in which the leader retransmits the
-    /// service's pushed messages to a client (protocol.md §5.10). `None` derives it from the time.
-    /// Simulations start it just before the round numbers in packets wrap around.
+    /// Initial value of the retransmission round counter, or `None` to derive it from the time. The
+    /// leader numbers each round in which it resends messages that the service has pushed to a
+    /// client (protocol.md §5.10). Simulations choose a value just before the round numbers in
+    /// packets wrap around.
     pub rounds_after: Option<u64>,
     /// Number of threads that run [jobs](super::Job). With 0, the applier executes everything
     /// itself.

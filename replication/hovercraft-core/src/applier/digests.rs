@@ -23,9 +23,9 @@ pub struct StateDigest {
     /// Version of the service that the cluster runs after the log entry at `index`; 0 if no entry
     /// has set a version yet.
     pub version: u32,
-    /// Hash of all replies to writes and all messages pushed to clients since the first entry, and
-    /// of the sessions, timers and settings. It is equal in all programs that can execute the
-    /// service version `version`.
+    /// Hash of the sessions, timers and settings, and of all output to clients since the first log
+    /// entry: replies to writes, and pushed messages. Every executable that supports the service
+    /// version `version` computes the same hash.
     pub replies: u64,
     /// The service's [`state_hash`](crate::StateMachine::state_hash).
     pub state: Option<u64>,
@@ -137,12 +137,13 @@ impl StateDigests {
         }
     }
 
-    /// Checks whether an upgrade can explain why other members' state hashes at `index` differ from
-    /// the hash of `me`. If so, returns one such member and the program version that it runs.
+    /// Checks whether a software upgrade can explain why some members' state hashes at `index`
+    /// differ from that of `me`. If so, returns one such member and the program version that it
+    /// runs.
     ///
-    /// An upgrade explains the difference if the members with a different hash and a different
-    /// program are a quorum. It also does if no member with a different hash runs the same program
-    /// as `me`.
+    /// An upgrade explains the difference in two cases. Either a quorum has both a different hash
+    /// and a different program version, or every member with a different hash runs a different
+    /// version.
     pub(crate) fn other_program(
         &self,
         me: MemberId,

@@ -1,11 +1,11 @@
 //! Results of the applier's work, and their counters.
 
-/// Result of one piece of work of the applier, which executes committed log entries and answers
+/// Result of one piece of work by the applier, which executes committed log entries and answers
 /// clients.
 ///
-/// For a log entry it is the same on every replica, with exceptions for reads, which only one
-/// replica executes. These are [`Queried`](Self::Queried), [`ReadElsewhere`](Self::ReadElsewhere),
-/// and [`Skipped`](Self::Skipped) if the entry is a read.
+/// A log entry has the same result on every replica, unless it is a read, which only one replica
+/// executes. The result of a read may be [`Queried`](Self::Queried),
+/// [`ReadElsewhere`](Self::ReadElsewhere) or [`Skipped`](Self::Skipped), depending on the replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// The first entry of a term, which has no effect.
@@ -48,8 +48,8 @@ pub enum Effect {
     /// A retransmitted request gets no reply: the write has not been executed, or the client no
     /// longer waits for it.
     NoCachedReply,
-    /// The applier has probed clients, retransmitted messages of the service, or sent requested
-    /// packets of a long reply.
+    /// The applier did retransmission work. It probed clients for missing acknowledgements, resent
+    /// messages that the service had pushed, or sent requested packets of a long reply.
     Retransmitted,
     /// The replicated state was hashed, for comparison with other replicas.
     Hashed,
@@ -107,7 +107,8 @@ r2p2::counters! {
     requests_refused,
     /// Writes refused because the key of their client permits only reads.
     writes_forbidden,
-    /// Entries whose write was already executed.
+    /// Log entries that were not executed, because they duplicate a write that had already been
+    /// executed.
     duplicate_writes,
     /// Log entries that were not executed, because their client's session had expired.
     entries_ignored_session_expired,
@@ -117,7 +118,7 @@ r2p2::counters! {
     /// Log entries that were not executed, because the request's sequence number was beyond the
     /// range that its client session currently accepts.
     entries_ignored_above_window,
-    /// Entries excluded from execution by the settings of the cluster.
+    /// Log entries that were not executed, because an operator has told the cluster to skip them.
     entries_ignored_excluded,
     /// Work items, such as committed entries, that were not executed because the service had
     /// panicked earlier.
@@ -126,8 +127,9 @@ r2p2::counters! {
     /// These are retransmitted requests, and reads that bypassed the log after the client's session
     /// had ended.
     retransmissions_answered,
-    /// Requests that this node left without a reply. They are retransmissions without a cached
-    /// reply, or reads that bypass the log and come from a client of a different service.
+    /// Requests that this node did not answer. This counts retransmissions for which no reply is
+    /// cached. It also counts reads that bypass the log, if their client was built for a different
+    /// service.
     retransmissions_unanswered,
     /// Queries that panicked.
     reads_panicked,

@@ -51,19 +51,20 @@ const SECTION_PENDING: u16 = 3;
 const SECTION_HASHES: u16 = 4;
 const SECTION_NUMBERING: u16 = 5;
 
-/// A copy of the replicated state at one index of the log, which another thread can write as a
-/// snapshot while the node continues.
+/// A copy of the replicated state at one log index. Another thread can write it out as a snapshot
+/// while the node keeps running.
 ///
-/// It shares memory with the service as far as the service's
-/// [`view`](crate::StateMachine::view) does.
+/// The service's part of the copy comes from [`view`](crate::StateMachine::view), and may share
+/// memory with the live service.
 pub struct Frozen {
     head: Head,
     /// The service's state at the time of the copy. If the service panicked while providing it, the
     /// error has the panic message.
     service: Result<Box<dyn SnapshotView>, String>,
     tables: Vec<Image>,
-    /// Bytes of changes to the service's tables since this node started, and the state's
-    /// generation, which counts how often the state was replaced. See [`Frozen::origin`].
+    /// Two counters at the time of this copy of the state. The first counts the bytes of changes to
+    /// the service's tables since this node started. The second counts how often the whole state
+    /// was replaced. See [`Frozen::origin`].
     origin: (u64, u64),
 }
 
@@ -182,11 +183,11 @@ impl Head {
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
-    /// Reads the part of a snapshot between its format `version`, which the caller has read, and
-    /// the service's state. It is safe to call with arbitrary bytes.
+    /// Reads the header of a snapshot, up to where the service's state begins. The caller has
+    /// already read the format `version`. It is safe to call with arbitrary bytes.
     ///
-    /// It refuses a snapshot whose last log index is below `applied_min`. It also refuses a service
-    /// version that the service in `replicated` cannot execute.
+    /// Fails if the snapshot's last log index is below `applied_min`. Also fails if the service in
+    /// `replicated` cannot execute the snapshot's service version.
     pub(super) fn read(
         (version, from): (u16, &mut dyn Read),
         applied_min: LogIndex,

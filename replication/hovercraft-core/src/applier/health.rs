@@ -56,7 +56,8 @@ impl Health {
         self.condition = if has_succeeded { Condition::Sound } else { Condition::Broken };
     }
 
-    /// Excludes these parts of the entry at `index` from execution.
+    /// Records that `parts` of the log entry at `index` must not be executed. A part is one
+    /// operation, or the entry's timer and session callbacks.
     pub(super) fn skip(&mut self, index: LogIndex, parts: Skip) {
         (self.skipped, self.parts) = (index, parts);
     }
@@ -67,7 +68,8 @@ impl Health {
         self.skipped == index
     }
 
-    /// Whether the timers and session callbacks that come with the entry at `index` are skipped.
+    /// Whether an operator has chosen to skip the service's timer and session callbacks that would
+    /// run with the log entry at `index`.
     pub(super) fn skips_callbacks(&self, index: LogIndex) -> bool {
         self.skips(index) && self.parts.covers(Skip::CALLBACKS)
     }

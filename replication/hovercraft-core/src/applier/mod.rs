@@ -101,23 +101,25 @@ pub struct Applier {
     health: Health,
     pipeline: Pipeline,
     scheduler: Scheduler,
-    /// The result of the last [`Work::Digest`], until the driver takes it.
+    /// The hash of the replicated state that the last [`Work::Digest`] computed. It is kept here
+    /// until the caller takes it.
     digest: Option<StateDigest>,
     counters: ApplierCounters,
     /// Where the tables of a restored snapshot are stored: in memory, on disk, or nowhere.
     tables: Destination,
     /// Whether recent reads of the tables had to wait for the disk; see [`ApplyReport::is_cold`].
     is_cold: bool,
-    /// Whether computing the last state hash found a [table row](Self::premature_pair) that an
-    /// older program could not decode, although the cluster still runs that program's service
-    /// version. The flag keeps the error from being logged again.
+    /// Whether the last computation of the state hash found a [table row](Self::premature_pair)
+    /// that would make a rollback unsafe. The cluster still runs the old service version, but the
+    /// old executable could not decode that row. The flag keeps this error from being logged
+    /// repeatedly.
     has_premature_pair: bool,
     /// Bytes of changes to the service's tables since this node started; see
     /// [`ApplyReport::table_growth`].
     table_growth: u64,
-    /// Initial value of the counter that numbers the rounds in which the service's messages are
-    /// retransmitted to a client. `None` derives it from the time; see
-    /// [`ApplierConfig::rounds_after`].
+    /// Initial value of the counter of retransmission rounds, in which the leader resends messages
+    /// that the service has pushed to a client. With `None`, the value is derived from the time;
+    /// see [`ApplierConfig::rounds_after`].
     rounds_after: Option<u64>,
 }
 
@@ -156,7 +158,7 @@ impl Applier {
         }
     }
 
-    /// Keeps the tables of the service in the store of a durable node.
+    /// Returns this applier, set to keep the service's key-value tables on disk, in `store`.
     #[must_use]
     pub fn with_store(self, store: Arc<Store>) -> Self {
         Self { tables: Destination::Disk(store), ..self }
@@ -180,13 +182,14 @@ impl Applier {
         if let Destination::Disk(store) = &self.tables { Some(store) } else { None }
     }
 
-    /// Executes one piece of work. It calls `send(to, packet)` for every packet to a client, in
-    /// order. The effect of a bundle is that of its last operation.
+    /// Executes one piece of work, and returns its effect. Calls `send(to, packet)` for every
+    /// packet to a client, in order. For a log entry with several operations, it returns the effect
+    /// of the last one.
     ///
     /// # Errors
     /// The service panicked while it applied an entry. The entry does not count as applied, and no
-    /// reply of the service was sent for that operation. The service's state is unspecified, so the applier
-    /// ignores all work until a [`Work::Reset`] or a snapshot (protocol.md §7.9).
+    /// reply of the service was sent for that operation. The service's state is unspecified, so the
+    /// applier ignores all work until a [`Work::Reset`] or a snapshot (protocol.md §7.9).
     ///
     /// # Panics
     /// - If an entry is not the next one of the log, or comes without its body.
@@ -328,8 +331,8 @@ impl Applier {
         self.is_cold
     }
 
-    /// Returns for how long a driver that has executed `work` may go on executing before it sends
-    /// the buffered replies; see [`Work::slice`].
+    /// Returns how long replies may stay buffered after `work` has been executed, while the caller
+    /// executes further work. See [`Work::slice`].
     #[inline]
     pub fn slice(&self, work: &Work) -> Duration {
         /// Time for which replies are buffered, to be sent together, while each operation has to
@@ -469,8 +472,8 @@ impl Applier {
         ApplyPanic::new(operation, panic)
     }
 
-    /// Executes an entry that is not a request for the service, such as a new session, a tick, a
-    /// membership or settings.
+    /// Executes a log entry that is not a request for the service. Such an entry may open a
+    /// session, advance the replicated clock, or change the membership or the settings.
     #[inline(never)]
     fn execute_other(
         &mut self,
@@ -667,12 +670,11 @@ impl Applier {
         Ok(Effect::Tick)
     }
 
-    /// Executes and answers a read that has no log entry of its own, on the current state.
+    /// Executes a read that bypasses the log against the current state, and sends the reply.
     ///
-    /// This method never sends a refusal, because a session caches only the refusals of requests
-    /// that are in the log. So a read that would be refused gets no reply, and its client
-    /// retransmits it to all nodes. The same holds for a read that a new version of the service
-    /// classifies as a write.
+    /// A read that would be rejected gets no reply at all, because a session caches rejections only
+    /// for requests in the log. The client then retransmits the read to all nodes. The same happens
+    /// if a new version of the service classifies the request as a write.
     fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
         let (index, sessions) = (self.applied(), self.sessions());
         if !sessions.may_read_directly(request) {
@@ -688,8 +690,8 @@ impl Applier {
         self.count(Effect::Queried)
     }
 
-    /// Answers a retransmission from the session table. The retransmission has no log entry, so it
-    /// must not change the table.
+    /// Answers a retransmitted request with the reply that is cached in the session table, if there
+    /// is one. The retransmission has no log entry, so it must not change the table.
     fn answer_again(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
         let Some(session) = request.session else { return self.count(Effect::NoCachedReply) };
         let lookup = self.sessions().lookup(session.client, request.key, session.seq);
@@ -827,9 +829,10 @@ impl Applier {
         self.restore_with(tables, (version, from))
     }
 
-    /// Replaces all replicated state by a state that is already in this node's on-disk tables. That
-    /// is the newest checkpoint (the state last saved there), or a snapshot that the table store
-    /// [has](Store::has). The contents of the tables stay on disk, and are not read.
+    /// Replaces all replicated state with a state that is already in this node's on-disk tables.
+    /// `info` identifies either the state that was last saved there (the newest checkpoint), or a
+    /// snapshot that the table store [has](Store::has). The contents of the tables stay on disk,
+    /// and are not read.
     ///
     /// # Errors
     /// As for [`restore`](Self::restore).
@@ -952,10 +955,12 @@ impl Applier {
         if self.halt().is_none() && self.is_at_index() { self.replicated.state_hash() } else { None }
     }
 
-    /// Describes a table row that the cluster's active service version could not decode, and why.
-    /// Such a row can exist only while that version is older than this program's. Returns `None` if
-    /// there is no such row. Like [`Self::state_hash`], it also returns `None` after a panic of the
-    /// service, or while a log entry is only partly executed.
+    /// Looks for a table row that the service version in force in the cluster could not decode.
+    /// Returns a description of the row and the reason, or `None` if there is no such row. Such a
+    /// row can exist only while that version is older than this program's.
+    ///
+    /// Like [`Self::state_hash`], this also returns `None` after a panic of the service, or while a
+    /// log entry is only partly executed.
     pub fn premature_pair(&self) -> Option<String> {
         if self.halt().is_none() && self.is_at_index() { self.replicated.premature_pair() } else { None }
     }

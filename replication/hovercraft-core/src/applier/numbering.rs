@@ -3,19 +3,20 @@
 use crate::id::LogIndex;
 use crate::service::Timeline;
 
-/// Gives each operation its own number and fencing token, although a bundle (an entry with several
-/// operations) has only one log index.
+/// Gives each client operation its own serial number and fencing token. The log index cannot serve
+/// that purpose, because one log entry may hold several operations.
 ///
-/// Each entry takes one number, and a bundle one for each of its operations, whether they are
-/// executed or not. So the numbers are a function of the log, and are known before an entry is
-/// executed. Without bundles they equal the indices.
+/// An entry with several operations takes one number for each, whether they are executed or not.
+/// Any other entry takes one number. The numbers therefore depend only on the log, and are known
+/// before an entry is executed. If no entry has several operations, they equal the log indices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Numbering {
     /// Number of the last executed operation or log entry. The numbers count like log indexes,
     /// except that an entry with several operations takes one number for each.
     last: u64,
-    /// The current timeline (the part of the log that this cluster has written), with its start
-    /// given as an operation number instead of a log index. Fencing tokens derive from it.
+    /// Describes the part of the log that the current cluster has written; initializing, restoring
+    /// or recovering a cluster begins a new part. Here its start is counted in operations rather
+    /// than log entries. Fencing tokens are derived from it.
     timeline: Timeline,
 }
 
@@ -43,13 +44,13 @@ impl Numbering {
         self.last += 1;
     }
 
-    /// Updates the numbering of operations and the fencing tokens when the timeline changes from
-    /// `former` to `next`, after the log entry `applied`. A timeline is the part of the log written
-    /// since a cluster was initialised, restored or recovered.
+    /// Updates the operation numbers and fencing tokens when the timeline changes from `former` to
+    /// `next`, after the log entry `applied`. A timeline is the part of the log written since a
+    /// cluster was initialised, restored or recovered.
     ///
-    /// The leader computes the first token of `next` from log indices. An entry with several
-    /// operations uses several tokens, so the tokens may already be higher. In that case they
-    /// continue from the higher value.
+    /// The leader derives the first fencing token of `next` from log indices. But an entry with
+    /// several operations uses several tokens, so the tokens already issued may be higher. In that
+    /// case, new tokens continue from the higher value.
     pub(super) fn follow(&mut self, applied: LogIndex, former: Timeline, next: Timeline) {
         self.timeline = if next.beginning() == former.beginning() {
             next.with_beginning(self.timeline.beginning())
@@ -61,10 +62,10 @@ impl Numbering {
         };
     }
 
-    /// Returns how far the last fencing token is ahead of the token that `of_settings` assigns to
-    /// the log index `applied`. `of_settings` is the cluster's mapping from log indices to tokens.
-    /// Tokens run ahead because an entry with several operations has one index, but takes a token
-    /// for each operation.
+    /// Returns how far the last fencing token is ahead of the token that the log index `applied`
+    /// alone would give. `of_settings` is the cluster's mapping from log indices to tokens. Tokens
+    /// run ahead because a log entry with several operations uses one index, but one token per
+    /// operation.
     pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
         self.timeline.token(self.last).saturating_sub(of_settings.token(applied))
     }
@@ -77,7 +78,8 @@ impl Numbering {
         [self.last, first, token]
     }
 
-    /// The inverse of [`to_numbers`](Self::to_numbers).
+    /// Rebuilds the numbering of operations from the three values that
+    /// [`to_numbers`](Self::to_numbers) returned for a snapshot.
     pub(super) const fn from_numbers([last, first, token]: [u64; 3], of_settings: Timeline) -> Self {
         Self { last, timeline: of_settings.with_beginning((first, token)) }
     }

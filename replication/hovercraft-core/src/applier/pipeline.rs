@@ -26,9 +26,9 @@ pub(super) struct Pipeline {
     /// `IN_FLIGHT_MAX`. The value 0 turns pipelining off, so that a request begins only after all
     /// earlier log entries are applied.
     depth: usize,
-    /// [Number](Replicated::number) of the last operation that [`fill`](Self::fill) has handled.
-    /// That method starts an operation before the preceding ones are applied, or skips it if
-    /// another node executes it.
+    /// [Serial number](Replicated::number) of the last operation that [`fill`](Self::fill) has
+    /// started early, before the preceding operations were applied. An operation that `fill` has
+    /// skipped because another node executes it also counts.
     begun: u64,
 }
 
@@ -51,7 +51,8 @@ impl Pipeline {
         self.is_used() && self.begun <= executed
     }
 
-    /// Forgets the requests in flight, because the service has returned to its initial state.
+    /// Forgets the requests that the service has begun to execute ahead of their turn. Called when
+    /// the service has been reset to its initial state.
     pub(super) fn reset(&mut self) {
         self.begun = 0;
     }
@@ -65,8 +66,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Lets the service start on the first requests of `upcoming`, the work that waits for
-    /// execution, before the log entries that precede them are applied.
+    /// Lets the service begin the next few requests early, before the preceding log entries have
+    /// been applied. `upcoming` is the queue of work that waits for execution.
     pub(super) fn fill(
         &mut self,
         upcoming: &mut dyn Iterator<Item = &Work>,

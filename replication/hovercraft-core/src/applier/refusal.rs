@@ -24,9 +24,10 @@ const REJECTION_LEN_MAX: usize = 1024;
 /// client need not have proved its address, so the reply must not amplify its request much.
 const REJECTION_EXCESS_MAX: usize = 256;
 
-/// Returns the error text for a read-only client whose request the service does not classify as a
-/// read. The text differs if `compatibility` shows that the client has request types which the
-/// cluster's active service version, `in_force`, does not know.
+/// Returns the error text for a client with read-only rights that has sent a request which the
+/// service does not classify as a read. `in_force` is the service version that the cluster runs. A
+/// different text is returned if `compatibility` shows that the client has request types unknown to
+/// that version.
 pub(super) fn of_reader(compatibility: Compatibility, in_force: &Descriptor) -> String {
     if !compatibility.is_ahead() {
         return format!("{ONLY_READS}, and the service does not take this request for a read");

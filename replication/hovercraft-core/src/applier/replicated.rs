@@ -28,17 +28,19 @@ use crate::service::{
 use crate::session::{Admission, Compatibility, SessionTable};
 use crate::table::{ByteTable, Summary};
 
-/// Maximum number of clients with unacknowledged messages that one
-/// [`Work::Probe`](super::Work::Probe) probes.
+/// Maximum number of clients that are probed in one [`Work::Probe`](super::Work::Probe). The leader
+/// probes clients that have not yet acknowledged messages from the service.
 const PROBES_MAX: usize = 256;
 
 /// Callback that pushes a message from the service to a client. The client is given as its address
 /// and the id of its authentication key.
 pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
 
-/// The service with everything else that a snapshot contains, at one index of the log.
+/// The complete replicated state at one log index: the service, plus everything else that a
+/// snapshot contains.
 ///
-/// It is a function of the log alone. It does not know on which node it runs, and sends no packet.
+/// This state depends only on the log. It does not know on which node it runs, and sends no
+/// packets.
 #[derive(Debug)]
 pub(super) struct Replicated {
     service: Box<dyn Machine>,
@@ -65,12 +67,13 @@ pub(super) struct Replicated {
     unacknowledged: Unacknowledged,
     /// The time of day on which all replicas agree, because it derives from the log.
     clock: AgreedClock,
-    /// Sum of the hashes of all replies to writes and all messages since the first entry. It shows
-    /// differences between replicas whose service has no state hash.
+    /// Running sum of the hashes of every reply to a write, and of every message from the service
+    /// to a client, since the first log entry. Comparing it reveals diverged replicas even if the
+    /// service does not hash its own state.
     replies_hash: u64,
-    /// The service's serialized state and the settings before the first entry, kept for a reset.
-    /// The state is `None` if the service could not write it; a reset then needs a restart of the
-    /// node.
+    /// The service's serialized initial state and the initial settings, kept so that the replica
+    /// can be reset to before the first log entry. The state is `None` if the service failed to
+    /// serialize it. A reset then requires restarting the node.
     initial: (Option<Vec<u8>>, Settings),
 }
 
@@ -81,7 +84,8 @@ pub(super) struct Turn {
     pub(super) index: LogIndex,
     /// Timestamp that the leader has written into the entry.
     pub(super) time: Instant,
-    /// Whether an operator has skipped the entry. Its timers and callbacks are then dropped.
+    /// Whether an operator has told the cluster to skip this log entry. The service's timers and
+    /// session callbacks that are due at the entry are then dropped.
     pub(super) is_skipped: bool,
 }
 
@@ -100,8 +104,8 @@ pub struct ApplyReport {
     pub has_messages: bool,
     /// Whether a timer is pending.
     pub has_timers: bool,
-    /// Amount by which the service's fencing tokens have run ahead of a count of one token per log
-    /// entry. An entry with several operations adds to it, because each operation takes a token.
+    /// Number of fencing tokens that have been used beyond one per log entry. Each operation takes
+    /// a token, so an entry with several operations increases this number.
     pub token_surplus: u64,
     /// Bytes of changes that the tables of the service have put into memory since this node
     /// started. It is 0 for a service without tables.
@@ -200,7 +204,9 @@ impl Replicated {
         &self.unacknowledged
     }
 
-    /// The partitions that workers can borrow; `None` unless the service is a parallel one.
+    /// Returns the partitions (shards) of the service's state, which worker threads borrow to
+    /// execute requests in parallel. Returns `None` if the service does not support parallel
+    /// execution.
     pub(super) fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         self.service.partitions()
     }
@@ -271,8 +277,9 @@ impl Replicated {
         self.is_in_bundle = !part.is_last;
     }
 
-    /// Tells the service about the sessions that have ended, and then fires the timers that are
-    /// due. All this precedes the entry itself (protocol.md §5.9, §5.11).
+    /// Runs the service's callbacks that are due before a log entry is executed (protocol.md §5.9,
+    /// §5.11). It first tells the service which client sessions have ended, and then fires the due
+    /// timers.
     #[inline]
     pub(super) fn call_back(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
         if self.sessions.has_ended() {
@@ -379,9 +386,9 @@ impl Replicated {
         self.clock.correct(turn.time, zero, goes_back);
     }
 
-    /// Applies the log entry at `index`, which changes the cluster settings. Sessions end if they
-    /// exceed the new limits or belong to a revoked key. All sessions end if the entry begins a new
-    /// timeline, as after a restore or a recovery.
+    /// Applies the log entry at `index`, which changes the cluster settings. Client sessions end if
+    /// they exceed the new limits or belong to a revoked key. All sessions end if the entry marks
+    /// the start of a new cluster, as after a restore or a recovery.
     pub(super) fn change_settings(&mut self, index: LogIndex, settings: Settings) -> Result<(), Panic> {
         self.change_version(&settings.service).map_err(|message| Panic { cause: Cause::Upgrade, message })?;
         if !mutated!(SettingsOfConfig) {
@@ -483,9 +490,10 @@ impl Replicated {
         !self.effects.messages.is_empty()
     }
 
-    /// Numbers the messages that the entry at `index` has caused, and keeps them until their
-    /// clients acknowledge them. Only the node chosen to reply to the entry passes `deliver`, which
-    /// sends them (protocol.md §5.10).
+    /// Assigns sequence numbers to the messages that the service produced for clients while
+    /// executing the entry at `index`. Keeps the messages until the clients acknowledge them.
+    /// `deliver` sends them, and is `Some` only on the node that was chosen to reply to the entry
+    /// (protocol.md §5.10).
     #[inline(never)]
     pub(super) fn post(
         &mut self,
@@ -553,10 +561,12 @@ impl Replicated {
         catch(|| self.service.state_hash()).ok()?
     }
 
-    /// Returns the summary of the service's key-value tables, with their hash, if replicas compare
-    /// the tables to detect divergence; otherwise `None`. They always do while the cluster runs an
-    /// older service version than this program's. The service's own state hash may then include new
-    /// fields.
+    /// Returns a summary of the service's key-value tables, including their hash. Returns `None`
+    /// unless replicas compare this hash to detect divergence.
+    ///
+    /// Replicas always compare it while the cluster runs an older version of the service than this
+    /// program contains. In that case the service's own state hash is unsuitable, because it may
+    /// cover fields that the older version lacks.
     fn tables(&self) -> Option<Summary> {
         catch(|| self.service.tables(self.is_ahead())).ok()?
     }

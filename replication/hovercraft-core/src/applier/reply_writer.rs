@@ -162,8 +162,8 @@ impl ReplyWriter {
         self.origin
     }
 
-    /// Sets the congestion control signals (the header extension *timing*) that the following
-    /// responses carry. Called at the start of each work item that may send a reply.
+    /// Sets the congestion control signals that subsequent responses carry in their *timing* header
+    /// extension. Called before handling any request or other work that may send a reply.
     #[inline]
     pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
         (self.origin.timing, self.responses.is_continued) = (timing, false);
@@ -378,7 +378,8 @@ fn respond(
     false
 }
 
-/// Replaces a reply that the service has made too long by an error message, and counts refusals.
+/// Replaces the service's reply with an error message if the reply is too long. Also increments
+/// `requests_refused` if the service has refused the request.
 #[inline(always)]
 pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
     counters.requests_refused += u64::from(reply.refused());

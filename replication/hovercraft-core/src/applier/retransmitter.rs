@@ -20,13 +20,14 @@ use r2p2::wire::{Sack, Session};
 
 use crate::flow::Queueing;
 
-/// Limits of the congestion window for retransmissions, in bytes. A loss shrinks the window by one
-/// message, and a round trip adds one unit. So at a loss rate of 5 % it still has 20 units.
+/// Parameters of the congestion window for retransmissions to a client, in bytes. The window
+/// shrinks by one message for each loss, and grows by `unit` in each round trip. So even at a loss
+/// rate of 5 %, its size is still 20 times `unit`.
 const WINDOW: WindowLimits = WindowLimits { unit: 8 << 10, initial: 16 << 10, min: 8 << 10, max: 4 << 20 };
 
-/// Minimum time after the last retransmission or probe before the leader answers a client's
-/// selective acknowledgement (SACK) with a probe. A probe is an empty packet that makes the client
-/// send another SACK, so the exchange needs this limit.
+/// Minimum time from the last retransmission or probe to the next probe. A probe is an empty packet
+/// that the leader sends in response to a client's selective acknowledgement (SACK). It triggers
+/// another SACK, so without this limit the two would ping-pong at full speed.
 const PROBE_AFTER: Duration = Duration::from_millis(5);
 
 /// Mask for the low 15 bits of a retransmission round's number. The packets of the round carry
@@ -98,8 +99,8 @@ impl Budget {
 pub(super) struct Retransmitter {
     window: Window,
     path: PathDelay,
-    /// The retransmitted messages that are in flight to the client, oldest round first. A round is
-    /// the retransmissions sent at one time.
+    /// The retransmitted messages that are in flight to the client, oldest first. Messages that
+    /// were retransmitted together have the same round number.
     flights: VecDeque<Flight>,
     /// Sequence numbers of the messages whose retransmissions are in flight, as listed in
     /// `flights`.
@@ -111,8 +112,8 @@ pub(super) struct Retransmitter {
     round: u64,
     /// Time at which the latest retransmissions or probe were sent; `None` before the first.
     sent: Option<Instant>,
-    /// Number of the latest round of retransmissions that has reached the client, according to the
-    /// label that its SACKs echo.
+    /// Number of the latest round of retransmissions that is known to have reached the client. Each
+    /// round carries a label, which the client echoes in its selective acknowledgements.
     arrived: u64,
     /// Serial number of the latest selective acknowledgement (SACK) from the client.
     sack: Option<u32>,

@@ -17,9 +17,11 @@ use crate::id::LogIndex;
 use crate::mixing::{mix, mix_bytes};
 use crate::session::SnapshotError;
 
-/// Maximum total size of all unacknowledged messages, in bytes. Each counts with its body plus
-/// [`MESSAGE_COST`]. Beyond the limit the oldest messages are dropped, even those of sessions that
-/// use little space. So dead clients shorten the time in which other clients can get lost messages
+/// Maximum total size, in bytes, of the messages that the service has pushed to clients and that
+/// are not acknowledged yet. Each message counts as its body length plus [`MESSAGE_COST`].
+///
+/// Beyond the limit, the oldest messages are dropped, even those of sessions that use little space.
+/// Messages to dead clients can therefore push out messages that live clients still need
 /// retransmitted.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
@@ -59,8 +61,8 @@ struct Queue {
     /// Memory charged for this session's unacknowledged messages, in bytes: their bodies plus a
     /// fixed overhead for each.
     bytes: usize,
-    /// Local time of the next probe, which asks the client which of the service's messages it has
-    /// received, and the wait after that probe.
+    /// Local time at which the next probe is due, and the interval to wait after sending it. A
+    /// probe asks the client which of the service's messages it has received.
     probe: (Instant, Duration),
     /// This node's state for retransmitting the service's messages to the client. It exists from
     /// the client's first selective acknowledgement (SACK) until the client has acknowledged all
@@ -246,10 +248,13 @@ impl Unacknowledged {
         !self.probes.fresh.is_empty() || !self.probes.due.is_empty()
     }
 
-    /// Retransmits the service's messages that `client` reports as missing, as far as the session's
-    /// congestion window permits. Each message is passed to `send`. `sack` is the client's
-    /// selective acknowledgement, preceded by its sequence number. `rounds_after` sets where the
-    /// numbering of retransmission rounds starts; see
+    /// Retransmits the messages that the service has pushed to `client`, and that the client
+    /// reports as missing. Passes as many of them to `send` as the session's congestion window
+    /// permits.
+    ///
+    /// `sack` is a pair of a sequence number and the client's selective acknowledgement that has
+    /// this number. `rounds_after` is the initial value of the counter that numbers the
+    /// retransmission rounds; see
     /// [`ApplierConfig::rounds_after`](super::ApplierConfig::rounds_after).
     pub(super) fn retransmit(
         &mut self,

@@ -108,8 +108,9 @@ impl Committed {
         std::iter::from_fn(move || operations.advance().cloned())
     }
 
-    /// Returns for how long a driver that has executed this entry may go on executing. It must then
-    /// send the buffered replies and handle network I/O (protocol.md §3.8).
+    /// Returns the time slice for executing log entries, which depends on the kind of this entry.
+    /// When the slice is used up, the caller must send the buffered replies and handle network I/O
+    /// (protocol.md §3.8).
     #[inline]
     pub fn slice(&self) -> Duration {
         if self.entry.read_only || self.entry.request.bundling == Bundling::Alone { SLICE } else { SLICE_OF_BUNDLES }
@@ -188,8 +189,8 @@ pub enum Work {
         /// Metadata of the retransmitted request: its identifiers and the address for the reply.
         request: RequestHead,
     },
-    /// Send the packets of a long reply that a client asks for, after this node has sent the first
-    /// ones (protocol.md §3.2).
+    /// Send further packets of a multi-packet reply. This node has already sent the first packets,
+    /// and the client now asks for more (protocol.md §3.2).
     Pull {
         /// Header of the request in which the client asks for further packets of a long reply.
         request: RequestHead,
@@ -211,9 +212,9 @@ pub enum Work {
     /// on-disk tables with [`Applier::resume`](super::Applier::resume). Later work refers to the
     /// new state.
     Install(SnapshotInfo),
-    /// Report this membership version in replies to clients, unless they already report a later
-    /// version. The node sends this after a snapshot is installed, because the code that executes
-    /// entries does not read the snapshot's membership.
+    /// Report this membership version in replies to clients, unless the replies already report a
+    /// later one. The node issues this work after installing a snapshot, because the applier does
+    /// not read the membership from the snapshot.
     Epoch(u64),
     /// Send the reply for the entry with this index to this address, because a NAT has changed the
     /// client address that the entry contains (protocol.md §7.16).
@@ -228,9 +229,10 @@ pub enum Work {
     Probe {
         /// The time, on the clock of this node.
         now: Instant,
-        /// Whether to probe every client with unacknowledged messages at once, even if its probe is
-        /// not due. A probe tells the client which of the service's messages are kept for it. The
-        /// node responsible for those messages may have failed before sending them.
+        /// Whether to immediately probe every client that has unacknowledged messages from the
+        /// service, even if its probe is not due. A probe lists those messages, so that the client
+        /// can detect missing ones. This matters when the node that should have sent them may have
+        /// failed.
         all: bool,
     },
     /// Retransmit the messages that a client lacks. Only the leader does so.
@@ -254,8 +256,9 @@ pub enum Work {
         body: Bytes,
         /// Time at which the first packet of the read arrived, on the clock of this node.
         received: Instant,
-        /// Congestion mark for the reply. It says whether the read met a standing queue on this
-        /// node, and how long that queue is.
+        /// Congestion signal that the reply carries to the client, similar to an ECN mark. It says
+        /// whether the read had to wait in a persistent queue on this node, and how long that queue
+        /// is.
         mark: Mark,
     },
 }
@@ -274,8 +277,8 @@ impl Work {
         )
     }
 
-    /// Returns for how long a driver that has executed this work may go on executing before it
-    /// sends the buffered replies. See [`Committed::slice`].
+    /// Returns how long replies may stay buffered after this work has been executed, while the
+    /// caller executes further work. See [`Committed::slice`].
     #[inline]
     pub fn slice(&self) -> Duration {
         if let Self::Apply(committed) = self { committed.slice() } else { SLICE }

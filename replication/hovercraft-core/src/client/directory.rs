@@ -16,7 +16,7 @@ const LEARNT_MAX: usize = 64;
 pub enum Receivers {
     /// An IP multicast address. The network makes the copies.
     Multicast(Address),
-    /// The address of each receiver. The client sends the copies.
+    /// The addresses of all receivers. The client sends a separate copy of the datagram to each.
     Unicast(Vec<Address>),
 }
 

@@ -34,7 +34,7 @@ pub struct Endpoint {
     is_completing: bool,
 }
 
-/// Initial knowledge of a client about its group.
+/// The information with which a client first contacts the nodes of its replication group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Contacts {
     /// Epoch (version number) of the membership to which the other fields belong. 0 if they may be
@@ -77,11 +77,11 @@ pub enum Recipient {
 }
 
 impl Endpoint {
-    /// Creates a client of the group whose nodes are, or once were, those of `contacts`. The nodes
-    /// in `config` are ignored.
+    /// Creates a client for a replica group. `contacts` lists current or former nodes of that
+    /// group; the nodes in `config` are ignored.
     ///
-    /// Without sessions the servers may belong to another implementation. The client then never
-    /// asks for the members and keeps the nodes of `contacts`.
+    /// If `config` disables sessions, the servers may be another implementation of the protocol.
+    /// The client then never queries the membership, and keeps using the nodes in `contacts`.
     pub fn new(config: ClientConfig, contacts: Contacts, seed: u64) -> Self {
         let Contacts { epoch, nodes, group, group_stays } = contacts;
         let directory = Directory::new(epoch, nodes, group, group_stays);

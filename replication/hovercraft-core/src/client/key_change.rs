@@ -13,7 +13,8 @@ use super::Endpoint;
 /// authentication key.
 const DRAIN_MAX: Duration = Duration::from_secs(1);
 
-/// A change to a new key that has not taken effect yet.
+/// A client's pending switch to a new authentication key. The client first gives its operations in
+/// flight time to finish.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeyChange {
     /// Time at which the new key takes effect, even if operations are still in flight.
@@ -27,19 +28,19 @@ impl KeyChange {
         self.drained_at.is_some()
     }
 
-    /// Returns the time at which the caller must call [`is_drained`](Self::is_drained) again, even
-    /// if nothing else happens. Before the client switches its authentication key, it waits for its
-    /// operations in flight. Until that wait begins, the result is in the far future.
+    /// Returns when the caller must next call [`is_drained`](Self::is_drained), even if nothing
+    /// else happens. That method checks whether the client has finished waiting for its operations
+    /// in flight, and may switch to its new authentication key. If the client is not waiting, the
+    /// returned time is in the far future.
     pub fn due(&self) -> Instant {
         self.drained_at.unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Returns whether the client may switch to its new cryptographic key now, which ends the
-    /// session of the old key. That is so once its operations in flight have ended, or a time limit
-    /// has passed. The caller then installs the new key for its packets, and calls
-    /// [`Endpoint::end_key_change`].
+    /// Returns whether the client may now switch to its new cryptographic key. Switching ends the
+    /// current session, so the client first waits for its operations in flight, up to a time limit.
+    /// On `true`, the caller installs the new key and calls [`Endpoint::end_key_change`].
     ///
-    /// With `keeps_session`, the switch does not begin while the session is alive.
+    /// If `keeps_session` is true, the switch does not begin while the session is alive.
     pub fn is_drained(&mut self, now: Instant, client: &mut Endpoint, keeps_session: bool) -> bool {
         let is_alive = client.session_until().is_some_and(|until| now < until);
         if keeps_session && is_alive && !self.has_begun() {

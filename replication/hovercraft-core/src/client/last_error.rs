@@ -29,7 +29,8 @@ pub enum LastError {
     /// Nodes answer, and none of them knows a leader.
     #[error("the cluster has no leader; check with `hovercraft status` that a majority of the nodes is running")]
     NoLeader,
-    /// Nodes answer, and the client knows no reason why they execute nothing.
+    /// The nodes are reachable, but requests get no reply in time, and the client does not know
+    /// why.
     #[error("the cluster runs, but does not reply in time; `hovercraft doctor` looks for the cause")]
     NoReply,
 }
@@ -58,7 +59,8 @@ impl Observations {
         self.without_data = Some(now);
     }
 
-    /// Returns the error that explains the recent observations.
+    /// Returns the likely reason why the client gets no replies, judging by the packets that it has
+    /// recently received.
     pub(super) fn last_error(&self, now: Instant) -> LastError {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
         // Just after the loss of a majority, a node may still have named the former leader.

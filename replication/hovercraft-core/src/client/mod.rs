@@ -17,6 +17,6 @@ pub use r2p2::client::{
 };
 pub use search::SearchCounters;
 
-/// Number of timeouts after which a client sends to the nodes directly, because the gateway does
-/// not answer. Together they take about a second.
+/// Number of timeouts without an answer from the gateway, after which a client bypasses it and
+/// sends directly to the nodes. These timeouts add up to about one second.
 pub const AROUND_GATEWAY_AFTER: u32 = 4;

@@ -29,10 +29,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Maximum pause between membership queries while the client's operations wait for the cluster id,
 /// provided that some node answers the queries.
 const PAUSE_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
-/// Time without a reply to any request after which the client switches to another cluster, as a
-/// multiple of the timeout `silence`. It applies when nodes of the client's old cluster still
-/// answer membership queries. The client then assumes that those nodes have no leader, and that an
-/// administrator has replaced them.
+/// How long the client's requests must go unanswered before it switches to another cluster, if its
+/// old cluster still answers membership queries. The value is a multiple of the timeout `silence`.
+/// After that time, the client assumes that the old cluster has no leader and that an administrator
+/// has replaced it.
 const SILENCES_WITHOUT_LEADER: u32 = 12;
 /// Maximum number of nodes asked at a time.
 const ASKED_MAX: usize = 8;
@@ -48,7 +48,7 @@ r2p2::counters! {
     asked_in_silence,
     /// Membership queries sent to nodes because the client did not know the id of its cluster.
     asked_for_cluster,
-    /// Replies of another cluster, ignored.
+    /// Replies that the client ignored because they came from a different cluster.
     other_cluster,
     /// Times that the client found its cluster replaced by one with another cluster id.
     clusters_replaced,

@@ -85,7 +85,8 @@ impl<T> FairQueue<T> {
         self.len() == 0
     }
 
-    /// Whether no waiting item is older than the items that [`get`](Self::get) has returned.
+    /// Whether the queue has kept arrival order: no item returned by [`get`](Self::get) has
+    /// overtaken an older item that is still waiting.
     pub(crate) fn is_in_order(&self) -> bool {
         self.behind_len == 0
     }

@@ -72,8 +72,8 @@ pub struct Consensus {
     leaderless: u32,
     /// A term, and the highest index known to match the log of that term's leader (protocol.md §1).
     verified: (Term, LogIndex),
-    /// The index of the first entry of the last Raft step, and the contents of that step's entries.
-    /// The `raft` crate sees only their terms and indices.
+    /// The entries that were last passed to the `raft` crate, with the index of the first one.
+    /// Their contents are kept here, because that crate gets only their terms and indices.
     staged: (LogIndex, Vec<AppendEntry>),
 }
 
@@ -180,7 +180,8 @@ impl Consensus {
         self.raft.raft_log.persisted
     }
 
-    /// Highest index that this node may execute.
+    /// Highest log index that this node may execute: the lower of its commit index and its
+    /// persisted index.
     pub fn applicable(&self) -> LogIndex {
         self.commit().min(self.persisted())
     }
@@ -194,7 +195,8 @@ impl Consensus {
         self.after_step();
     }
 
-    /// Proposes entries as one append. Returns false if the crate refuses them.
+    /// Proposes `entries` to Raft as one batch. Returns false if this node is not the leader,
+    /// `entries` is empty, or the `raft` crate drops the proposal.
     pub(crate) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
         // A follower would forward the proposal to the leader, and an empty proposal panics.
         if !self.is_leader() || entries.is_empty() {
@@ -269,14 +271,14 @@ impl Consensus {
         self.raft.raft_log.applied = self.raft.raft_log.applied.max(forgotten);
     }
 
-    /// Whether the log still holds all entries after the applied index, which the `raft` crate may
-    /// read.
+    /// Whether every entry after the applied index is still available in the log. The `raft` crate
+    /// may read any of those entries.
     pub(crate) fn has_unapplied_entries(&self) -> bool {
         self.raft.raft_log.applied + 1 >= self.log().oldest()
     }
 
-    /// Takes the messages that Raft wants to send. A follower's messages must not leave before the
-    /// promises in them are persisted.
+    /// Takes the messages that Raft wants to send. A follower must persist the votes and entries
+    /// that its messages confirm before it sends them.
     pub fn take_messages(&mut self) -> Vec<Message> {
         let messages = std::mem::take(&mut self.raft.msgs);
         for message in &messages {
@@ -306,8 +308,8 @@ impl Consensus {
         self.after_step();
     }
 
-    /// Sets the `raft` crate's limit on Appends in flight to 0 for every peer. The crate then sends
-    /// nothing by itself to followers in its progress state `Replicate`.
+    /// Sets the `raft` crate's limit on in-flight Appends to 0 for every peer. This stops the crate
+    /// from sending entries on its own to followers that are in the `Replicate` state.
     fn hold_windows(&mut self) {
         let peers: Vec<u64> = self.raft.prs().iter().map(|(id, _)| *id).collect();
         for peer in peers {
@@ -344,8 +346,9 @@ impl Consensus {
 
 /// Appends, heartbeats and acknowledgements.
 impl Consensus {
-    /// Appends entries, whose bodies this node must have, or queues a rejection if they do not
-    /// match the log.
+    /// Handles an Append message from the leader: appends its entries, or queues a rejection if
+    /// they do not match this node's log. This node must already have the request bodies to which
+    /// the entries refer.
     pub(crate) fn step_append(&mut self, from: MemberId, term: Term, append: Append) {
         let count = append.entries.0.len() as u64;
         let entry = |index| RaftEntry { term: append.entries_term, index, ..RaftEntry::default() };
@@ -363,14 +366,15 @@ impl Consensus {
         });
     }
 
-    /// Handles a heartbeat of the leader of `term`. No commit index is passed to the `raft` crate,
-    /// which would neither limit it nor compare terms.
+    /// Handles a heartbeat from the leader of `term`. The heartbeat's commit index is not passed to
+    /// the `raft` crate, because the crate would adopt it without checking its range or comparing
+    /// terms.
     pub fn step_heartbeat(&mut self, from: MemberId, term: Term) {
         self.step(Message { msg_type: MessageType::MsgHeartbeat, from: from.raft(), term, ..Message::default() });
     }
 
-    /// Counts an acknowledgement. The caller has checked that it is of this term and not beyond the
-    /// log.
+    /// Passes a follower's acknowledgement to Raft. The caller must have checked that it belongs to
+    /// the current term, and that its match index is not past the end of this node's log.
     pub fn step_ack(&mut self, from: MemberId, term: Term, ack: &AppendAck) {
         assert!(ack.matched <= self.log().last(), "the crate would count an inflated acknowledgement");
         let mut message = Message {
@@ -432,7 +436,7 @@ impl Consensus {
     }
 }
 
-/// The commit index, and the evidence that raises it.
+/// Methods that read and advance the commit index.
 impl Consensus {
     /// Highest index verified to match the log of the current term's leader: verified(term), see
     /// protocol.md §1.
@@ -503,9 +507,9 @@ impl Consensus {
 
 /// Elections and leader transfer.
 impl Consensus {
-    /// Whether this node would win an election at once, although its log is not yet persisted. The
-    /// crate panics in that case. It cannot occur with several voters, because their votes arrive
-    /// only after the log is persisted.
+    /// Whether this node is the only voter, and would win an election at once while part of its log
+    /// is not yet persisted. The `raft` crate panics in that case. With several voters this cannot
+    /// happen, because their votes arrive only after the log is persisted.
     fn would_win_unpersisted(&self) -> bool {
         let alone = self.membership.voters().all(|voter| voter == self.me);
         alone && !self.is_leader() && self.persisted() < self.log().last()
@@ -599,10 +603,11 @@ impl Consensus {
         });
     }
 
-    /// Whether this node obeys a TimeoutNow message.
+    /// Whether this node should start an election on receiving a TimeoutNow message from `from` in
+    /// `term`.
     ///
-    /// The election that it starts skips the pre-vote, and voters ignore that they still know a
-    /// leader. So only the leader of the current term may ask for it.
+    /// Such an election skips the pre-vote, and nodes vote in it even if they still have a leader.
+    /// So only the leader of the current term may request one.
     pub fn obeys_timeout_now(&self, from: MemberId, term: Term) -> bool {
         term == self.term() && self.leader() == Some(from) || mutated!(AnyTimeoutNowObeyed)
     }
@@ -621,8 +626,9 @@ impl Consensus {
         }
     }
 
-    /// Resets a follower's election timer, although neither a heartbeat nor an Append has arrived.
-    /// Otherwise the `raft` crate would let this follower grant votes after an election timeout.
+    /// Resets a follower's election timer when the leader is known to be alive, without passing a
+    /// heartbeat or an Append to the `raft` crate. Otherwise the crate would let this follower
+    /// grant votes after an election timeout.
     pub fn exempt_leader(&mut self) {
         if self.other_leader().is_some() {
             self.raft.election_elapsed = 0;
@@ -636,7 +642,8 @@ impl Consensus {
         }
     }
 
-    /// Whether a leader transfer is in progress. The crate refuses proposals during that time.
+    /// Whether a leader transfer is in progress. The `raft` crate refuses proposals during a
+    /// transfer.
     pub fn is_transferring(&self) -> bool {
         self.raft.lead_transferee.is_some()
     }

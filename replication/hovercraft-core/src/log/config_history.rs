@@ -52,7 +52,7 @@ impl<T> ConfigHistory<T> {
         self.changes.iter().map(|(index, _)| *index)
     }
 
-    /// Records that the last entry of the log, at `index`, sets the value.
+    /// Records that the newest log entry, at `index`, changes the configuration to `value`.
     pub(crate) fn change(&mut self, index: LogIndex, value: T) {
         self.changes.push_back((index, value));
     }

@@ -20,8 +20,9 @@ pub enum EntryKind {
     TermStart = 0,
     /// A client's request. The body travels separately.
     Request = 1,
-    /// Opens a session, whose id is the index of this entry. The body is the client's ClientHello,
-    /// which may be empty. It travels like that of a request.
+    /// Opens a client session, whose id is the index of this entry. The body is the client's
+    /// handshake message (ClientHello), and may be empty. Like the body of a request, it is sent
+    /// separately from the entry.
     SessionOpen = 2,
     /// Sets the membership from this entry on. The body, a [`crate::Membership`], travels and is
     /// stored with the entry.
@@ -45,8 +46,9 @@ pub struct Entry {
     /// [`crate::StateMachine::classify`] (protocol.md §6.3). A bundle (a request with several
     /// operations) is a read if all its operations are reads.
     pub read_only: bool,
-    /// Congestion mark: the standing queue that the request met at the leader. The replying node
-    /// passes it on to the client. It never influences replicated state (protocol.md §9).
+    /// Congestion signal: the persistent queueing delay that the request met at the leader. The
+    /// node that answers the request passes it on to the client. It never influences replicated
+    /// state (protocol.md §9).
     pub mark: Mark,
     /// The one node that answers the client. It never changes (protocol.md §6.4).
     pub replier: NodeId,
@@ -84,7 +86,8 @@ pub struct RequestHead {
     pub operates: bool,
     /// Whether the service panicked when the leader asked it to classify this operation as a read
     /// or a write. Every replica then refuses the operation (protocol.md §7.9). The flag is set
-    /// only in log entries. A request with several operations has a bit for each operation instead.
+    /// only in log entries. A request that contains several operations does not use this flag, but
+    /// has a separate bit for each operation.
     pub is_refused: bool,
     /// Whether the request is a single operation, a bundle of several operations, or an operation
     /// taken from a bundle.
@@ -97,14 +100,14 @@ pub struct RequestHead {
 pub enum Bundling {
     /// The request is a single operation that did not arrive in a bundle.
     Alone,
-    /// The body contains several operations. The head has the request id and the sequence number of
-    /// the first operation.
+    /// The request's body contains several operations. The request id and the sequence number in
+    /// the request's metadata are those of the first operation.
     Bundle {
-        /// Number of operations in the bundle.
+        /// Number of client operations that are batched in this request.
         count: u8,
-        /// Bit mask of the operations that are reads, lowest bit first; set only in log entries.
-        /// The leader decides this for all replicas, whose programs may classify a request
-        /// differently during an upgrade.
+        /// Bit mask that says which of the request's operations are reads, lowest bit first. It is
+        /// set only in log entries. The leader classifies the operations for all replicas, because
+        /// during an upgrade their programs might disagree.
         reads: u32,
         /// Bit mask of the operations that [are refused](RequestHead::is_refused); set only in log
         /// entries. A refused operation does not count as a read.
@@ -267,8 +270,9 @@ impl Entry {
         Self { kind: EntryKind::Tick, replier, ..Self::membership(body_len, time) }
     }
 
-    /// Whether the body always travels and is stored with the entry, in every mode, because no
-    /// client has sent it.
+    /// Whether this entry's body is always sent and stored together with the entry, in every
+    /// replication mode. That is the case if the body does not come from a client, as in a
+    /// membership change.
     pub fn brings_body(&self) -> bool {
         matches!(self.kind, EntryKind::Membership | EntryKind::Settings | EntryKind::Tick)
     }
@@ -372,24 +376,27 @@ const MARK_SHIFT: u8 = 2;
 /// enough to need this bit.
 const ONLY_READS_BIT: u32 = 1 << 31;
 
-/// The bit of the encoded body length that stores [`RequestHead::operates`].
+/// The bit in an entry's encoded body length that says whether the client has operator rights
+/// ([`RequestHead::operates`]).
 const OPERATES_BIT: u32 = 1 << 29;
 
-/// The bit of the encoded body length that indicates [`Bundling::Bundle`]. Nodes accept only
-/// bundles below 64 KiB, so the length needs only the two low bytes. The third byte holds the
-/// number of operations.
+/// The bit in an entry's encoded body length that marks a bundle, a request with several operations
+/// ([`Bundling::Bundle`]). Nodes accept only bundles below 64 KiB, so the length needs only the two
+/// low bytes. The third byte holds the number of operations.
 ///
-/// A bundle encodes its first unacknowledged sequence number in four bytes, as the distance from
-/// its own sequence number. The other four bytes of that field hold the bit mask of its reads.
+/// A bundle also splits the 8-byte field for the client's first unacknowledged sequence number.
+/// Four bytes hold that number, as a distance from the bundle's own sequence number. The other four
+/// hold a bit mask of the operations that are reads.
 const BUNDLE_BIT: u32 = 1 << 30;
 
-/// The bit of an entry's encoded body length that stores [`RequestHead::is_refused`]. In a bundle
-/// (an entry with several operations), it indicates that at least one operation is refused.
+/// The bit of an entry's encoded body length that stores [`RequestHead::is_refused`]: the service
+/// panicked when classifying the operation, so all replicas refuse it. In an entry with several
+/// operations, the bit means that at least one of them is refused.
 ///
-/// Each operation of such a bundle has a digit: 0 for a write, 1 for a read, 2 if refused. The
-/// eight bytes of the first unacknowledged sequence number then hold one number in base 3. Its low
-/// digits describe the operations. The digits above hold the distance between the bundle's own
-/// sequence number and the first unacknowledged one.
+/// Such an entry reuses the eight-byte field of the first unacknowledged sequence number for one
+/// number in base 3. Its low digits describe one operation each: 0 for a write, 1 for a read, 2 if
+/// refused. The higher digits hold the distance between the entry's own sequence number and the
+/// first unacknowledged one.
 const REFUSED_BIT: u32 = 1 << 28;
 
 /// Maximum amount by which the sequence number of a bundle (a request with several operations) may

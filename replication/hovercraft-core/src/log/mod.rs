@@ -45,16 +45,16 @@ const RAFT_ENTRIES_MAX: u64 = 1024;
 pub struct Retention {
     /// Maximum number of log entries that stay in memory (R).
     pub entries_max: usize,
-    /// Maximum total size in bytes of the log entries and their request bodies that stay in memory
-    /// (M).
+    /// Maximum total size in bytes of the log entries that stay in memory, including their request
+    /// bodies.
     pub bytes_max: usize,
     /// Minimum number of recent requests that [`Log::find`] can look up, as long as their entries
     /// are in memory.
     ///
-    /// The value is at least the number of entries that may wait for execution. An older request
-    /// can only arrive again as a client's retransmission, which the session table recognises.
-    /// Followers leave requests that may be this old out of ForwardIds messages, which tell the
-    /// leader of requests without a log entry.
+    /// This is at least the number of entries that may wait for execution, so older requests have
+    /// already been executed. They can reach the leader again only as client retransmissions, which
+    /// the session table recognises as duplicates. Followers omit requests that may be this old
+    /// when they report requests without a log entry to the leader (ForwardIds messages).
     pub requests_min: usize,
 }
 
@@ -151,9 +151,9 @@ impl Log {
     }
 
     /// Extends this empty log backwards with the older entries of the on-disk `journal`. Does
-    /// nothing unless the journal has the entry just before the log's start. The added entries may
-    /// only be sent to other nodes, because the log does not know their actual membership and
-    /// settings.
+    /// nothing unless the journal has the entry just before the log's start. Use the added entries
+    /// only for sending to other nodes: the log does not know which membership and settings applied
+    /// at their indexes.
     pub fn with_earlier(self, journal: &Terms) -> Self {
         if journal.term_at(self.last()) != Some(self.last_term()) {
             return self;
@@ -168,12 +168,12 @@ impl Log {
         Self { compacted_time, ..self }
     }
 
-    /// Returns the log time (the leader's timestamp) at `index`, which must be in memory or just
-    /// before the first entry there. The first entry of a term has no time of its own, so the
-    /// previous time applies.
+    /// Returns the leader's timestamp in the entry at `index`. That entry must be in memory, or
+    /// directly precede the first one in memory. The first entry of a term has no timestamp, so the
+    /// previous one is returned.
     ///
-    /// Replaced entries must not count. Their times may be far ahead of the log that has replaced
-    /// them, and a leader that continued from there would end all leases at once.
+    /// Entries that a later leader has overwritten must not affect the result. Their timestamps may
+    /// be far ahead, and a leader that continued from such a time would expire all leases at once.
     pub fn time_at(&self, index: LogIndex) -> Instant {
         let mut times = (self.first()..=index).rev().filter_map(|at| Some(self.get(at)?.entry.time));
         times.find(|time| *time != Instant::ZERO).unwrap_or(self.compacted_time)
@@ -348,9 +348,9 @@ impl Log {
         removed
     }
 
-    /// Whether the entries up to `applied` may be removed from memory. They must stay until the log
-    /// has set the service's first version. Before that no snapshot can be taken, and a follower
-    /// that lacks the entries may need one.
+    /// Whether the entries up to `applied` may be removed from memory. They must stay until a log
+    /// entry has set the initial version of the service. Until then no snapshot can be taken, so a
+    /// lagging follower could not catch up without them.
     pub fn may_compact(&self, applied: LogIndex) -> bool {
         self.first() > 1 || !self.precedes_version(applied)
     }
@@ -380,10 +380,10 @@ impl Log {
         forgotten
     }
 
-    /// Checks the log's invariants, and returns a description of a violated one. The cached size
-    /// must equal the total size of the entries. The recorded changes of membership and settings
-    /// must match the entries that make them. Every entry that the log offers must still be in
-    /// memory or on disk.
+    /// Checks the log's invariants; the error describes the one that is violated. The cached byte
+    /// count must equal the total size of the entries in memory. The recorded indexes of membership
+    /// and settings changes must match the entries of those kinds. Every entry that the log reports
+    /// as available must still be in memory or on disk.
     pub(crate) fn check(&self) -> Result<(), String> {
         let (first, mut bytes, mut memberships, mut settings) = (self.first(), 0, Vec::new(), Vec::new());
         for (record, index) in self.records.iter().zip(first..) {
@@ -422,15 +422,15 @@ impl Log {
         }
     }
 
-    /// Takes the index of an entry that [`Self::read`] did not find in memory, and that the node
-    /// must read from the journal.
+    /// Removes the oldest pending disk read from the queue, and returns the index of the log entry
+    /// to read. [`Self::read`] queues such a read when an entry is not in memory.
     pub(crate) fn take_wish(&mut self) -> Option<LogIndex> {
         let readable = self.oldest()..self.first();
         self.read_cache.take_wish(|index| readable.contains(&index))
     }
 
-    /// Whether the queue of pending journal reads is full, so that [`Self::read`] may have missed
-    /// an entry without requesting it.
+    /// Whether the queue of pending reads from the on-disk log is full. If so, [`Self::read`] may
+    /// have returned `None` for an entry without scheduling a disk read for it.
     pub(crate) fn drops_wishes(&self) -> bool {
         self.read_cache.is_full()
     }

@@ -33,8 +33,8 @@ const RUN_BYTES_MAX: usize = 256 << 10;
 pub(super) struct ReadCache {
     runs: Vec<Run>,
     wishes: RefCell<VecDeque<LogIndex>>,
-    /// Number of cache uses so far. It serves as the clock for evicting the least recently used
-    /// run.
+    /// Number of cache accesses so far. It serves as the logical clock for evicting the least
+    /// recently used range of log entries.
     uses: Cell<u64>,
 }
 
@@ -81,8 +81,9 @@ impl ReadCache {
         self.wishes.borrow().len() >= WISHES_MAX
     }
 
-    /// Takes the oldest pending request to read a log entry from disk whose entry is still not
-    /// cached and passes `is_readable`. Returns the entry's index.
+    /// Dequeues the index of the next log entry to read from disk, oldest request first. Discards
+    /// the indices that have been cached in the meantime, and those for which `is_readable` returns
+    /// false.
     pub(super) fn take_wish(&mut self, is_readable: impl Fn(LogIndex) -> bool) -> Option<LogIndex> {
         while let Some(index) = self.wishes.get_mut().pop_front() {
             if is_readable(index) && self.run_of(index).is_none() {

@@ -85,13 +85,13 @@ pub struct Settings {
     /// Base seed for the service's random numbers. The seed for each entry is derived from it and
     /// the entry's index.
     pub seed: u64,
-    /// The log entries that all nodes skip wholly or in part: the skipped parts by index
-    /// (protocol.md §7.9).
+    /// The log entries that no node executes in full. Maps the index of each such entry to the
+    /// parts of it that are skipped (protocol.md §7.9).
     pub skipped: BTreeMap<LogIndex, Skip>,
     /// Numbers of the revoked client keys, in ascending order (protocol.md §3.5).
     pub revoked: Vec<u32>,
-    /// Where this cluster's timeline (the part of the log that it has written itself) begins
-    /// (protocol.md §3.7).
+    /// The point at which this cluster began writing the log: when it was initialized, restored
+    /// from a backup, or recovered (protocol.md §3.7).
     pub timeline: Timeline,
 }
 
@@ -109,21 +109,23 @@ impl Skip {
     /// several operations.
     pub const FIRST: Self = Self(0b11);
 
-    /// Returns the value that excludes one operation of a log entry from execution: the one at
-    /// `position` among the entry's bundled operations.
+    /// Returns an instruction to skip a single operation of a log entry that holds several.
+    /// `position` is the index of that operation within the entry.
     pub const fn operation(position: u8) -> Self {
         Self(2 << (position % BUNDLE_MAX))
     }
 
-    /// Returns the smallest part of a log entry that is excluded from execution when an operator
-    /// skips the entry's operation at `position`. For position 0, that part is the timers and
-    /// session callbacks that run with the entry. For any other position, it is the operation
-    /// itself.
+    /// Returns the minimum that is left unexecuted when an operator skips the operation at
+    /// `position` in a log entry.
+    ///
+    /// For position 0, only the timers and session callbacks that run with the entry are skipped.
+    /// For any other position, the operation itself is skipped.
     pub const fn least(position: u8) -> Self {
         if position == 0 { Self::CALLBACKS } else { Self::operation(position) }
     }
 
-    /// Whether `self` excludes from execution every part of a log entry that `other` excludes.
+    /// Whether `self` skips at least everything that `other` skips. Each value is a set of the
+    /// parts of a log entry, such as its operations, that must not be executed.
     pub const fn covers(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
@@ -261,7 +263,7 @@ impl Settings {
         KEYS.map(|Key { name, get, .. }| (name, get(self)))
     }
 
-    /// These settings with another value of the setting `name`.
+    /// Returns a copy of these settings in which the setting `name` is changed to `value`.
     ///
     /// # Errors
     /// See [`SettingError`].
@@ -312,7 +314,8 @@ impl Settings {
         self.skipped.contains_key(&index)
     }
 
-    /// The parts of the entry at `index` that no node executes.
+    /// Returns which parts of the log entry at `index` all nodes skip on an administrator's
+    /// command. A part is one operation, or the entry's timer and session callbacks.
     pub fn skip(&self, index: LogIndex) -> Skip {
         self.skipped.get(&index).copied().unwrap_or_default()
     }
@@ -456,13 +459,13 @@ struct SettingsMessage {
     seed: u64,
     #[prost(uint64, repeated, tag = "10")]
     skipped: Vec<u64>,
-    /// Indices of those entries in `skipped` whose request is still executed. Only the timers and
-    /// session callbacks that are due at these entries are skipped.
+    /// Log indices of the entries in `skipped` that are skipped only in part. Their requests are
+    /// still executed, but the timers and session callbacks that are due at these entries are not.
     #[prost(uint64, repeated, tag = "11")]
     spared: Vec<u64>,
-    /// For each log entry in `skipped`, the [`Skip`] bits that say which of its operations and
-    /// callbacks all nodes skip. The list is empty unless an operation other than the first of its
-    /// entry is skipped.
+    /// One [`Skip`] bit mask for each log entry in `skipped`. It says which of the entry's
+    /// operations and callbacks the nodes must not execute. The list is filled only if some entry
+    /// has a skipped operation that is not its first.
     #[prost(uint64, repeated, tag = "12")]
     skipped_parts: Vec<u64>,
     #[prost(fixed32, repeated, tag = "15")]

@@ -7,12 +7,12 @@ use r2p2::Address;
 
 use crate::service::{SessionEnd, UnixTime};
 
-/// Maximum number of session updates in one entry. An entry with that many still fits in a message
-/// between nodes.
+/// Maximum number of client session updates, such as keep-alives, in one log entry. An entry with
+/// that many still fits in a message between nodes.
 pub const UPDATES_MAX: usize = 256;
 
-/// The contents of a tick entry (a log entry without a request). Even an empty one advances log
-/// time, so that timers fire and sessions expire.
+/// The contents of a tick entry (a log entry without a request). Even an empty one carries the
+/// leader's timestamp, which advances the replicated clock so that timers fire and sessions expire.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TickEntry {
     /// A correction of the cluster's time of day: the Unix time that corresponds to 0 on the
@@ -36,8 +36,9 @@ pub struct SessionUpdate {
     pub key: u32,
     /// The client's application has consumed all messages from the service up to this number.
     pub acknowledged: u64,
-    /// If this update ends the session, the reason that the service is told: `Closed`, or `Expired`
-    /// if the client abandons the session. Otherwise `None`.
+    /// The reason for the end of the session, as reported to the service; `None` if this update
+    /// does not end the session. The reason is `Expired` if the client abandons the session, and
+    /// otherwise `Closed`.
     pub end: Option<SessionEnd>,
     /// Address of the client, to which the reply and later messages are sent.
     pub address: Address,
@@ -78,7 +79,9 @@ impl TickEntry {
         to.into()
     }
 
-    /// Decodes the contents. Any bytes are safe. `None` if a value is out of range or out of order.
+    /// Decodes the body of a tick entry, a log entry that carries the time and session updates
+    /// instead of a request. Never panics. Returns `None` if a value is out of range, or the
+    /// updates are not sorted.
     pub fn parse(mut bytes: &[u8]) -> Option<Self> {
         let head = bytes.try_get_u64().ok()?;
         let clock = Some(head & !GOES_BACK).filter(|clock| *clock > 0).map(UnixTime::from_nanos);

@@ -49,9 +49,9 @@ pub struct Membership {
     /// [`Addresses::peers`].
     pub names: BTreeMap<MemberId, HostName>,
     /// For each member, the boot id of the only process that may act as that member, or
-    /// [`UNCLAIMED`]. A boot id is a random number that a process without data draws, and that a
-    /// durable node keeps on disk. The first members of a restored cluster have no boot id here,
-    /// because they get their identities together with their data.
+    /// [`UNCLAIMED`]. A boot id is a random number that a process generates when it starts without
+    /// data. A durable node keeps it on disk. The initial members of a cluster restored from a
+    /// backup have no boot id here, because their identities come with the restored data.
     pub boot_ids: BTreeMap<MemberId, u64>,
 }
 
@@ -225,9 +225,11 @@ impl Membership {
         }
     }
 
-    /// Returns a reduced copy of the membership to send to `node`, of bounded length so that it
-    /// fits a datagram. It omits names, boot ids, the nodes expected to rejoin, and all removed
-    /// nodes other than `node`.
+    /// Returns a reduced copy of the membership to send to `node`. Its length is bounded, so that
+    /// it fits in a datagram.
+    ///
+    /// The copy omits host names, the random ids of the members' data (boot ids), and the nodes
+    /// expected to rejoin. Of the removed nodes, it lists only `node`.
     #[must_use]
     pub fn as_sent_to(&self, node: NodeId) -> Self {
         let removed = self.removed.get(&node).map(|was| (node, *was)).into_iter().collect();
@@ -417,13 +419,14 @@ impl Membership {
         Some(next)
     }
 
-    /// Returns the membership with which the member `id` continues alone after the other members
-    /// were lost for ever. A group cannot decide this step; an operator does. `None` if `id` is not
-    /// a member.
+    /// Returns a membership with `id` as the only member, or `None` if `id` is not a member. It is
+    /// used when an operator declares all other members permanently lost; the cluster never takes
+    /// this step by itself.
     ///
-    /// The lost members may have reached later epochs without this node, so the new epoch is far
-    /// beyond theirs. The members that this node has `heard` from in those epochs count as removed
-    /// too, so that no new node gets one of their identities.
+    /// The lost members may have made membership changes that this node missed, so the epoch (the
+    /// membership's version number) jumps far ahead. `heard` lists members from those changes that
+    /// this node has heard from. They are marked as removed too, so that no new node reuses their
+    /// identities.
     pub fn alone(&self, id: MemberId, heard: impl IntoIterator<Item = MemberId>) -> Option<Self> {
         let mut alone = Self { epoch: self.epoch + RECOVERY_EPOCHS, ..self.clone() };
         for other in self.members.keys().filter(|other| **other != id) {

@@ -58,9 +58,10 @@ pub struct AppendEntries(pub Vec<AppendEntry>);
 pub struct AppendEntry {
     /// The entry.
     pub entry: Entry,
-    /// The entry's body, if it travels in the Append. That holds for requests in mode `raft`, and
-    /// for membership, settings and tick entries in every mode. In the other modes, a request's
-    /// body is included only for a follower that has missed it.
+    /// The entry's body, if the Append includes it. Entries that are not client requests
+    /// (membership, settings and tick entries) always include it. Client requests include it in
+    /// mode `raft`. In the other modes, followers get request bodies from the clients, so a body is
+    /// included only for a follower that has missed it.
     pub body: Option<Bytes>,
 }
 
@@ -70,10 +71,11 @@ impl Append {
         self.prev + self.entries.0.len() as u64
     }
 
-    /// Whether this Append is evidently catch-up traffic, whose arrival a follower reports to the
-    /// leader. That is so if all its entries are already committed. If clients send their requests
-    /// to all nodes (`is_spread`), it is also so if the first entry carries a request body. Neither
-    /// holds for the regular Append that goes to all followers.
+    /// Whether a follower must report the arrival of this Append to the leader. It does so for
+    /// Appends that are evidently sent to help it catch up, which it recognises in two ways. Either
+    /// all their entries are already committed. Or their first entry carries a request body,
+    /// although clients send their requests to all nodes (`is_spread`). The regular Append to all
+    /// followers meets neither condition.
     pub(crate) fn is_reported(&self, is_spread: bool) -> bool {
         let brings_body = |first: &AppendEntry| first.body.is_some() && first.entry.is_request() && is_spread;
         self.entries.0.first().is_some_and(|first| self.commit >= self.last() || brings_body(first))

@@ -47,7 +47,8 @@ pub struct Bodies {
     pub missing: Vec<Digest>,
 }
 
-/// A request with one piece of its body. A body of at most [`PIECE_LEN`] bytes has one piece.
+/// One fragment of a request's body, together with the request's header. A body of at most
+/// [`PIECE_LEN`] bytes fits in a single fragment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Piece {
     /// The request without its body.

@@ -9,7 +9,8 @@ use crate::membership::{Addresses, HostName};
 /// A member's proof that it receives messages at a new address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Located {
-    /// The challenge number from the Locate message that was sent to the new address.
+    /// Echo of the challenge number that was sent to the member's new address in a Locate message.
+    /// It proves that the member receives messages there.
     pub proof: u64,
     /// The addresses at which others reach the member.
     pub addresses: Addresses,

@@ -50,7 +50,8 @@ pub enum Message {
     AppendAck(AppendAck),
     /// Sign of life from the leader.
     Heartbeat(Heartbeat),
-    /// The leader's commit index, if no Append is due to carry it.
+    /// Tells a follower the leader's commit index. It is sent when there is no upcoming Append
+    /// message to carry that index.
     CommitNotice(CommitNotice),
     /// Request for a vote or a pre-vote.
     Vote(Vote),
@@ -69,8 +70,9 @@ pub enum Message {
     MembersQuery(MembersQuery),
     /// The latest committed membership that the sender knows.
     Members(Membership),
-    /// The sender accepts the receiving process: it knows of no vote or acknowledgement that this
-    /// process has forgotten (§7.5).
+    /// Tells a newly started node process that the sender accepts it as a member. As far as the
+    /// sender knows, the receiver has not forgotten any vote or acknowledgement that it gave
+    /// earlier (§7.5).
     PeerHelloAck(PeerHelloAck),
     /// The sender refuses the receiver's messages (§7.5). The receiver's member id, its boot id
     /// (the random id of its copy of the data) or its stored data is not what the sender expects.
@@ -98,8 +100,8 @@ pub enum Message {
     SnapshotChunk(SnapshotChunk),
     /// The sender does not have the requested snapshot, or not yet.
     SnapshotMissing(SnapshotMissing),
-    /// The sender needs log entries kept while it installs a snapshot, or reports on its free disk
-    /// space.
+    /// Reports the state of the sender's disk, such as a lack of space. It can also ask the
+    /// receiver to keep the log entries that the sender will need after installing a snapshot.
     DiskReport(DiskReport),
     /// The sender has all state up to a committed entry, for example after installing a snapshot.
     Installed(Installed),
@@ -122,8 +124,9 @@ pub struct Heartbeat {
     /// Whether this is a unicast copy of the heartbeat, for a follower that multicast may not
     /// reach.
     pub is_copy: bool,
-    /// Whether a follower may skip its reply if it has acknowledged entries since the last
-    /// heartbeat. Never set in a unicast copy.
+    /// Whether a follower may omit its reply to this heartbeat, provided that it has acknowledged
+    /// entries since the previous one. Always false if this heartbeat is a unicast copy of a
+    /// multicast one.
     pub is_optional: bool,
     /// The leader's last index. A follower that is behind answers with the index up to which its
     /// log matches.
@@ -135,7 +138,7 @@ pub struct Heartbeat {
     pub time: Instant,
 }
 
-/// The leader's commit index.
+/// A message that tells a follower the leader's commit index, without carrying any entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CommitNotice {
     /// The leader's commit index.
@@ -182,8 +185,8 @@ pub struct VoteReply {
 /// Request for the current membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MembersQuery {
-    /// The latest starts of the sending node's process, as recorded on its disk, oldest first. The
-    /// last one is that of the running process.
+    /// The sending node's record of its most recent process starts, as stored on its disk, oldest
+    /// first. The last item describes the running process.
     pub starts: Starts,
 }
 
@@ -193,43 +196,49 @@ pub struct PeerHelloAck {
     /// Boot id of the accepted process: the random id that a node draws when it starts without
     /// data, and then keeps with its data.
     pub boot_id: u64,
-    /// Random id that the accepted node process drew when it started. It distinguishes that process
-    /// from earlier runs of the same node.
+    /// Random id that the process to which this acknowledgement is addressed drew when it started.
+    /// It distinguishes that process from earlier runs of the same node.
     pub process: u32,
 }
 
-/// A message that tells a process of another node that the sender refuses its messages, and why.
+/// A message with which one node tells another that it rejects the messages of that node's process,
+/// and why.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Refused {
     /// Reason of the refusal.
     pub reason: Refusal,
-    /// Random id of the refused process's copy of the node's data. A process with another boot id
-    /// ignores the message.
+    /// Boot id of the node whose messages the sender refuses. A node draws this random id when it
+    /// starts without data, and keeps it with its data. A receiver with a different boot id ignores
+    /// this message.
     pub boot_id: u64,
-    /// Random id that the refused node process drew when it started. It distinguishes that process
-    /// from earlier runs of the same node.
+    /// Identifies the process whose messages the sender rejects. A node draws this random id each
+    /// time it starts, so the id distinguishes the current run from earlier runs of the same node.
     pub process: u32,
-    /// Number of the last journal batch that the refused member had stored, as far as the sender
-    /// knows. It matters only for [`Refusal::StaleStore`].
+    /// Sequence number of the last write batch that the receiver had persisted in its write-ahead
+    /// log, as the sender remembers it. It matters only if the sender rejects the receiver for
+    /// having outdated data ([`Refusal::StaleStore`]).
     pub stored: u64,
 }
 
-/// Reason why a process is refused.
+/// Reason why a node rejects the messages of another node's process, instead of accepting that
+/// process as a member of the group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Refusal {
-    /// The process claims to be a member, but the group knows a different process as that member.
+    /// The rejected process claims to be a certain member of the group, but the group knows a
+    /// different process as that member.
     OtherProcess = 1,
     /// The group knows this node id with another incarnation number. That number increases when a
     /// node loses its storage and rejoins.
     OtherIncarnation = 2,
     /// The node was removed from the group.
     Removed = 3,
-    /// The node's data directory has returned to an earlier state than the sender remembers.
+    /// The sender refuses the receiving node because that node's data directory has been rolled
+    /// back. It lacks writes that the sender knows it once had.
     StaleStore = 4,
-    /// A durable node is refused because the sender remembers a different process of it, as after a
-    /// restart. The new process must first introduce itself by sending a membership query
-    /// (Members).
+    /// The sender rejects a durable node's messages because it remembers a different process of
+    /// that node, for example from before a restart. The new process must first introduce itself by
+    /// sending a membership query (Members).
     NoPeerHello = 5,
 }
 

@@ -6,7 +6,9 @@ use hovercraft_multicast::message::{Reader, Writer};
 use super::{MessageError, PIECE_LEN};
 use crate::id::{LogIndex, Term};
 
-/// Request for the log from one entry on. Index and term identify an entry in every log.
+/// Asks another member for the log entries from a given entry on, to replace entries that the
+/// sender's disk has lost. The first entry is named by its index and term, which identify the same
+/// entry in every node's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RepairFetch {
     /// Number that the reply echoes. It differs between processes, and between the rounds in which
@@ -19,7 +21,8 @@ pub struct RepairFetch {
     /// Number of bytes of the entry's [record](crate::storage::StoredRecord::head) that the sender
     /// already has.
     pub offset: u32,
-    /// Whether the sender has lost a snapshot that ended with this entry, which is thus committed.
+    /// Whether the requested log entry is the last one covered by a snapshot that the sender has
+    /// lost. If so, the entry is known to be committed.
     pub ends_snapshot: bool,
 }
 

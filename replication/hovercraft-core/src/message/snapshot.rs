@@ -62,8 +62,8 @@ pub struct DiskReport {
     /// Set while the sender receives a snapshot or catches up from one: it needs the log entries
     /// after this index.
     pub needs_after: Option<LogIndex>,
-    /// Log index of the sender's newest checkpoint, the incrementally saved state of the service on
-    /// its disk. It is 0 unless the sender's stored tables are intact, as far as it knows.
+    /// Log index up to which the sender has saved the service's state to its on-disk tables (its
+    /// newest checkpoint). It is 0 unless the sender believes that these tables are intact.
     pub checkpoint: LogIndex,
     /// Whether the sender has no disk space for a snapshot, and asks the other members for their
     /// disk reports.

@@ -36,8 +36,9 @@ use crate::log::settings::{SettingError, Settings, Skip};
 use crate::membership::{ChangeError, MemberRole, Membership, UNCLAIMED};
 use crate::message::AppendEntry;
 
-/// Number of terms that a node skips when an operator lets it continue alone. The lost members may
-/// have elected leaders in the meantime.
+/// Amount by which a node raises its Raft term when an operator makes it the only member, after the
+/// others were lost. The jump takes it past any terms in which the lost members may have elected
+/// leaders.
 const RECOVERY_TERMS: u64 = 1 << 20;
 
 /// Role of a learner that becomes a voter as soon as it has caught up.
@@ -58,7 +59,8 @@ pub enum CommandError {
     /// The leader has only just been elected, or is transferring leadership.
     #[error("this node has only just been elected, or is transferring leadership; try again")]
     NotNow,
-    /// The log of this node is incomplete, because its disk is damaged at the given index.
+    /// This node's log is incomplete, because the entry with the given index is damaged on its
+    /// disk.
     #[error(
         "the disk of this node is damaged at entry {0}, and no other member has replaced that yet; use another node, \
          or restore a backup"
@@ -82,8 +84,8 @@ pub enum CommandError {
         /// The reason, as a sentence for the operator.
         reason: String,
     },
-    /// The service cannot be upgraded to a newer version, even without waiting for the nodes that
-    /// the operator has named as down.
+    /// The operator has asked to upgrade the service without waiting for certain nodes that are
+    /// down, but the upgrade is not possible. The string gives the reason.
     #[error(
         "{0}. The version changes only without nodes that are down and named, and only if all other members run the \
          same newer program and are a majority"
@@ -115,12 +117,13 @@ pub(super) enum Change {
     Propose(AppendEntry),
     /// The leader transfers leadership to this member.
     Transfer(MemberId),
-    /// The leader transfers leadership, if there is a successor, and refuses the command for now. A
-    /// leader does not remove itself.
+    /// The leader was told to remove itself, which a leader never does. It refuses the command for
+    /// now, and transfers leadership to the given successor, if there is one.
     StepDown(Option<MemberId>),
     /// The node appends this record, a membership with only itself, and continues alone.
     Recover(LogRecord),
-    /// The node accepts a jump of the time of day that it would otherwise refuse.
+    /// The node accepts a large jump in wall-clock time, which it would reject without this command
+    /// from an operator.
     AcceptTime,
     /// The node accepts the leader's state as correct, which resolves a divergence between the
     /// replicas.
@@ -142,8 +145,8 @@ pub(super) struct Changes<'a> {
     pub(super) snapshots: &'a Snapshots,
 }
 
-/// Commands of operators. A command may be retransmitted, so one that demands the present state is
-/// accepted too.
+/// Methods that decide on operators' commands. A command that asks for what is already the case is
+/// accepted, because it may be a retransmission.
 impl Changes<'_> {
     /// Decides which action an operator's command requires.
     ///
@@ -379,8 +382,8 @@ impl Changes<'_> {
         self.membership(&membership.promoting(*ready).ok()?).ok()
     }
 
-    /// Returns the proposal of the membership `next`, if the leader has recently heard from a
-    /// quorum of that membership's voters.
+    /// Returns a proposal to change the membership to `next`. Fails unless this node is the leader
+    /// and has recently heard from a quorum of the voters in `next`.
     pub(super) fn membership(&self, next: &Membership) -> Result<Change, CommandError> {
         let within = self.config.timing.election_min();
         let (now, leader) = (self.now, self.must_lead()?);
@@ -417,10 +420,10 @@ impl Changes<'_> {
 
 /// Decisions on changes of the cluster's settings.
 impl Changes<'_> {
-    /// Returns the proposal of a new cluster's first settings, which the leader makes before any
-    /// other proposal. `None` if this node cannot propose them now, or the cluster has them
-    /// already. A cluster that starts from another cluster's state keeps the service version of
-    /// that state.
+    /// Returns a proposal for the initial settings of a new cluster. The leader proposes them
+    /// before anything else. Returns `None` if the cluster already has its settings, or if this
+    /// node cannot propose them now. A cluster that starts from another cluster's state keeps the
+    /// service version of that state.
     #[inline]
     pub(super) fn founding_settings(&self, time: &Timekeeper) -> Option<Change> {
         let is_founded = self.peers.has_own_settings(self.raft());
@@ -463,8 +466,9 @@ impl Changes<'_> {
         self.settings(&Settings { is_upgrade_held: true, ..self.raft().settings().clone() })
     }
 
-    /// Ends an operator's hold on upgrades. If `without` names nodes, changes the service's version
-    /// at once, although those nodes do not respond.
+    /// Allows upgrades of the service again, after an operator has put them on hold. `without`
+    /// lists unresponsive nodes that the upgrade should not wait for. If the list is not empty, the
+    /// service's version changes at once.
     pub(super) fn release_upgrade(&self, without: &[NodeId]) -> Result<Change, CommandError> {
         let (leader, membership) = (self.must_lead()?, self.raft().membership());
         let is_known = |node: NodeId| membership.of_node(node).is_some() || membership.awaited.contains(&node);
@@ -497,11 +501,12 @@ impl Changes<'_> {
         self.settings(&self.raft().settings().with(name, value)?)
     }
 
-    /// Revokes the client key with this number, or with `undo` accepts it again (protocol.md §3.5).
+    /// Returns a proposal to revoke the client authentication key with the number `key`
+    /// (protocol.md §3.5). If `undo` is set, the proposal makes the key valid again.
     ///
-    /// A node refuses the requests of a revoked key as soon as the entry is in its log, and a
-    /// leader orders none after that entry. Every replica ends the key's sessions when it executes
-    /// the entry.
+    /// A node refuses requests made with the key as soon as the revocation is in its log. The
+    /// leader appends no such requests after that entry. Every replica ends the key's sessions when
+    /// it executes the entry.
     fn revoke(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
         self.must_lead()?;
         self.settings(&self.raft().settings().revoking(key, undo)?)

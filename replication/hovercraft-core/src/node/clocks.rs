@@ -47,7 +47,8 @@ impl OwnClock {
         self.keep(Sample { now, uptime, shown, trusted: if is_refused { expected } else { shown } });
     }
 
-    /// Accepts the last reading of the machine's clock, even if it was refused as a jump.
+    /// Trusts the latest reading of the system clock, even if the node had rejected that reading
+    /// because the clock had jumped too far.
     pub(super) fn confirm(&mut self) {
         if let Some(last) = self.last {
             self.keep(Sample { trusted: last.shown, ..last });
@@ -59,8 +60,8 @@ impl OwnClock {
         self.last = Some(sample);
     }
 
-    /// Size in seconds of the clock jump that the node currently refuses; negative for a jump back.
-    /// `None` if it refuses none.
+    /// If the system clock has jumped and the node does not trust the new time, returns the size of
+    /// the jump in seconds. It is negative for a backward jump. Otherwise returns `None`.
     pub(super) fn refused_s(&self) -> Option<i64> {
         self.last.filter(|last| last.shown != last.trusted).map(|last| seconds_ahead(last.shown, last.trusted))
     }
@@ -90,8 +91,8 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    /// Decodes a member's reading of its wall clock, as [`OwnClock::stated`] has encoded it. `time`
-    /// is its arrival in log time (the clock that leaders write into entries).
+    /// Decodes a member's reading of its wall clock, as encoded by [`OwnClock::stated`]. `time` is
+    /// when the reading arrived, on the monotonic clock that leaders use to timestamp log entries.
     pub(super) fn new(stated: u64, time: Instant) -> Self {
         // A tick entry has 63 bits for a time.
         let date = UnixTime::from_nanos((stated & !1).min(i64::MAX as u64));
@@ -112,8 +113,8 @@ impl Reading {
     }
 }
 
-/// The leader's decision on whether to adjust the cluster's agreed time of day. Each `UnixTime` is
-/// the new time of day at the zero point of the monotonic timestamps in log entries.
+/// The leader's decision on whether to adjust the cluster's replicated wall clock. That clock is a
+/// log entry's monotonic timestamp plus an offset. The `UnixTime` in a variant is the new offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     /// The agreed time of day matches the members' clocks, and stays unchanged.
@@ -121,10 +122,12 @@ pub(super) enum Verdict {
     /// Correct the cluster's replicated wall clock to match the members' clocks. If their clocks
     /// are behind, the replicated clock does not go back, but stands still until they catch up.
     Correct(UnixTime),
-    /// The agreed time of day is set back to the members' clocks, as an operator has demanded.
+    /// Set the cluster's replicated wall clock back to match the members' clocks, because an
+    /// operator has requested it.
     GoBack(UnixTime),
-    /// The agreed time of day is not corrected, although the members' clocks are this many seconds
-    /// ahead of it (negative: behind).
+    /// The leader refuses to adjust the cluster's agreed time of day to the members' clocks. The
+    /// value is the number of seconds by which those clocks are ahead; it is negative if they are
+    /// behind.
     Refuse(i64),
 }
 

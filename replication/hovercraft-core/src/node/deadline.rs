@@ -7,7 +7,7 @@ use r2p2::Instant;
 pub(crate) struct Deadline(pub(crate) Instant, pub(crate) &'static str);
 
 impl Deadline {
-    /// The deadline without any timer.
+    /// A deadline that never expires, for when no timer is set.
     pub(crate) const NEVER: Self = Self(Instant::FAR_FUTURE, "nothing");
 
     /// Returns the earlier of this deadline and `timer`, whose label is `why`.

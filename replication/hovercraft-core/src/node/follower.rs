@@ -56,9 +56,9 @@ pub(super) struct Follower {
     fingerprint: u64,
     /// Appends that wait for an earlier one or for a body.
     pending: PendingAppends,
-    /// The last time when this node was lagging: its log was far behind the leader's, or requests
-    /// had waited in its sockets. Requests from that time may have been ordered long ago without
-    /// its knowledge.
+    /// The last time this node was lagging: its log was far behind the leader's, or client requests
+    /// had queued up in its sockets. The leader may long since have logged the requests that this
+    /// node received then, without this node knowing.
     behind: Option<Instant>,
     term: InTerm,
 }
@@ -125,9 +125,9 @@ struct InTerm {
     /// Id under which the leader has set up (armed) the aggregator, to which acknowledgements then
     /// go; 0 if they go to the leader.
     arm: u64,
-    /// Contents of the last acknowledgement sent to the aggregator, which merges acknowledgements
-    /// for the leader. The fields are the id of the leader's setup of the aggregator (arm id), the
-    /// matched index and the applied index.
+    /// The last acknowledgement sent to the aggregator, the process that merges acknowledgements
+    /// for the leader. It holds the id under which the leader set up the aggregator, the match
+    /// index and the applied index.
     folded: (u64, LogIndex, LogIndex),
 }
 
@@ -140,9 +140,10 @@ pub(super) struct PreparedAppend {
     inline: Vec<Digest>,
     /// The leader's persisted index.
     persisted: LogIndex,
-    /// Says where the follower sends its acknowledgements from now on: 0 for the leader, otherwise
-    /// the id of the leader's current setup of the aggregator. `None` leaves the choice unchanged,
-    /// because the Append is a late copy.
+    /// Where the follower sends its acknowledgements from now on. 0 means to the leader. Any other
+    /// value means to the aggregator, a process that merges acknowledgements, and identifies the
+    /// leader's current setup of it. `None` keeps the current destination, because the Append is a
+    /// late duplicate.
     arm: Option<u64>,
 }
 
@@ -206,9 +207,9 @@ impl Follower {
         self.pending.take_ready(raft.term(), raft.log().last())
     }
 
-    /// Records the arrival of an Append from the leader. If the leader has sent it to let this
-    /// follower catch up, and the log is not full, the next acknowledgement reports the Append's
-    /// last index.
+    /// Records that an Append has arrived from the leader. This matters only for an Append that was
+    /// sent to help this follower catch up, and only while `is_full` is false. The next
+    /// acknowledgement then reports that Append's last index as received.
     pub(super) fn note_arrival(&mut self, append: &Append, is_full: impl FnOnce(&Self) -> bool) {
         if append.is_reported(self.config.mode.is_spread()) && !is_full(self) {
             (self.term.arrived, self.term.ack_due) = (self.term.arrived.max(append.last()), true);
@@ -451,9 +452,9 @@ impl Follower {
         ]
     }
 
-    /// Checks two invariants. If this node is the leader, it holds no received Appends that still
-    /// wait to enter its log. The time of the oldest client reply not yet reported to the leader is
-    /// set exactly when such a reply exists.
+    /// Checks two invariants, and describes a violation in the error. First, a node that is the
+    /// leader must have no buffered Append messages. Second, `unreported_since` must be set exactly
+    /// when this follower has sent replies to clients that it has not yet reported to the leader.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         invariant!(!raft.is_leader() || self.pending.is_empty(), "the leader has pending Appends");
         let InTerm { unreported, unreported_since, .. } = self.term;
@@ -514,11 +515,11 @@ impl Follower {
     }
 
     /// In a group of three voters, commits the entries that both this follower and its leader have
-    /// persisted (§5.6).
+    /// persisted, because the two form a majority (§5.6).
     ///
-    /// The follower counts its own copy as the leader would count its acknowledgement. It therefore
-    /// does nothing until the leader has accepted this process as the member. Before a restart,
-    /// this node may have voted in a later term.
+    /// The follower counts its own copy under the same condition as the leader would count its
+    /// acknowledgement. So it does nothing until the leader has accepted this node's current
+    /// process. This is necessary because the node may have voted in a later term before a restart.
     pub(super) fn commit_early(&self, replica: &mut Replica, peers: &Peers, out: &mut Outbox) {
         let raft = replica.raft();
         if raft.is_leader() {
@@ -591,7 +592,8 @@ impl Follower {
         self.term.ack_due = true;
     }
 
-    /// Makes an acknowledgement due that also answers a heartbeat.
+    /// Schedules an acknowledgement to the leader, and marks it as also being the reply to a
+    /// heartbeat.
     pub(super) fn owe_heartbeat_ack(&mut self) {
         (self.term.ack_due, self.term.heartbeat_ack_due) = (true, true);
     }
@@ -634,8 +636,8 @@ impl Follower {
         (term.new_gaps_due, term.all_gaps_due) = (false, false);
     }
 
-    /// Returns `Some` if an acknowledgement is due, with the gaps in the log that must be reported
-    /// too.
+    /// Checks whether this follower should send the leader an acknowledgement now. If so, returns
+    /// the gaps in its log to report along with it, which may be none. Otherwise returns `None`.
     pub(super) fn take_due(&mut self, peers: &Peers, cx: &Context<'_>) -> Option<Vec<Reject>> {
         let is_report_due = self.report_at().is_some_and(|at| cx.now >= at);
         let gaps = self.take_gaps(cx.now, cx.raft);
@@ -651,7 +653,8 @@ impl Follower {
         Some(gaps)
     }
 
-    /// Sends an acknowledgement, and a rejection for each of the `gaps`.
+    /// Sends the acknowledgement `ack` for the leader's Appends. Also sends the leader one
+    /// rejection for each of the `gaps`, the ranges of log entries that this follower lacks.
     pub(super) fn acknowledge(&mut self, ack: AppendAck, gaps: Vec<Reject>, peers: &Peers, cx: &mut Context<'_>) {
         let Some(leader) = cx.raft.other_leader() else { return };
         (self.term.heartbeat_ack_due, self.term.heard_group) = (false, false);
@@ -734,9 +737,10 @@ impl Follower {
     }
 
     /// Sends `ack` to the aggregator, the process that merges acknowledgements for the leader, and
-    /// returns whether it was sent. The last Append must have asked for this route, and the leader
-    /// must have accepted this process as a member. `is_direct` means that the leader also gets
-    /// `ack` directly; a repeated acknowledgement is then not sent to the aggregator.
+    /// returns whether it was sent. It is sent only if the last Append asked for acknowledgements
+    /// through the aggregator, and the leader has accepted this process as a member. `is_direct`
+    /// means that the leader also gets `ack` directly. In that case, an `ack` that repeats the
+    /// previous one is not sent to the aggregator.
     fn acknowledge_folded(&mut self, ack: &AppendAck, is_direct: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let arm = self.term.arm;
@@ -772,9 +776,9 @@ impl Follower {
         true
     }
 
-    /// Records that this node is lagging, so the requests that arrive now may have been ordered
-    /// long ago without its knowledge. It does not report them to the leader as unordered (in
-    /// ForwardIds messages).
+    /// Records that this follower is lagging. Client requests that arrive now may have been given
+    /// log entries long ago, without the follower knowing. It therefore does not report these
+    /// requests to the leader as lacking an entry (in ForwardIds messages).
     pub(super) fn note_behind(&mut self, now: Instant) {
         self.behind = Some(now);
     }
@@ -785,7 +789,8 @@ impl Follower {
         self.behind.is_some_and(|at| now < at + self.config.timing.forward_ids_after)
     }
 
-    /// Notes if this log is far behind the leader's, which reaches at least to `theirs`.
+    /// Marks this follower as lagging if its log ends far before `theirs`, an index that the
+    /// leader's log is known to have reached.
     fn note_lag(&mut self, now: Instant, theirs: LogIndex, raft: &Consensus) {
         // A follower that is further behind sends no ForwardIds messages. A leader recognises at
         // least twice as many of its newest entries by their requests.
@@ -831,20 +836,21 @@ impl Follower {
         (index > 0 && index <= raft.persisted()).then(|| (leader.node(), Message::Installed(Installed { index, term })))
     }
 
-    /// Reports to the leader, in a ForwardIds message, the client requests that have waited too
-    /// long for a log entry. The leader may not have received them.
+    /// Tells the leader, in a ForwardIds message, which client requests have waited on this
+    /// follower too long without getting a log entry. The leader may not have received them.
     ///
-    /// Requests that arrived late, or while this follower was far behind, are left out. They may
-    /// have got a log entry without this follower's knowledge, so long ago that the leader would
-    /// not recognise them. The same holds for request bodies that this follower fetched for entries
-    /// which a snapshot has since covered.
+    /// Requests that arrived late, or while this follower was far behind, are omitted. They may
+    /// already have an entry that this follower has not seen, and that is too old for the leader to
+    /// detect the duplicate. So are request bodies that this follower fetched for entries since
+    /// replaced by a snapshot.
     ///
-    /// Nothing is reported while the leader signals overload in its entries. Afterwards, requests
-    /// from that time are reported only if their clients have retransmitted them.
+    /// Nothing is reported while the leader's entries signal overload. Afterwards, requests from
+    /// that period are reported only if their clients have retransmitted them.
     ///
-    /// The leader may fetch a reported request and then refuse it, or reply from its cache. The
-    /// request then gets no log entry, and stays in this follower's buffer. The follower must still
-    /// stop reporting it, because each report makes the leader fetch the whole body.
+    /// The leader may fetch a reported request and then refuse it, or answer it from its reply
+    /// cache. Such a request never gets a log entry, so it stays in this follower's buffer. The
+    /// follower must nevertheless stop reporting it, because each report makes the leader fetch the
+    /// whole body.
     pub(super) fn send_forward_ids(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
         let now = cx.now;
         let after = self.config.timing.forward_ids_after;
@@ -884,13 +890,13 @@ fn end_of(log: &Log) -> (LogIndex, Term) {
     (log.last(), log.term_at(log.last()).unwrap_or(0))
 }
 
-/// Returns the number of entries at the start of an Append that a follower accepts even if its log
-/// is full.
+/// Returns how many entries at the start of `append` a follower accepts even if its log is full.
 ///
 /// After the service has panicked on an entry, execution may wait until a decision to skip that
-/// entry is committed (§7.9). By then the leader has reached its limit on unapplied entries.
-/// Committing the decision then takes only settings, memberships, and the first entry of a term.
-/// These entries are rare, and are exempt from such limits.
+/// entry is committed (§7.9). Meanwhile the log fills up to the leader's limit on unapplied
+/// entries, but the decision must still be committed. That requires only settings entries,
+/// membership entries, and the first entry of a term. These entries are rare, and are exempt from
+/// such limits.
 fn taken_when_full(append: &Append, log: &Log) -> usize {
     let is_needed = |(item, index): &(&AppendEntry, LogIndex)| {
         let begins_term = *index == append.prev + 1 && append.prev_term != append.entries_term;
@@ -903,9 +909,9 @@ fn taken_when_full(append: &Append, log: &Log) -> usize {
     append.entries.0.iter().zip(append.prev + 1..).take_while(is_needed).count()
 }
 
-/// Removes the entries up to the commit index from an Append. The `raft` crate would refuse an
-/// Append that begins before the commit index as a whole, and the leader would learn that only from
-/// a timeout.
+/// Strips from an Append the entries that this node has already committed. The `raft` crate would
+/// drop the whole Append if it began before the commit index, and the leader would notice only
+/// after a timeout.
 fn after_commit(append: Append, raft: &Consensus) -> Append {
     let (commit, log) = (raft.commit(), raft.log());
     let overlaps = append.prev < commit && commit < append.last();
@@ -916,8 +922,9 @@ fn after_commit(append: Append, raft: &Consensus) -> Append {
     append
 }
 
-/// Takes a body that travels with its entry, as in mode `raft`. Returns its identity if the
-/// node did not have it.
+/// Stores the request body that the leader has sent inline with a log entry, as it does in mode
+/// `raft`. Returns the hash that identifies the request if the body was new to this node, otherwise
+/// `None`.
 fn take_inline_body(now: Instant, item: &AppendEntry, log: &Log, bodies: &mut Bodies) -> Option<Digest> {
     let head = item.entry.request;
     let body = item.body.as_ref()?;

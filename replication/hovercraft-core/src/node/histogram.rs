@@ -9,8 +9,8 @@ const LAST: usize = 23 * STEPS;
 
 /// A distribution of durations.
 ///
-/// All nodes and versions use the same buckets, so histograms can be added and subtracted. Those
-/// from the network may contain any numbers.
+/// All nodes and program versions use the same buckets, so histograms can be added and subtracted.
+/// A histogram received from the network may contain arbitrary numbers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Histogram {
     /// Name of the histogram, in the form `component.measurement`.
@@ -66,7 +66,8 @@ impl Histogram {
         self.sum_ns -= earlier.sum_ns;
     }
 
-    /// Upper bound of the bucket that contains a quantile from 0 to 1. `None` without durations.
+    /// Returns the upper bound of the bucket that contains the given quantile, which must be
+    /// between 0 and 1. `None` if the histogram is empty.
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = ((self.count() as f64 * quantile).ceil() as u64).max(1);
         (0..=LAST).find(|bucket| self.count_in(bucket + 1) >= rank).map(bound)

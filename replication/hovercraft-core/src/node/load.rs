@@ -43,32 +43,34 @@ use crate::message::AppendAck;
 const PERIOD: Duration = Duration::from_millis(250);
 /// Number of recent periods whose evidence counts for the overload verdict.
 const PERIODS_KEPT: u32 = 8;
-/// Score that a measurement period adds to the evidence of an overload if requests met a standing
-/// queue, were refused, or were held back by clients. A short burst of load adds this score at most
-/// twice, because it spans at most two periods.
+/// Points that one measurement period adds to the overload score if it showed congestion.
+/// Congestion means that requests met a standing queue, were refused, or were held back by clients.
+/// A short burst of load spans at most two periods, so it adds these points at most twice.
 const WEIGHT_OF_MARKS: u32 = 2;
-/// Weight that a measurement period adds to the evidence of an overload if clients report a
-/// congested link in it. A client repeats its report for a second, so a short burst touches five
-/// periods at most.
+/// Points that a measurement period adds to the overload score if clients reported a congested link
+/// during it. A client repeats its report for a second, so a short burst of congestion scores in at
+/// most five periods.
 const WEIGHT_OF_REPORTS: u32 = 1;
 /// Score at which the cluster counts as overloaded. Each recent measurement period with signs of
 /// overload adds its weight to the score. The cluster stays overloaded while the score is at least
 /// half of this.
 const WEIGHT_MIN: u32 = 6;
-/// Minimum number of requests with a congestion mark, or of clients' congestion reports, in one
-/// measurement period. Fewer may be chance, and do not indicate overload.
+/// Minimum number of congestion signals in one measurement period that can indicate overload; fewer
+/// may be chance. The minimum applies separately to requests marked as congested and to clients'
+/// reports of congestion.
 const REQUESTS_MIN: u64 = 4;
 /// Minimum percentage of requests that must be refused or marked as congested for a measurement
 /// period to indicate overload. Clients slow down after the first congestion marks and the queue
 /// drains, so even under overload most requests are not marked.
 const SLOWED_PERCENT: u64 = 1;
-/// Minimum percentage of requests in which clients must report a congested link, or a wait before
-/// sending, for that to indicate overload. One client behind a narrow link of its own does not
-/// overload a busy group.
+/// Minimum percentage of requests that must carry a client's congestion report before such reports
+/// indicate overload. A client reports that its link is congested, or that it had to wait before
+/// sending. The threshold exists because one client behind its own slow link does not mean that a
+/// busy group is overloaded.
 const REPORTS_PERCENT: u64 = 10;
 /// Percentage of the received requests that counts as "most" when the leader looks for the
-/// bottleneck. The network is blamed if most requests report a congested link, and most got no
-/// congestion mark from the nodes.
+/// bottleneck. The leader blames the network if most requests report a congested link, and most
+/// were not flagged as delayed by a queue in the nodes.
 const MOST_PERCENT: u64 = 50;
 /// Minimum mean time that requests must wait for a resource, such as the disk, for that resource to
 /// count as a cause of overload.
@@ -112,7 +114,8 @@ pub(super) struct Load {
     slowed: u64,
     /// This node's socket wait and disk wait in the last period.
     own: Waits,
-    /// The socket waits and disk waits that the followers have reported in this period.
+    /// For each follower, how long requests have waited in its socket and for its disk, as it has
+    /// reported in the current measurement period.
     followers: Vec<(MemberId, Waits)>,
     /// The signs of overload from each of the recent measurement periods, oldest first.
     past: VecDeque<Evidence>,
@@ -128,8 +131,8 @@ pub(super) struct Progress {
     pub(super) dispatched: LogIndex,
     /// Highest index that the applier has executed.
     pub(super) applied: LogIndex,
-    /// Number of requests in the leader's queue. `None` if the node neither leads nor is
-    /// unreplicated.
+    /// Number of requests that wait for this node to give them a log entry. `Some` only on a
+    /// leader, or on a node that runs without replication.
     pub(super) pending: Option<usize>,
 }
 
@@ -145,8 +148,8 @@ struct Waits {
 #[derive(Debug, Default)]
 struct Period {
     end: Instant,
-    /// The applied log index at the start of this measurement period. `counts` has the counters at
-    /// that time.
+    /// Index of the last applied log entry at the start of this measurement period. The field
+    /// `counts` holds the request counters from the same moment.
     applied: LogIndex,
     counts: Counts,
     socket: Mean,
@@ -294,8 +297,8 @@ impl Load {
         }
     }
 
-    /// Records that a client's datagram has waited in its socket for `wait`. Only with `is_load`
-    /// does the wait count towards the load that this node reports to clients.
+    /// Records that a client's datagram spent `wait` in the socket's receive queue. If `is_load` is
+    /// true, the wait also counts towards the load that this node reports to clients.
     #[inline]
     pub(super) fn note_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
         self.period.socket.add(wait);

@@ -41,9 +41,11 @@ impl LogReader {
         Self { config: Arc::clone(config), is_reading: false, idle_check: (now, 0) }
     }
 
-    /// Starts the next journal read, if an entry is requested and no read is in progress. Returns
-    /// whether the node must repeat its lookups at once, because outdated requests had filled the
-    /// queue and displaced newer ones.
+    /// Starts reading the next requested log entry from disk, unless a read is in progress.
+    ///
+    /// Returns `true` if the queue of read requests was full, but held only outdated requests.
+    /// Newer requests may have been dropped then, so the caller must immediately look up the
+    /// entries that it needs again.
     #[inline]
     pub(super) fn read_if_wished(&mut self, replica: &mut Replica, out: &mut Outbox) -> bool {
         if !self.config.durable || self.is_reading {
@@ -100,7 +102,8 @@ impl LogReader {
         }
     }
 
-    /// Returns the number of cached runs of entries that were read from the journal, and its limit.
+    /// Returns the usage and the limit of the cache for log entries read from disk. Both are
+    /// counted in runs of consecutive entries.
     pub(super) fn queue(log: &Log) -> Queue {
         Queue::new("runs of entries read from the journal", log.read_cache_runs(), read_cache::RUNS_MAX)
     }

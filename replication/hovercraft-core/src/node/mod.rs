@@ -161,8 +161,8 @@ pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, St
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, StatusReport};
 
-/// Wait in the socket's receive queue from which a client request counts as stale. Such a request
-/// may have been appended to the log and executed long before this node reads it.
+/// A client request counts as stale once it has waited this long in the socket's receive queue.
+/// Such a request may have been appended to the log and executed long before this node reads it.
 const STALE_AFTER: Duration = Duration::from_millis(20);
 
 /// One member of a group. The [module](self) describes how to drive it.
@@ -256,27 +256,30 @@ impl Node {
         }
     }
 
-    /// Makes the next [`Self::poll_output`] ask all components for work and for their timers, even
-    /// those that the last inputs cannot have concerned.
+    /// Makes the next [`Self::poll_output`] check every component of the node for pending work and
+    /// timers. Normally it skips the components that the latest inputs cannot have affected.
     ///
-    /// No driver needs this. The simulator uses it to prove that a steady node, which skips these
-    /// checks, forgets nothing. Only probes of clients, snapshots, checkpoints, compaction and the
-    /// refusal of requests that have become too old may wait for the next input or tick.
+    /// Only the simulator needs this, to verify that the skipping loses no work. The only work that
+    /// may be delayed until the next input or tick is client probes, snapshots, checkpoints,
+    /// compaction, and refusing requests that are too old.
     pub fn unsettle(&mut self) {
         self.parts.unsettle();
     }
 
-    /// Records an input that is not part of an ordinary client operation, so that the node checks
-    /// all components for work. Returns false if the node has stopped, and must ignore the input.
+    /// Prepares for an input other than an ordinary client operation, and returns whether the node
+    /// accepts it. The result is false if the node has stopped. Such an input may cause work
+    /// anywhere, so the node will check all its components instead of taking its fast path.
     fn takes_input(&mut self, now: Instant) -> bool {
         self.parts.unsettle();
         self.takes_routine_input(now)
     }
 
-    /// Advances the node's clock to `now` for an input that may belong to an ordinary client
-    /// operation. Also schedules the checks for rare work, such as membership changes, unless the
-    /// node is in a steady state. In a steady state, the input's handler decides whether they run.
-    /// Returns false if the node has stopped.
+    /// Advances the node's clock to `now` before the node handles an input that may be part of an
+    /// ordinary client operation. Returns `false` if the node has stopped.
+    ///
+    /// Unless the node is in a steady state, this also schedules the checks for rare work, such as
+    /// membership changes. In a steady state, the code that handles the input decides whether those
+    /// checks are needed.
     fn takes_routine_input(&mut self, now: Instant) -> bool {
         self.parts.now = now;
         self.parts.is_unsettled |= self.parts.steady.is_none();
@@ -312,7 +315,8 @@ impl Node {
         timeouts::next_of_operations(&self.parts, deadline)
     }
 
-    /// The earliest of the timers that ordinary client operations never set, such as the tick.
+    /// Returns the earliest deadline among the timers that do not depend on ordinary client
+    /// operations, such as Raft's periodic tick.
     #[inline(never)]
     fn rare_deadline(&self) -> Deadline {
         match &self.state {
@@ -375,12 +379,12 @@ impl Node {
         is_new
     }
 
-    /// Whether the driver may leave datagrams of clients in their socket until another input
-    /// arrives.
+    /// Whether the I/O loop may postpone reading client requests from their socket until some other
+    /// input arrives.
     ///
-    /// That is so if this node expects an Append soon, which is early enough to read the bodies
-    /// that it names. The node then follows a leader that has sent entries within the last tick,
-    /// and neither a body nor a part of a request is missing.
+    /// A follower needs a request's body only when the leader's Append refers to it, so it can wait
+    /// if it expects an Append soon. This holds if the leader has sent entries within the last Raft
+    /// tick, and no request body is missing or partly received.
     pub fn can_bodies_wait(&self, now: Instant) -> bool {
         self.parts.follower.expects_append(now)
             && self.consensus().other_leader().is_some()
@@ -388,7 +392,8 @@ impl Node {
             && self.parts.intake.server().reassembler().held_messages() == 0
     }
 
-    /// Handles a datagram that arrived where other nodes and the aggregator send their messages.
+    /// Handles a datagram received on the socket for cluster-internal messages. These come from
+    /// other nodes, and from the aggregator that merges the followers' acknowledgements.
     pub fn handle_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
         if !self.takes_routine_input(now) {
             return;
@@ -422,12 +427,12 @@ impl Node {
         }
     }
 
-    /// Handles a report that a process of `member` has ended, according to the operating system of
-    /// its machine. `boot_id` is the random id that the process puts in its messages. The caller
+    /// Handles a report that the process of `member` has exited, according to the operating system
+    /// of its machine. `boot_id` is the random id that the process puts in its messages. The caller
     /// must first pass in all datagrams that it has received from that process.
     ///
-    /// The report only makes this node suspect that one process. If the process is alive after all,
-    /// this node will hear from it again.
+    /// The report is only a hint, which makes this node suspect that this particular process has
+    /// failed. If the process is alive after all, this node will hear from it again.
     pub fn handle_peer_gone(&mut self, now: Instant, member: MemberId, boot_id: u64) {
         let has_group = !self.is_stopped() && !matches!(self.state, State::Unreplicated);
         if has_group && self.parts.peers.accepts_exit(member, boot_id, &mut self.parts.out) && self.takes_input(now) {
@@ -438,8 +443,8 @@ impl Node {
 
 /// The beginning and the end of leadership.
 impl Node {
-    /// Campaigns now, without waiting for a timeout. This is for tests, and for a node
-    /// that continues alone.
+    /// Starts an election now, without waiting for the election timeout. Used by tests, and when a
+    /// node continues as the only member of its group.
     pub fn campaign(&mut self, now: Instant) {
         if self.repair().is_none() && self.takes_input(now) {
             self.parts.step(Consensus::campaign);
@@ -475,7 +480,8 @@ impl Node {
     }
 }
 
-/// Completed work of disk, applier and snapshot store.
+/// Handlers for reports that work has completed: writes to disk, execution of committed entries,
+/// and jobs of the snapshot store.
 impl Node {
     /// Handles the report that the batches up to this number are persisted, as the durability
     /// policy demands; see [`crate::storage`].
@@ -534,11 +540,12 @@ impl Node {
         }
     }
 
-    /// Handles the applier's report that the service has panicked on an entry, or that its state
-    /// was restored since then.
+    /// Handles the report that the service has panicked while executing an entry (`Some`), or that
+    /// its state has since been restored (`None`).
     ///
-    /// The node continues to vote and to store entries. The service panics on every replica, so
-    /// otherwise no leader could commit the decision to skip the entry (protocol.md §7.9).
+    /// After a panic, the node continues to vote and to store entries. The service panics on every
+    /// replica, so if the nodes stopped, no leader could commit the decision to skip the entry
+    /// (protocol.md §7.9).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         if self.parts.execution.handle_halted(halt, &mut self.parts.out) {
             self.parts.unsettle();
@@ -598,8 +605,8 @@ impl Node {
         None
     }
 
-    /// Sends the reply to an [`Output::Admin`] request that [`Node::serve_admin`] has left to the
-    /// driver.
+    /// Sends `report` as the reply to an operator's request from [`Output::Admin`]. Use it for
+    /// requests that [`Node::serve_admin`] does not answer itself, but leaves to the caller.
     pub fn answer_admin(&mut self, request: &AdminRequest, report: &[u8]) {
         self.parts.out.respond_to_admin(request, self.committed_membership().epoch, report);
     }
@@ -620,11 +627,12 @@ impl Node {
         self.change(now, |changes| changes.remove(node))
     }
 
-    /// Continues alone, because the majority of the group is lost forever (protocol.md §7.5).
+    /// Makes this node the only member of the group, after a majority of the members has been lost
+    /// permanently (protocol.md §7.5).
     ///
-    /// Everything in this node's log counts as committed. Requests that the other members have
-    /// acknowledged without this node are lost. All other members are removed, and are told so if
-    /// they come back.
+    /// All entries in this node's log count as committed. Requests that the other members
+    /// acknowledged, but that never reached this node's log, are lost. All other members are
+    /// removed, and are told so if they come back.
     ///
     /// # Errors
     /// [`CommandError::NotLost`] if this node follows a leader.
@@ -642,7 +650,8 @@ impl Node {
         self.change(now, |changes| changes.set(name, value))
     }
 
-    /// Keeps the version of the service, even if all members have a newer program.
+    /// Keeps the cluster on its current version of the service, even after all members have been
+    /// updated to a newer executable.
     pub fn hold_upgrade(&mut self, now: Instant) -> Result<(), CommandError> {
         self.change(now, |changes| changes.hold_upgrade())
     }
@@ -669,7 +678,8 @@ impl Node {
         self.change(now, |changes| changes.skip(index, position))
     }
 
-    /// Confirms that the clocks are right, although they have jumped.
+    /// Handles an operator's confirmation that the members' wall clocks are correct after they have
+    /// jumped, so that the cluster accepts the new time.
     pub fn accept_time(&mut self, now: Instant) {
         _ = self.change(now, |_| Ok(Change::AcceptTime));
     }
@@ -727,11 +737,12 @@ impl Node {
 /// Methods by which the driver (the code that does this node's I/O) reports facts about the machine
 /// and the network.
 impl Node {
-    /// Sets the time of day that this node's machine shows. The driver calls this at least once per
-    /// second.
+    /// Tells the node the current reading `time` of its machine's wall clock. The code that does
+    /// the node's I/O calls this at least once per second.
     ///
-    /// `uptime` is a monotonic clock that also runs while the machine is suspended. The node
-    /// refuses a long jump of `time` against it (protocol.md §3.6).
+    /// `uptime` is the reading of a monotonic clock that keeps running while the machine is
+    /// suspended. If `time` makes a large jump relative to `uptime`, the node does not follow the
+    /// jump (protocol.md §3.6).
     pub fn set_time_of_day(&mut self, now: Instant, uptime: Duration, time: UnixTime) {
         self.parts.time.set_time_of_day(now, uptime, time, self.parts.leader.as_ref(), &mut self.parts.out);
     }
@@ -761,8 +772,8 @@ impl Node {
         self.parts.peers.handle_address(node, addresses);
     }
 
-    /// Sets the host name of this node, which the group writes into its membership. The driver
-    /// should look up the [names](crate::Membership::names) of the other members for
+    /// Sets this node's host name, which the cluster records in its membership. The caller should
+    /// also resolve the other members' [names](crate::Membership::names), and pass the results to
     /// [`Self::handle_address`].
     pub fn set_host_name(&mut self, name: Option<HostName>) {
         self.parts.peers.set_host_name(name);
@@ -776,9 +787,9 @@ impl Node {
         self.parts.unsettle();
     }
 
-    /// Sets the longest UDP payload that this machine can send to all members without IP fragments,
-    /// and the bytes that the driver adds to each packet. From the first call on, the node probes
-    /// the paths.
+    /// Sets `limit`, the longest UDP payload that this machine can send to all members without IP
+    /// fragmentation. `seal_len` is the number of bytes that encryption and authentication add to
+    /// each packet. The first call also starts path MTU probing.
     pub fn set_packet_limit(&mut self, limit: usize, seal_len: usize) {
         self.parts.peers.set_packet_limit(limit, seal_len, &mut self.parts.out);
     }
@@ -793,7 +804,7 @@ impl Node {
     }
 }
 
-/// State for drivers and tests.
+/// Methods that expose the node's state to the code that runs the node, and to tests.
 impl Node {
     /// The identity of this node.
     pub fn me(&self) -> MemberId {
@@ -815,12 +826,12 @@ impl Node {
         self.parts.peers.cluster()
     }
 
-    /// The members by the latest entry of this node's log, committed or not.
+    /// Returns the latest cluster membership in this node's log, whether or not it is committed.
     pub fn membership(&self) -> &Membership {
         self.consensus().membership()
     }
 
-    /// The members by the latest committed entry of this node's log.
+    /// Returns the latest committed membership in this node's log.
     pub fn committed_membership(&self) -> &Membership {
         self.consensus().committed_membership()
     }
@@ -830,9 +841,9 @@ impl Node {
         self.consensus().settings().service_version()
     }
 
-    /// Whether this node has received a message from `member`. It then remembers that member's boot
-    /// id (the random id of its process or store), and refuses any other process with the same
-    /// identity (protocol.md §7.5).
+    /// Whether this node has received a message from `member`. If so, this node remembers the
+    /// sender's boot id, a random id of its process or stored data. It rejects any other process
+    /// that claims to be the same member (protocol.md §7.5).
     pub fn has_heard(&self, member: MemberId) -> bool {
         self.parts.peers.boot_id(member).is_some()
     }
@@ -903,9 +914,10 @@ impl Node {
         self.parts.execution.trusted(self.parts.snapshots.kept())
     }
 
-    /// Whether the node's last check found no change in progress, and it has received only ordinary
-    /// client operations since. If so, its role, the membership and the addresses have not changed
-    /// since that check.
+    /// Whether the node is on its fast path, where it does only the work of ordinary client
+    /// operations. It enters that path when it finds no change in progress, and leaves it on any
+    /// other input. Meanwhile its Raft role, the membership and the members' addresses stay the
+    /// same.
     pub fn is_steady(&self) -> bool {
         self.parts.steady.is_some()
     }
@@ -951,13 +963,12 @@ impl Node {
     /// Returns the length and the limit of each queue of this node. The call is cheap, because all
     /// lengths are known already.
     ///
-    /// Three queues are left out, because they may exceed their configured limits, depending on
-    /// earlier events:
+    /// Three queues are left out, because they can legitimately exceed their configured limits:
     ///
-    /// - The log keeps unapplied entries in addition to its limit.
-    /// - The set of requests without a log entry accepts two kinds of bodies regardless of its
-    ///   limits: those that entries need, and those that return from the log.
-    /// - The leader's queue of requests without a log entry does the same.
+    /// - The log, which keeps unapplied entries on top of its limit.
+    /// - The buffer of requests without a log entry. Even when full, it accepts requests that an
+    ///   entry needs, or whose entry was removed from the log.
+    /// - The leader's queue of requests without a log entry, for the same reason.
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
         self.parts.queues()
     }

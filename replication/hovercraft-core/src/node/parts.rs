@@ -42,11 +42,12 @@ pub(super) struct Parts {
     /// Whether inputs have arrived that the node has not acted on yet. It acts on them as one batch
     /// when the driver polls for output.
     pub(super) is_unsettled: bool,
-    /// While the node is steady: the earliest of the timers that ordinary client operations never
-    /// set. `None` if it is not steady.
+    /// Caches the earliest deadline among the timers that ordinary client operations never set. It
+    /// is `None` unless the node is *steady*.
     ///
-    /// A node is *steady* if it has found no change in progress, and has received only ordinary
-    /// operations since. It then does only the work of those operations; see [`Self::unsettle`].
+    /// A node is steady if it has found no change in progress, and has received only ordinary
+    /// client operations since then. A steady node does only the work that these operations
+    /// require; see [`Self::unsettle`].
     pub(super) steady: Option<Deadline>,
     /// Whether the log is intact. False while the node repairs a damaged storage.
     is_log_complete: bool,
@@ -194,8 +195,8 @@ impl Parts {
         is_taken
     }
 
-    /// Stores Raft's new entries, sends its messages, and follows changes of settings, role and
-    /// membership.
+    /// Processes Raft's output: stores the new log entries and sends the messages. Then reacts to
+    /// any change of the cluster settings, this node's role or the membership.
     pub(super) fn advance(&mut self) {
         let mut messages = self.replica.store(self.now, &mut self.bodies, &mut self.execution, &mut self.out);
         for message in messages.drain(..) {
@@ -273,7 +274,8 @@ impl Parts {
         }
     }
 
-    /// Adopts the latest memberships of the log in all parts that depend on them.
+    /// Passes membership changes from the log on to the components of this node that depend on the
+    /// membership, such as the peer list and the leader's state.
     fn follow_membership(&mut self) {
         self.intake.forwarders_mut().announce_now(self.now);
         if !self.peers.follow_membership(context!(self)) {
@@ -285,8 +287,9 @@ impl Parts {
         self.intake.set_acknowledging(self.acknowledges_handshakes());
     }
 
-    /// Whether this node acknowledges the first packet of a sessionless request of several packets.
-    /// Exactly one node of a group must do so: a leader that has lately heard a quorum (§3.2).
+    /// Whether this node is responsible for acknowledging the first packet of a multi-packet
+    /// request from a client without a session. Exactly one node of a group must do so: a leader
+    /// that has recently heard from a quorum (§3.2).
     pub(super) fn acknowledges_handshakes(&self) -> bool {
         let is_unrivalled = |leader: &Leader| leader.is_unrivalled(self.now, self.raft());
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
@@ -303,8 +306,8 @@ impl Parts {
 
 /// Read-only views of the node's components.
 impl Parts {
-    /// Returns a read-only view of this node that decides on changes of membership, settings or
-    /// leader, such as those that operators command.
+    /// Returns a read-only view of this node, used to decide whether the membership, the settings
+    /// or the leader may change. Operators' commands are one source of such changes.
     pub(super) fn changes(&self) -> Changes<'_> {
         let Self { config, replica, leader, peers, execution, snapshots, .. } = self;
         Changes { now: self.now, config, replica, leader: leader.as_ref(), peers, execution, snapshots }

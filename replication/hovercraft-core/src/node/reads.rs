@@ -40,8 +40,8 @@ use crate::message::{Append, ReadIndex};
 /// Time after which an unanswered read index request counts as lost.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(2);
 
-/// Limit on the time that the applier needs for a node's pending direct reads (reads without a log
-/// entry). It executes no entry meanwhile, so a longer time would look like a service that hangs.
+/// Limit on the total execution time of a node's pending reads that bypass the log. No log entries
+/// are applied while these reads run, so a longer time would make the service appear to hang.
 pub(super) const WORK_MAX: Duration = Duration::from_millis(100);
 
 /// The direct reads (reads without a log entry) of a node, and on a leader the followers' read
@@ -66,8 +66,8 @@ pub(super) struct Reads {
     bytes: Shares,
     /// Number of this node's last read index request.
     number: u64,
-    /// On a leader: the last read index request of each follower, until an entry is proposed after
-    /// it.
+    /// On a leader: each follower's latest request for a read index. A request stays here until the
+    /// leader proposes its next log entry.
     questions: Vec<ReadIndex>,
     /// On a leader: the followers' requests for a read index that will be answered in the next
     /// Append. They all get the index of that Append's last entry.
@@ -88,8 +88,8 @@ pub(super) enum ReadIndexNeed {
     /// The leader must propose an empty log entry, whose index becomes the read index of the
     /// waiting reads.
     Entry,
-    /// The leader can assign a read index, because it has proposed an entry after the requests
-    /// arrived.
+    /// The leader can give the waiting reads a read index now, because it has proposed a log entry
+    /// since they arrived.
     Ready,
 }
 
@@ -120,8 +120,8 @@ struct Placed {
     reads: Vec<Read>,
 }
 
-/// A read that the applier executes after the entry at the index `behind`, and before any later
-/// entry.
+/// A read that has been handed over for execution. It runs after the log entry at the index
+/// `behind`, and before any later entry.
 #[derive(Debug)]
 struct Dispatched {
     behind: LogIndex,
@@ -148,12 +148,13 @@ impl Reads {
         }
     }
 
-    /// Queues the reads of a request that a client has sent to this node alone, to be answered
-    /// without a log entry. Each read keeps the request's congestion `mark`.
+    /// Queues the reads in a request that a client has sent only to this node. They will be
+    /// answered without a log entry. `mark`, the request's congestion signal, is stored with each
+    /// read.
     ///
-    /// If too many reads already wait, the new ones are counted and dropped. Reads that were
-    /// executed up to the index `applied` no longer count. `capacity` limits the queue of a busy
-    /// node: it is the number of reads that the node can execute in [`WORK_MAX`].
+    /// If the queue is full, the new reads are dropped and counted. Reads that have been executed
+    /// by the log index `applied` no longer take up room. On a busy node, the queue holds at most
+    /// `capacity` reads: as many as the node can execute in [`WORK_MAX`].
     pub(super) fn take(
         &mut self,
         ClientRequest { arrival, head, body }: ClientRequest,
@@ -197,8 +198,9 @@ impl Reads {
         has_question.then(|| self.asked.back().map_or(now, |last| last.since + ASK_AGAIN_AFTER))
     }
 
-    /// As the leader: records the read index request of a follower's process. It is answered when
-    /// the next entry has been proposed.
+    /// On the leader: records a ReadIndex request from the follower `node`. `process` identifies
+    /// the follower's current run, and `number` the request. The leader answers once it has
+    /// proposed its next log entry.
     pub(super) fn handle_question(&mut self, node: NodeId, process: u32, number: u64) {
         // The reply to the last question of a process answers all earlier ones too.
         match self.questions.iter_mut().find(|last| last.node == node) {
@@ -236,8 +238,9 @@ impl Reads {
         out.counters_mut().entries_proposed_for_reads += 1;
     }
 
-    /// As the leader: assigns the last entry of the log as the read index to all followers that
-    /// have requested one, and to its own reads.
+    /// Gives a read index to the leader's own waiting reads, and to all followers that have
+    /// requested one. The read index is the index of the last log entry. Only the leader calls
+    /// this.
     pub(super) fn assign_read_indexes(&mut self, raft: &Consensus) {
         let (index, fresh) = (raft.log().last(), std::mem::take(&mut self.fresh));
         self.set_read_index((index, raft.term()), fresh);
@@ -321,10 +324,11 @@ impl Reads {
         !self.questions.is_empty() || !self.asked.is_empty() || self.proposed.max(self.given) > 0
     }
 
-    /// On the leader: whether announcing the commit index `commit` would let a follower answer
-    /// waiting reads. `told` is the commit index that was last announced. Only the read index that
-    /// the leader has handed out last is considered. Reads with an earlier read index above `told`
-    /// wait until that last one is committed too.
+    /// On the leader: returns whether announcing the commit index `commit` would let a follower
+    /// answer its waiting reads. `told` is the commit index that the leader last announced.
+    ///
+    /// The check considers only the latest read index that the leader has handed out. Reads with an
+    /// earlier read index above `told` therefore wait until the latest one is committed too.
     pub(super) const fn others_wait(&self, told: LogIndex, commit: LogIndex) -> bool {
         told < self.given && self.given <= commit
     }
@@ -376,8 +380,9 @@ impl Reads {
         }
     }
 
-    /// Stops tracking the direct reads (reads without a log entry) that were executed before the
-    /// log entry at the index `applied`.
+    /// Releases the quota held by reads that are known to have finished, now that the log entry at
+    /// `applied` has been executed. These reads have no log entry of their own, and were queued for
+    /// execution ahead of that entry.
     fn executed(&mut self, applied: LogIndex) {
         while let Some(&Dispatched { behind, key, bytes }) = self.dispatched.front()
             && behind < applied
@@ -388,8 +393,8 @@ impl Reads {
         }
     }
 
-    /// Removes the reads that arrived before `oldest` and that the applier was not given. Their
-    /// clients have retransmitted them to all nodes by now.
+    /// Removes the reads that arrived before `oldest` and have not yet been handed over for
+    /// execution. By now, their clients have retransmitted them to all nodes.
     fn expire(&mut self, oldest: Instant) {
         let mut is_young = |read: &Read| {
             let is_young = read.at >= oldest;

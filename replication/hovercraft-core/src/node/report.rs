@@ -146,8 +146,9 @@ impl Report<'_> {
         self.not_ready().is_none().then(|| reached + LAG_MAX)
     }
 
-    /// Whether the node lacks contact with some member. That is so if it knows no leader, has never
-    /// received a message from a member, or leads and finds a member silent.
+    /// Whether this node is out of contact with at least one member. That is the case if it knows
+    /// no leader, or has never heard from some member. On the leader, a member that has gone silent
+    /// also counts.
     pub(super) fn misses_a_member(&self, now: Instant) -> bool {
         let is_silent = Leader::silence(self.leader, now);
         let is_missed =

@@ -12,8 +12,8 @@ use super::output::Outbox;
 use crate::config::NodeConfig;
 use crate::snapshot::{SCRUB_STEP_CHUNKS, SnapshotInfo, SnapshotStoreWork};
 
-/// The minimum pause between two scrub passes, divided by this number, is the delay between two
-/// steps of a pass.
+/// Sets the pace of a scrub pass, which reads the stored data step by step to detect damage. The
+/// delay between two steps is the minimum pause between passes divided by this number.
 const STEPS_PER_PAUSE: u32 = 50;
 
 /// The pause after a scrub pass is at least this many times as long as the pass, not counting its
@@ -77,8 +77,8 @@ impl Scrubber {
         self.handle_step(now, false, out);
     }
 
-    /// Handles the completion of a scrub step, and schedules the next one. `ends_pass` is true if
-    /// the step has reached the end of the journal.
+    /// Handles the completion of one step of the background scan for disk corruption, and schedules
+    /// the next step. `ends_pass` is true if the step has reached the end of the write-ahead log.
     pub(super) fn handle_step(&mut self, now: Instant, ends_pass: bool, out: &mut Outbox) {
         let pause = self.config.timing.scrub_pause;
         self.due = Some(now + pause / STEPS_PER_PAUSE);

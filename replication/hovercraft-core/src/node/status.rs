@@ -129,15 +129,16 @@ pub struct StatusReport {
     /// The disk space that this node lacks, if any, and the consequence.
     #[prost(message, optional, tag = "161")]
     pub missing_room: Option<MissingRoom>,
-    /// Whether this replica keeps its diverged state instead of repairing it, because the majority
-    /// runs another program. Meanwhile no node [may be
-    /// stopped](crate::operator::Overview::without).
+    /// Whether this replica's state has diverged, but is not being repaired because the majority
+    /// runs a different program. While this is set, it is not [safe to
+    /// stop](crate::operator::Overview::without) any node.
     #[prost(bool, tag = "75")]
     pub is_repair_held: bool,
     /// Whether a majority has confirmed the state of this replica since the process started.
     #[prost(bool, tag = "76")]
     pub is_compared: bool,
-    /// The index from which on the replicas differ, if no majority of them agrees.
+    /// Log index at which the replicas' states begin to differ. Set only if no majority of replicas
+    /// has the same state.
     #[prost(uint64, optional, tag = "71")]
     pub disputed_at: Option<u64>,
     /// The last index at which a majority had the same state as this replica.
@@ -166,8 +167,8 @@ pub struct StatusReport {
     /// rejoin](crate::Membership::awaited) as new members.
     #[prost(uint32, repeated, tag = "43")]
     pub awaited: Vec<u32>,
-    /// Seconds by which this node's clock has jumped, negative for a jump back. Present only while
-    /// the node refuses to follow the jump.
+    /// Seconds by which this node's system clock has jumped; negative for a jump backwards. Present
+    /// only while the node refuses to accept the new time of day.
     #[prost(sint64, optional, tag = "110")]
     pub clock_jump_s: Option<i64>,
     /// Seconds by which the median of the members' clocks is ahead of the cluster's agreed time of
@@ -175,8 +176,9 @@ pub struct StatusReport {
     /// time to that median.
     #[prost(sint64, optional, tag = "111")]
     pub median_jump_s: Option<i64>,
-    /// Seconds by which the cluster's agreed time of day, as of the entries that this node has
-    /// executed, is ahead of the node's clock. Absent if the node knows no agreed time.
+    /// Offset in seconds of the cluster's agreed time of day from this node's wall clock; positive
+    /// if the agreed time is ahead. The agreed time comes from the log entries that this node has
+    /// executed. Absent if the node knows no agreed time.
     #[prost(sint64, optional, tag = "112")]
     pub agreed_ahead_s: Option<i64>,
     /// Version of the service in this node's program.
@@ -188,7 +190,8 @@ pub struct StatusReport {
     /// Version of the service in the committed settings; 0 if the node knows none yet.
     #[prost(uint32, tag = "132")]
     pub version_in_force: u32,
-    /// Index of the entry that has changed the version or the format last; 0 if none has.
+    /// Index of the last log entry that changed the version of the service, or of HovercRaft's
+    /// message and file formats. 0 if no entry has.
     #[prost(uint64, tag = "133")]
     pub version_since: u64,
     /// Whether an operator has put the next change of the service version on hold.
@@ -202,9 +205,9 @@ pub struct StatusReport {
     /// leader reports this.
     #[prost(string, optional, tag = "136")]
     pub upgrade_waits: Option<String>,
-    /// Names a stored key-value pair that the cluster's active service version cannot decode, and
-    /// the reason. A newer program has written the pair before the upgrade was complete. Absent if
-    /// there is no such pair.
+    /// Describes a stored key-value pair that the cluster's active service version cannot decode,
+    /// and why decoding fails. A newer program wrote the pair before the cluster had finished
+    /// upgrading. Absent if there is no such pair.
     #[prost(string, optional, tag = "162")]
     pub premature_pair: Option<String>,
     /// Number of the latest [format](crate::Format) that this node's program knows.
@@ -254,14 +257,14 @@ impl StatusReport {
         self.halted == Some(self.version_since)
     }
 
-    /// Whether the node refuses to follow a clock jump, of its own clock or of the members' median,
-    /// until an operator confirms the time.
+    /// Whether the node has seen a clock jump that it will not accept until an operator confirms
+    /// the time. The jump is in its own clock, or in the median of the members' clocks.
     pub fn refuses_clock(&self) -> bool {
         self.clock_jump_s.or(self.median_jump_s).is_some()
     }
 
-    /// Why the node is not ready, or `None` if it is ready. A ready process may vote, leads or
-    /// follows a leader, and has executed the committed entries.
+    /// Returns the reason why the node is not ready, or `None` if it is ready. A node is ready if
+    /// it is allowed to vote, is the leader or follows one, and has executed the committed entries.
     pub fn unready(&self) -> Option<String> {
         match (self.leader, self.behind_us) {
             _ if self.role == "unreplicated" => None,
@@ -371,9 +374,9 @@ impl Difference {
         Self { affected_from, upgrade: Some(upgrade) }
     }
 
-    /// Creates the record that this replica's state differs from that of a majority of replicas,
-    /// which run a different program. The node had already found this difference before its
-    /// restart.
+    /// Creates a record of a state divergence that this node had already detected before its
+    /// restart. In that divergence, this replica's state differs from that of a majority of
+    /// replicas, which run a different executable.
     pub(super) fn before_restart(affected_from: LogIndex) -> Self {
         let upgrade = "the replay has given the state that differed from a majority with another program";
         Self { affected_from, upgrade: Some(upgrade.to_owned()) }

@@ -52,16 +52,17 @@ const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 /// limit it forgets them all, so an update may need one more retransmission before it is forwarded.
 const SEEN_MAX: usize = 4096;
 
-/// Time after an operator has confirmed the clocks during which the leader accepts any median of
-/// the members' clocks. The confirmation reaches the members one after the other.
+/// How long the leader trusts the median of the members' wall clocks unconditionally, after an
+/// operator has confirmed that the clocks are right. A period is needed because the confirmation
+/// does not reach all members at once.
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 
-/// Time for which a leader waits for newer readings of the members' wall clocks, whose median sets
-/// the cluster's time of day.
+/// Time for which a leader waits for newer readings of the members' wall clocks. The median of
+/// these readings sets the cluster's time of day.
 ///
-/// A leader that has rejected the median for this long reports the problem. The leader of a new,
-/// restored or recovered cluster waits at most this long if the clocks form two equal halves that
-/// disagree.
+/// If the leader keeps rejecting the median for this long, it reports the problem. In a new,
+/// restored or recovered cluster, the clocks may split into two equal groups that disagree. The
+/// leader then waits at most this long for the tie to be broken.
 const READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum time between two log entries of a durable cluster while a timer of the service is
@@ -69,9 +70,10 @@ const READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 /// entry is written.
 const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
 
-/// Maximum time for which a durable cluster appends no log entry while a client session is open.
-/// Only entries persist the clock by which sessions expire, so a restart can delay an expiry by
-/// this much. Sessions outlast most idle periods, and a late expiry costs little.
+/// Longest time that a durable cluster goes without appending a log entry while a client session is
+/// open. Sessions expire by the timestamps in log entries, so a restart forgets the time since the
+/// last entry. That can delay an expiry by this much. The value is large because sessions outlast
+/// most idle periods, and a late expiry costs little.
 const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
 
 /// Interval at which the leader looks for clients that have not acknowledged messages from the
@@ -92,8 +94,9 @@ pub(super) struct Timekeeper {
     heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
     apply_report: ApplyReport,
-    /// As a follower: the session id and number of each recent session update (such as a
-    /// keep-alive) and SACK from a client. They reveal retransmissions.
+    /// On a follower: the session updates, such as keep-alives, and the selective acknowledgements
+    /// that clients have sent recently. Each is stored as (session id, serial number), so that the
+    /// follower can recognise a retransmission.
     seen: BTreeSet<(u64, u32)>,
     /// As the leader: when it was elected.
     elected_at: Instant,
@@ -107,29 +110,30 @@ pub(super) struct Timekeeper {
     /// term. The replicated clock stands still while there is no leader.
     is_checked: bool,
     /// Correction of the cluster's replicated wall clock that this leader has yet to put into the
-    /// log. It holds the wall-clock time that corresponds to an entry timestamp of zero, and
-    /// whether the clock may go back.
+    /// log. The first value is the clock's new offset: the wall-clock time at which the timestamps
+    /// of log entries would be zero. The second says whether the correction may set the clock back.
     correction: Option<(UnixTime, bool)>,
     /// Time since which the leader has refused to set the cluster's time of day to the median of
     /// the members' clocks. It refuses if the two differ too much.
     refusing_since: Option<Instant>,
     /// Seconds by which the median of the members' clocks is ahead of the cluster's agreed time of
-    /// day. It is set once the leader has refused for `READINGS_TIMEOUT` to adopt that median,
-    /// because it is too far off.
+    /// day. The leader refuses to adopt a median that is too far off. This field is set once that
+    /// refusal has lasted for `READINGS_TIMEOUT`.
     refused_median_s: Option<i64>,
     waiting: Waiting,
     /// When the leader next appends a tick entry (a log entry that carries the time but no
     /// request), if nothing happens before.
     wake: Option<Instant>,
-    /// Whether a tick entry (a log entry without a request) is already due. `wake` holds only
-    /// future times, so it does not show this.
+    /// Whether the leader is already due to append a log entry that only carries the time. The
+    /// field `wake` cannot show this, because it holds only future times.
     is_overdue: bool,
     /// When the leader next looks for clients to probe because they have not acknowledged messages
     /// of the service.
     probe_at: Instant,
-    /// Index of the last entry for which a failed node may have had to push the service's messages
-    /// to clients. Once that entry is executed, the leader asks all clients with unacknowledged
-    /// messages which ones they have received.
+    /// Set when a node fails or the leader changes, because messages from the service to clients
+    /// may then have gone unsent. It is the index of the last log entry that may be affected. Once
+    /// that entry is executed, the leader asks all clients with unacknowledged messages which ones
+    /// they have received.
     probe_all_after: Option<LogIndex>,
 }
 
@@ -138,8 +142,9 @@ pub(super) struct Timekeeper {
 enum SessionRequest {
     /// A session update (keep-alive, acknowledgement or end), which gets a log entry and a reply.
     Update(SessionUpdate),
-    /// A client's selective acknowledgement of messages, as work for the leader's applier. It gets
-    /// neither a log entry nor a reply.
+    /// A client's selective acknowledgement (SACK) of the messages that the service has pushed to
+    /// it. The `Work` makes the leader retransmit the missing messages. A SACK gets neither a log
+    /// entry nor a reply.
     Sack(Work),
 }
 
@@ -196,8 +201,8 @@ impl Waiting {
 /// Methods that maintain the clock whose time leaders write into log entries, and that handle
 /// changes of this node's Raft role.
 impl Timekeeper {
-    /// Creates the initial timekeeping state. The node knows neither the time of day nor the clock
-    /// with which leaders timestamp log entries yet.
+    /// Creates the timekeeping state of a starting node. At this point the node knows neither the
+    /// time of day nor the current value of the clock that timestamps log entries.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -221,8 +226,8 @@ impl Timekeeper {
         }
     }
 
-    /// Records `time`, the reading of the clock that timestamps log entries, which the leader of
-    /// `term` has reported. `now` is the local time of its arrival.
+    /// Records that the leader of `term` has reported `time` as the current value of the clock that
+    /// timestamps log entries. `now` is the local time at which the report arrived.
     pub(super) fn follow(&mut self, now: Instant, term: Term, time: Instant) {
         self.heard = Some((term, time, now));
     }
@@ -251,9 +256,9 @@ impl Timekeeper {
         (self.waiting, self.wake, self.refusing_since, self.refused_median_s) = Default::default();
     }
 
-    /// Notes that a node has failed, so the service's messages to clients for the entries up to
-    /// `last` may never have been sent. Once the leader has executed `last`, it asks the clients
-    /// which messages they have received.
+    /// Records that a node has failed. That node may never have sent the messages that the service
+    /// pushes to clients when it executes the entries up to `last`. Once the leader has executed
+    /// `last`, it therefore asks the clients which messages they have received.
     pub(super) fn note_failure(&mut self, last: LogIndex) {
         self.probe_all_after = Some(last);
     }
@@ -263,9 +268,10 @@ impl Timekeeper {
         std::mem::replace(&mut self.apply_report, apply_report)
     }
 
-    /// Returns whether the leader has no timekeeping work before [`Self::wake_at`]. Such work is
-    /// appending an entry that carries only the time and session updates, or asking all clients
-    /// which messages they have received.
+    /// Returns whether the leader has no clock or session work to do before [`Self::wake_at`]. One
+    /// kind of work is to append an entry that carries only a timestamp and session updates, such
+    /// as keep-alives. The other is to ask all clients which of the service's messages they have
+    /// received.
     pub(super) fn is_steady(&self) -> bool {
         !self.is_overdue && self.correction.is_none() && self.probe_all_after.is_none() && self.waiting.since.is_none()
     }
@@ -302,8 +308,8 @@ impl Timekeeper {
 /// Methods that track wall-clock time: this machine's clock, and the time of day on which the
 /// cluster agrees.
 impl Timekeeper {
-    /// Records `time`, the reading of this machine's wall clock. A jump of that clock relative to
-    /// `uptime` is refused and logged.
+    /// Records `time`, the reading of this machine's wall clock. If that clock has jumped relative
+    /// to `uptime`, the node logs a warning and its own time of day continues without the jump.
     pub(super) fn set_time_of_day(
         &mut self,
         now: Instant,
@@ -330,8 +336,8 @@ impl Timekeeper {
         }
     }
 
-    /// Accepts the clocks as right, including any refused jump, because an operator has confirmed
-    /// them.
+    /// Records an operator's confirmation that the wall clocks are correct. The node then also
+    /// accepts any clock jump that it has ignored so far.
     pub(super) fn accept_time(&mut self, now: Instant) {
         self.own.confirm();
         self.confirmed_until = now + CONFIRMED_FOR;
@@ -350,13 +356,13 @@ impl Timekeeper {
         self.own.refused_s()
     }
 
-    /// Seconds by which the median of the members' clocks is ahead of the agreed time, while this
-    /// leader refuses to follow that median.
+    /// If this leader is refusing to adjust the cluster's time of day to the median of the members'
+    /// wall clocks, returns the difference in seconds. It is positive if the median is ahead.
     pub(super) fn refused_median_s(&self) -> Option<i64> {
         self.refused_median_s
     }
 
-    /// Seconds by which the agreed time of day is ahead of this node's clock.
+    /// Seconds by which the cluster's replicated wall-clock time is ahead of this node's clock.
     pub(super) fn agreed_ahead_s(&self, now: Instant, leader: Option<&Leader>) -> Option<i64> {
         Some(seconds_ahead(self.agreed_time(now, leader)?, self.own.time(now)))
     }
@@ -366,10 +372,10 @@ impl Timekeeper {
         self.proposed.is_some() || self.is_checked
     }
 
-    /// As the leader, returns the two clock values with which a new, restored or recovered cluster
-    /// begins. They are the monotonic timestamp for log entries, and the median of the members'
-    /// wall clocks. Returns `None` while the leader must wait for more members to report their
-    /// clocks.
+    /// Returns the initial clock values that the leader sets for a new, restored or recovered
+    /// cluster. The first is the monotonic timestamp for log entries, and the second is the median
+    /// of the members' wall clocks. Returns `None` while the leader must wait for more members to
+    /// report their clocks.
     pub(super) fn time_of_founding(
         &self,
         now: Instant,
@@ -382,12 +388,13 @@ impl Timekeeper {
         (!waits).then_some((leader.time(now), readings.median()))
     }
 
-    /// On the leader, compares the cluster's agreed time of day with the members' clocks, and
-    /// prepares a correction if needed. The correction waits until `applied`, the last executed
-    /// index, includes all earlier corrections.
+    /// On the leader, compares the cluster's replicated wall-clock time with the members' clocks,
+    /// and prepares a correction if needed. A new correction waits until all earlier ones have been
+    /// executed. `applied` is the last executed log index.
     ///
-    /// Returns new cluster settings to propose if fencing tokens must advance. Tokens start from
-    /// the time of day, so this can be necessary after an operator has confirmed the clocks.
+    /// Returns new cluster settings to propose if the fencing tokens must jump ahead. Their
+    /// starting value is derived from the wall-clock time. A jump can therefore be needed after an
+    /// operator has confirmed that the members' clocks are right.
     pub(super) fn check_time_of_day(
         &mut self,
         leader: &Leader,
@@ -458,12 +465,11 @@ impl Timekeeper {
         Readings::new(membership.voters().filter_map(|id| self.reading(now, id, leader)), time).filter(|_| is_quorum)
     }
 
-    /// Acts on `verdict`, the result of comparing the members' clocks. If it asks for a correction
-    /// of the cluster's agreed time of day, prepares that correction.
+    /// Acts on `verdict`, the result of comparing the members' clocks. If the cluster's agreed time
+    /// of day needs a correction, prepares that correction.
     ///
-    /// The verdict may instead refuse to follow a jump of the clocks. When such a refusal has
-    /// lasted for `READINGS_TIMEOUT`, one call returns the size of the jump in seconds. All other
-    /// calls return `None`.
+    /// Returns `None`, unless the verdicts have been rejecting a clock jump for `READINGS_TIMEOUT`.
+    /// It then returns the size of the jump in seconds, but only once.
     fn obey(&mut self, now: Instant, verdict: Verdict) -> Option<i64> {
         self.correction = match verdict {
             Verdict::Correct(zero) => Some((zero, false)),
@@ -511,12 +517,12 @@ impl Timekeeper {
         }
     }
 
-    /// Handles a client's session update, such as a keep-alive, or its selective acknowledgement
-    /// (SACK) of messages that the service has pushed. The leader queues an update to be written to
-    /// the log, and acts on a SACK at once.
+    /// Handles one of two client requests: a session update such as a keep-alive, or a selective
+    /// acknowledgement (SACK) of messages that the service has pushed. The leader queues a session
+    /// update for the log, and acts on a SACK at once.
     ///
     /// A follower forwards the request to the leader if it is a retransmission or came by unicast.
-    /// The leader may not be receiving the clients' multicast.
+    /// The reason is that the clients' multicast may not be reaching the leader.
     pub(super) fn take_update(&mut self, via: Via, head: RequestHead, body: Bytes, cx: &mut Context<'_>) {
         let Some((name, request)) = Self::parse(cx.now, &head, &body, cx.out) else { return };
         if !cx.raft.is_leader() {
@@ -589,11 +595,11 @@ impl Timekeeper {
         (fires || is_collected || corrects || records).then_some(fires || is_collected)
     }
 
-    /// As the leader, creates the tick entry (an entry without a request) that is due, if it may
-    /// propose one.
+    /// On the leader, returns a log entry that carries the time and session updates instead of a
+    /// request. Returns `None` unless such an entry is due and may be proposed now.
     ///
-    /// An entry that causes replies or messages to clients gets a replier, the node that sends
-    /// them. If every node's reply queue is full, the next tick tries again.
+    /// If the entry causes replies or messages to clients, the leader assigns a node to send them.
+    /// If every node's reply queue is full, it tries again at the next timer tick.
     pub(super) fn next_entry(
         &mut self,
         now: Instant,
@@ -673,9 +679,9 @@ impl Timekeeper {
         }
     }
 
-    /// Handles a client's request about its session in mode `unreplicated`. An update, such as a
-    /// keep-alive, is executed at once. For a selective acknowledgement, the node retransmits the
-    /// service's messages that the client is missing.
+    /// Handles a client's session control message on a node that runs without replication. A
+    /// session update, such as a keep-alive, is executed at once. A selective acknowledgement makes
+    /// the node retransmit the service's messages that the client is missing.
     pub(super) fn update_alone(
         &self,
         now: Instant,

@@ -109,8 +109,8 @@ pub enum InitError {
          while a majority runs; `hovercraft status` says what it waits for"
     )]
     HasData(NodeId),
-    /// This node has no data, but receives messages from a node that has data and that the command
-    /// has not asked.
+    /// The given node has no data itself, but receives messages from another node that does.
+    /// `cluster init` did not query that other node, and has changed nothing.
     #[error("{0} has no data, but hears a node that has, so nothing was changed; `hovercraft status` says more")]
     HearsData(NodeId),
     /// These nodes have not answered, so `cluster init` cannot rule out that they already have
@@ -150,8 +150,8 @@ pub enum TransferError {
     /// The command names no successor, and the leader is the only voter.
     #[error("the leader is the only voter, so no other node can lead")]
     OnlyVoter,
-    /// The chosen successor's state differs from that of the majority, so it would hand leadership
-    /// over again at once.
+    /// The replicated state of the chosen successor differs from the majority's. If it became
+    /// leader, it would immediately give up leadership again.
     #[error("the state of {0} differs from that of the majority, so it cannot lead")]
     Diverged(NodeId),
 }

@@ -61,10 +61,11 @@ use pace::Pace;
 
 /// Time after which the operator asks further nodes if one has not answered.
 const TIMEOUT: Duration = Duration::from_millis(250);
-/// Time after which the operator repeats a command whose effect is not visible yet. It is longer
-/// than an election.
+/// Time after which an admin command is sent again if its effect is not visible yet. It is longer
+/// than an election takes.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Time for which the other nodes may still answer when a majority has agreed on the members.
+/// Extra time to wait for replies from the remaining nodes, once a majority of the nodes has
+/// reported the same membership.
 const GRACE: Duration = Duration::from_millis(20);
 /// Time for which the leader must keep refusing a command before the refusal is final, if its
 /// reason depends on the leader's view of the followers or the log. A new leader needs a moment to
@@ -77,8 +78,9 @@ pub trait Transport {
     /// Returns the time by which the operator measures its pauses and time limits.
     fn now(&self) -> Instant;
 
-    /// Calls the endpoint with the time of its clock. The driver carries out the outputs of the
-    /// endpoint in the next call of [`completions`](Self::completions).
+    /// Runs `call` with the client endpoint and the current time, and returns its result. Packets
+    /// that the endpoint queues are sent during the next call of
+    /// [`completions`](Self::completions).
     fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R;
 
     /// Sends and receives until a request has ended, for at most `timeout`. Returns all requests
@@ -126,14 +128,16 @@ struct Attempts {
 pub struct Accepted {
     /// Address of the node that accepted the command.
     pub by: Address,
-    /// Epoch of the membership that has the requested change, or in which the change began.
+    /// Epoch (version number) of the membership that contains the requested change. If the change
+    /// is still under way, this is the epoch in which it began.
     pub epoch: u64,
     /// Identity of the added node, if the command added one.
     pub member: Option<MemberId>,
 }
 
 impl<T: Transport> Operator<T> {
-    /// Creates an operator that sends nothing yet.
+    /// Creates a client that sends administrative commands to a cluster through `transport`. This
+    /// call sends nothing.
     pub fn new(transport: T) -> Self {
         Self { transport, learnt: Vec::new(), pace: Pace::default() }
     }
@@ -228,10 +232,11 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Returns the service that the leader has in force: its name, version and schemas.
+    /// Asks the leader which service the cluster currently runs, and returns that service's name,
+    /// version and schemas.
     ///
     /// # Errors
-    /// [`OperatorError::NoLeader`] if no leader has named it within `timeout`,
+    /// [`OperatorError::NoLeader`] if no leader has provided this information within `timeout`,
     /// [`OperatorError::NoReply`] if no node has answered.
     pub async fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
         let end = self.now() + timeout;
@@ -552,11 +557,12 @@ impl<T: Transport> Operator<T> {
         Ok(Some(status))
     }
 
-    /// Lets `node`, which runs at `address`, continue alone after the loss of a majority. Returns its
-    /// report when it leads, or `None` if it has begun but does not lead within `timeout`.
+    /// Tells `node`, which runs at `address`, to continue as the only member after a majority of
+    /// the cluster was lost. Returns the node's membership report once it is the leader. Returns
+    /// `None` if it has accepted the command but is not the leader within `timeout`.
     ///
     /// # Errors
-    /// The errors of [`Operator::command_to`]. A node that knows a leader refuses.
+    /// The errors of [`Operator::command_to`]. A node that knows a leader refuses the command.
     pub async fn recover(
         &mut self,
         node: NodeId,
@@ -646,7 +652,8 @@ impl<T: Transport> Operator<T> {
         self.transport.with_endpoint(|endpoint, now| endpoint.cancel(now, ticket));
     }
 
-    /// Waits for at most `timeout` until a request has ended, and returns all that have.
+    /// Waits until at least one request has completed or `timeout` has passed, and returns all
+    /// completed requests.
     async fn wait(&mut self, timeout: Duration) -> Result<Vec<Completion>, OperatorError> {
         self.transport.completions(timeout).await.map_err(OperatorError::Socket)
     }
@@ -756,8 +763,9 @@ impl<T: Transport> Operator<T> {
     }
 }
 
-/// Time for which a node must keep reporting the same leader, or no leader, before an operator's
-/// command recovers the cluster from that node.
+/// Time for which a node's report of its leader, or of having none, must stay unchanged before it
+/// is trusted. The command that recovers the cluster from that node waits this long, because a
+/// single report can mislead during an election.
 const STEADY: Duration = Duration::from_secs(1);
 
 /// The asked addresses, with the replies that have arrived.
@@ -797,15 +805,15 @@ pub struct ConfiguredNode {
 
 /// Initialization of a new cluster (protocol.md §7.5).
 impl<T: Transport> Operator<T> {
-    /// Begins a cluster of the processes that wait at the addresses of `nodes`. Returns the report
-    /// of its first leader, when all these processes have stored their identities.
+    /// Forms a new cluster from the processes that are waiting at the addresses in `nodes`. Returns
+    /// the first leader's membership report, once all these processes have stored their identities.
     ///
-    /// Every node must answer that it has no data. The only exceptions are nodes that join later,
-    /// and a minority of the initial members if `without` names them. The nodes in `without` still
+    /// Every node must confirm that it has no data, except nodes configured to join later and those
+    /// listed in `without`. `without` may list only a minority of the initial members. They still
     /// become members, and take part once they start.
     ///
     /// # Errors
-    /// Why no cluster has begun within `timeout`, or why that is unknown.
+    /// If no cluster was formed within `timeout`, or if the outcome is unknown.
     pub async fn init(
         &mut self,
         nodes: &[ConfiguredNode],
@@ -848,8 +856,9 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Asks all nodes once for their status. Returns the boot id (a random id of the process) of
-    /// each initial member, or `UNCLAIMED` for a silent one that `without` names.
+    /// Asks each node once for its status, and returns the random id (boot id) of each initial
+    /// member's process. A node that does not answer and is listed in `without` gets the
+    /// placeholder `UNCLAIMED`.
     async fn waiting_processes(
         &mut self,
         nodes: &[ConfiguredNode],

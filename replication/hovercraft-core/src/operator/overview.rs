@@ -18,10 +18,12 @@ pub struct Overview {
     statuses: Vec<StatusReport>,
 }
 
-/// The verdict on whether a node can stop, so that the other voters still form a majority.
+/// The result of checking whether a node can be stopped safely, that is, whether the remaining
+/// voters would still form a majority.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StopVerdict {
-    /// The ready voters that remain if the node in question stops.
+    /// The other voters that are ready, and so still count towards a majority if the node in
+    /// question stops.
     pub remaining: Vec<NodeId>,
     /// Why the node must not stop now. Empty if it can.
     pub reasons: Vec<String>,
@@ -38,7 +40,7 @@ impl Overview {
         &self.members
     }
 
-    /// The report of the process that runs under this node id, if it has answered.
+    /// Returns the status report of `node`, or `None` if that node has not answered.
     pub fn status(&self, node: NodeId) -> Option<&StatusReport> {
         self.statuses.iter().find(|status| status.node == u32::from(node.0))
     }
@@ -59,11 +61,13 @@ impl Overview {
         }
     }
 
-    /// The report of the [leader](Self::leader), if a quorum of the voters has reported its term. No
-    /// later leader can then have acknowledged a write before the reports were requested.
+    /// Returns the status report of the [leader](Self::leader), provided that a quorum of voters
+    /// has reported the same term as the leader. This proves that no newer leader had acknowledged
+    /// a write before the reports were requested.
     ///
     /// # Errors
-    /// Why another node may lead. A leader that is cut off does not learn of its successor at once.
+    /// A message that says why the leader cannot be confirmed. A leader that is cut off from the
+    /// other nodes may not know yet that it has been replaced.
     pub fn confirmed_leader(&self) -> Result<&StatusReport, String> {
         let leader = self.leader()?;
         let confirms = |id: MemberId| {
@@ -77,8 +81,8 @@ impl Overview {
         }
     }
 
-    /// Returns the reasons why `node` is not ready, or with `None` why any member is not. Empty if
-    /// there are no reasons.
+    /// Returns the reasons why `node` is not ready. If `node` is `None`, returns the reasons for
+    /// all members. An empty list means that the node, or every member, is ready.
     pub fn unready(&self, node: Option<NodeId>) -> Vec<String> {
         let membership = &self.members.membership;
         let is_meant = |other: NodeId| node.is_none_or(|node| node == other);
@@ -101,13 +105,13 @@ impl Overview {
         reasons
     }
 
-    /// Returns whether the other voters keep a majority if `node` stops now. Only ready voters
-    /// count, which may vote and have the committed data. During a membership change they must be a
-    /// majority of both the old and the new voters.
+    /// Returns whether the other voters keep a majority if `node` stops now. A voter counts only if
+    /// it is ready: it may vote and has the committed data. During a membership change, a majority
+    /// of both the old and the new voters must remain.
     ///
-    /// No node can stop while a member may hold the last correct state, or while the nodes'
-    /// programs give different results. A rolling upgrade would otherwise give the wrong program a
-    /// majority.
+    /// No node may stop while a member might hold the only correct copy of the state, or while the
+    /// nodes' programs give different results. Otherwise a rolling upgrade would give the faulty
+    /// program a majority.
     pub fn without(&self, node: NodeId) -> StopVerdict {
         let membership = &self.members.membership;
         let alarms: Vec<String> = membership.members.keys().filter_map(|id| self.alarm(*id)).collect();

@@ -8,8 +8,9 @@ use r2p2::Instant;
 const PAUSE: Duration = Duration::from_millis(10);
 /// Longest pause between two polls.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Time that each byte of a reply adds to the pauses, which keeps polling near 400 kbit/s. A status
-/// has about 10 kB, and operators poll a node exactly when it needs its link to catch up.
+/// Delay that each byte of a reply adds before later polls. It limits polling to about 400 kbit/s.
+/// A status report has about 10 kB, and operators tend to poll a node just when it needs its
+/// bandwidth to catch up.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(20);
 /// Burst allowance of the limit on the polling rate. Each reply incurs a delay in proportion to its
 /// size, and only accumulated delay beyond this allowance lengthens the pauses between polls. So a

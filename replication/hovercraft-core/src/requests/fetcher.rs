@@ -134,9 +134,9 @@ pub struct Fetcher {
     /// Missing request bodies that this node has not asked any other node for yet, by the time at
     /// which it will first ask.
     first: BTreeMap<(Instant, u64), Digest>,
-    /// Bodies with a piece that is due to be requested, but waits for room among the pieces in
-    /// flight. They are requested in log order: no later entry can be accepted without the earlier
-    /// body, and other nodes keep bodies only for a limited time.
+    /// Missing request bodies whose next piece should be fetched now, but must wait because too
+    /// many pieces are in flight. They are requested in log order, because no later entry can be
+    /// accepted without the earlier body. Other nodes also keep bodies only for a limited time.
     waiting: BTreeMap<(LogIndex, u64), Digest>,
     /// The pieces of request bodies that this node has requested from other nodes and not received
     /// yet.
@@ -337,11 +337,11 @@ impl Fetcher {
         true
     }
 
-    /// Handles the reply of the node `from` that it lacks the body of the request `identity`.
-    /// Normally the next node is then asked without waiting for the timeout. Returns `true` if the
-    /// fetch is abandoned instead.
+    /// Handles a reply in which the node `from` says that it lacks the body of the request
+    /// `identity`. Normally the next node is then asked without waiting for the timeout. Returns
+    /// `true` if the fetch is abandoned instead.
     ///
-    /// That happens if `from` is the follower that reported the request to this leader in a
+    /// A leader abandons the fetch if `from` is the follower that told it about the request in a
     /// ForwardIds message. Any follower that still has the request will report it again.
     pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
         let Some(wanted) = self.wanted.get_mut(identity) else { return false };
@@ -460,9 +460,10 @@ impl Fetcher {
         fetches.collect()
     }
 
-    /// Chooses the peer to ask for a missing request body, and returns its position in `peers`. It
-    /// is a random one that answers about as fast as the nearest, and has not recently lacked a
-    /// requested body. Drops the round-trip estimates of all nodes that are not in `peers`.
+    /// Chooses the peer to ask for a missing request body, and returns its position in `peers`. The
+    /// choice is random among the peers with about the lowest round-trip time. It avoids peers that
+    /// recently lacked a requested body. Also drops the round-trip estimates of all nodes that are
+    /// not in `peers`.
     fn draw_near(&mut self, now: Instant, peers: &[MemberId]) -> usize {
         let FetchLimits { retry_min, retry_max, .. } = self.limits;
         self.sources.retain(|member, _| peers.contains(member));

@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use crate::flow::Queueing;
 use crate::id::{LogIndex, NodeId};
 
-/// Initial and minimum limit on the operations that are assigned to one node to answer, unless the
-/// configured maximum (B) is lower. Several writes in one request count as one here, because all
-/// nodes execute them anyway.
+/// Initial and lowest value of the limit on how many pending operations the leader assigns to one
+/// node to answer. The configured maximum (B) takes precedence if it is lower. Several writes in
+/// one request count as one operation here, because all nodes execute them anyway.
 pub const QUEUE_MIN: usize = 32;
 
 /// Limit on the total execution time of the pending requests that the leader assigns to one node to
@@ -49,14 +49,16 @@ pub struct Repliers {
     /// The node that is chosen to reply while the group is idle, because its reply would reach the
     /// client first.
     first: NodeId,
-    /// Maximum number of entries that a node must answer and has not reported as applied (B in the
-    /// protocol).
+    /// Maximum number of outstanding log entries for each node: entries whose client it must
+    /// answer, and which it has not yet reported as applied. The protocol specification calls this
+    /// limit B.
     queue_max: usize,
     /// Maximum number of pending log entries that one node may be assigned to answer, derived from
     /// how fast the service executes requests.
     work_max: usize,
     queues: Vec<Queue>,
-    /// Number of followers that the leader had sent all entries to, at the last [`Self::measure`].
+    /// Number of followers that were caught up at the last call of [`Self::measure`]. A follower is
+    /// caught up if the leader has sent it all log entries.
     in_step: usize,
     chosen: u64,
     run: Option<Run>,
@@ -85,7 +87,7 @@ const RUN_MAX: usize = 8;
 #[derive(Debug)]
 struct Queue {
     node: NodeId,
-    /// The entries that the node has yet to answer, ascending.
+    /// The log entries whose clients this node still has to answer, in log order.
     owed: VecDeque<Owed>,
     /// Total number of operations in `owed`, the log entries to which this node still has to reply.
     operations: usize,
@@ -93,9 +95,9 @@ struct Queue {
     /// as 1, and all writes of one entry together count as 1.
     weight: usize,
     applied: LogIndex,
-    /// Time until which the leader assumes that this node has already replied to the client of its
-    /// only assigned write. The node has acknowledged that log entry, but has not yet told the
-    /// leader that it has executed it. See [`Repliers::acknowledged`].
+    /// Until this time, the leader assumes that this node owes no replies. This applies when the
+    /// node had just one write to answer, and has acknowledged its log entry but not yet reported
+    /// executing it. See [`Repliers::acknowledged`].
     answered_until: Instant,
     /// Logical time at which the leader last chose this node to answer a client, as a value of the
     /// counter `Repliers::chosen`. It lets the leader prefer the least recently chosen node.
@@ -122,9 +124,9 @@ struct Queue {
 struct Owed {
     index: LogIndex,
     operations: u8,
-    /// How much this log entry counts towards [`QUEUE_MIN`], the number of unanswered operations
-    /// that a node may always be assigned. Each read in the entry counts 1, and all writes in the
-    /// entry together count 1.
+    /// Weight of this log entry for the node that has to answer it. Each read in the entry counts
+    /// 1, and all its writes together count 1. [`QUEUE_MIN`] is the total weight of unanswered
+    /// entries that a node may always be assigned.
     weight: u8,
     has_reads: bool,
 }
@@ -176,9 +178,9 @@ impl Queue {
         self.weight -= usize::from(owed.weight);
     }
 
-    /// Tracks the latency of one sampled log entry whose client this node must answer. Once the
-    /// node has reported that entry as applied, adapts the limit on the replies that the node may
-    /// owe.
+    /// Measures the latency of one sampled log entry, for which this queue's node was chosen to
+    /// answer the client. When the node reports that entry as applied, uses the latency to adjust
+    /// how many outstanding replies the node may have.
     fn measure(&mut self, now: Instant, commit: LogIndex) {
         let Some(timed) = &mut self.timed else { return };
         let sent = *timed.ordered.get_or_insert(now);
@@ -300,17 +302,17 @@ impl Repliers {
         Some(node)
     }
 
-    /// Chooses round-robin the node that replies to a request, for a client that sees network
-    /// congestion. Returns the least recently chosen node that `eligible` accepts and whose queue
-    /// of unanswered requests has room.
+    /// Chooses the node that will reply to a request, in round-robin order. It is used for clients
+    /// that see network congestion. Returns the least recently chosen node that `eligible` accepts
+    /// and whose queue of unanswered requests has room.
     ///
-    /// Choosing the shortest queue would mislead under congestion. A reply that waits for a full
-    /// link no longer counts in any queue. The leader's queue also looks shortest, because only
-    /// followers must report their progress first. So the leader of five nodes would send a third
-    /// of the replies.
+    /// Under congestion, queue lengths are a poor guide. A request leaves its queue even if the
+    /// reply is still waiting for a congested link. Also, the leader's queue looks shortest,
+    /// because a follower's queue shrinks only when its progress report arrives. If the shortest
+    /// queue were chosen, the leader of five nodes would send a third of the replies.
     ///
-    /// A node that reports its progress late gets one entry at a time, as long as other nodes have
-    /// room. Otherwise a third of all replies could wait in a standing queue of 130 ms on one
+    /// A node that reports its progress late gets one request at a time, as long as other nodes
+    /// have room. Otherwise a third of all replies could wait in a standing queue of 130 ms on one
     /// follower's link.
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
@@ -343,8 +345,9 @@ impl Repliers {
         }
     }
 
-    /// Adapts the limit on how many unapplied entries each node may be assigned to answer, based on
-    /// the latency of such entries. The leader calls this after each batch.
+    /// Adapts each node's limit on outstanding replies to the measured latency of its entries. The
+    /// limit counts the log entries that the node must answer and has not applied yet. The leader
+    /// calls this after each batch.
     ///
     /// `in_step` is the number of followers that have been sent all entries. When that number
     /// changes, the measured delays are reset.
@@ -358,12 +361,13 @@ impl Repliers {
         self.queues.iter_mut().for_each(|queue| queue.measure(now, commit));
     }
 
-    /// Limits the number of unanswered log entries that the leader assigns to each node for
-    /// replying. The limit is as many requests as the service executes in 50 ms plus the commit
-    /// latency. `capacity` converts that time into a number of requests.
+    /// Sets how many unanswered log entries the leader may assign to one node, which must send
+    /// their replies. The limit is the number of requests that the service can execute in a time of
+    /// 50 ms plus the commit latency. `capacity` converts that time into a number of requests.
     ///
-    /// A request cannot be dropped once it is in the log. Without the limit, with 32 entries of 10
-    /// ms for each of three nodes, every reply and every keep-alive would take a second.
+    /// The limit bounds latency, because a request cannot be dropped once it is in the log. Suppose
+    /// that three nodes each had 32 entries assigned, and each entry took 10 ms. Every reply and
+    /// every keep-alive would then take a second.
     #[inline]
     pub fn limit_work(&mut self, capacity: impl FnOnce(Duration) -> usize) {
         let commit = self.queues.iter().find_map(|queue| queue.commit_delay.base());
@@ -385,11 +389,11 @@ impl Repliers {
     /// Records that `node` has acknowledged the log up to `matched`. This affects which node the
     /// leader chooses to answer the next request.
     ///
-    /// Some followers can commit an entry without waiting for the leader. They execute it right
-    /// after acknowledging it, but report that only in their next acknowledgement, which is
-    /// expected by `due`. If such a follower has only one write to answer, that write counts as
-    /// answered until `due`. Otherwise a lone client's next write would always be assigned to
-    /// another node.
+    /// Some followers can commit an entry without waiting for the leader, and so execute it right
+    /// after acknowledging it. The leader learns of the execution only from their next
+    /// acknowledgement, which is expected by `due`. If such a follower has only one write to
+    /// answer, the leader assumes until `due` that it has done so. Otherwise the follower would
+    /// look busy, and a lone client's next write would always be assigned to another node.
     pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
         let is_first = node == self.first;
         if let Some(queue) = self.queue(node).filter(|queue| is_first && queue.owed.len() == 1)

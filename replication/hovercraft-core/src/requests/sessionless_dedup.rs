@@ -27,10 +27,10 @@ const OVERTAKEN_MAX: usize = 4096;
 /// Limits on how long, and how many, writes without a session are remembered for deduplication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionlessDedupLimits {
-    /// Number of newer requests from the same IP address after which deduplication forgets a write
-    /// (R in the protocol). It is less than 65 536, because the client's 16-bit request id then
-    /// wraps around. Reads and requests from other ports count too, because the C client uses one
-    /// counter for all of them.
+    /// Deduplication forgets a write after this many newer requests from the same IP address (R in
+    /// the protocol). The limit is below 65 536, where the client's 16-bit request id wraps around.
+    /// The count includes reads, and requests from other ports, because R2P2's C client numbers
+    /// them all with one counter.
     pub newer_max: u64,
     /// Time after which deduplication forgets a write (T in the protocol). It exceeds the time for
     /// which a node keeps a received request that has no log entry. So a late duplicate among those
@@ -92,7 +92,8 @@ impl SessionlessDedup {
         }
     }
 
-    /// Remembers that this write has been ordered.
+    /// Records that the write with the hash `identity` from `client` has got a log entry, so that
+    /// duplicates of it can be recognised.
     pub fn remember(&mut self, now: Instant, client: Address, identity: Digest) {
         let host = self.hosts.entry(client.ip()).or_default();
         host.requests += 1;
@@ -110,9 +111,9 @@ impl SessionlessDedup {
         !mutated!(PlainCopyOrdered) && self.known.get(identity).is_some_and(|number| self.is_recent(client, *number))
     }
 
-    /// Notes that the log entry of a read has reached this follower before the client's own
-    /// datagram. If that datagram counted as a new request, the follower would make the leader
-    /// order the read again.
+    /// Notes that this follower has received a read's log entry before the client's own datagram
+    /// with that read. The late datagram then counts as a duplicate. Otherwise the follower would
+    /// take it for a new request, and make the leader order the read again.
     pub fn expect_copy(&mut self, now: Instant, identity: Digest) {
         if self.overtaken_oldest_first.len() == OVERTAKEN_MAX
             && let Some((at, oldest)) = self.overtaken_oldest_first.pop_front()

@@ -85,15 +85,15 @@ pub struct Waiting {
     /// Number of times that this node has forwarded the request's body to the leader since it last
     /// received the request from the client.
     sent: u8,
-    /// Term of the leader to which this node has sent the request's body `sent` times. The count
-    /// restarts for another term.
+    /// Raft term to which the counter `sent` applies. That counter says how often this node has
+    /// sent the request's body to the leader, and restarts when the term changes.
     sent_in: Term,
 }
 
 impl Waiting {
     /// Whether the leader of `term` has already fetched this request's body from this node the
-    /// maximum number of times. Reporting the request to that leader again, in a ForwardIds
-    /// message, would then not help.
+    /// maximum number of times. If so, it is pointless to tell that leader again (in a ForwardIds
+    /// message) that the request still lacks a log entry.
     pub fn is_delivered(&self, term: Term) -> bool {
         self.sent_in == term && self.sent >= SENT_MAX
     }
@@ -148,12 +148,12 @@ impl UnorderedSet {
         Ok(self.stays)
     }
 
-    /// Returns a request to this set of requests without a log entry, because another leader has
+    /// Puts a request back among those waiting for a log entry, because another leader has
     /// overwritten its entry (§7.3). `at` is its original arrival time, so it is older than most
-    /// others in the set.
+    /// other waiting requests.
     ///
-    /// The set's size limits do not apply. The leader's limit on unapplied entries already bounds
-    /// the number of such requests.
+    /// This ignores the set's size limits. The leader's limit on unapplied entries already bounds
+    /// the number of requests that can be put back.
     pub fn put_back(&mut self, at: Instant, head: RequestHead, body: Bytes) {
         if !self.contains(&head.identity) {
             let waiting = self.begin_stay(at, Arrival::at(at), &head, body);
@@ -193,9 +193,9 @@ impl UnorderedSet {
         }
     }
 
-    /// Notes `copy`, a retransmission of a request that still waits for a log entry. The stored
-    /// request takes over the copy's client address and first unacknowledged sequence number. The
-    /// client may have given up other operations since the first copy.
+    /// Records `copy`, a retransmission of a request that is still waiting for a log entry. Updates
+    /// the stored request with the copy's client address and first unacknowledged sequence number.
+    /// Since the first transmission, the client may have moved, or given up other operations.
     pub fn note_copy(&mut self, copy: &RequestHead) {
         let Some(Waiting { head, sent, is_retransmitted, .. }) = self.get_mut(&copy.identity) else { return };
         // The client still has no reply, so the leader must learn of this copy too.
@@ -207,8 +207,8 @@ impl UnorderedSet {
         }
     }
 
-    /// Notes that a received Append, which is not in this node's log yet, refers to the stored
-    /// request with the hash `identity`. Does nothing if no such request is stored.
+    /// Marks the stored request with the hash `identity` as needed by an Append that this node has
+    /// received but not yet added to its log. Does nothing if no such request is stored.
     pub fn note_named(&mut self, identity: &Digest) {
         self.get_mut(identity).into_iter().for_each(|waiting| waiting.is_named = true);
     }
@@ -246,14 +246,14 @@ impl UnorderedSet {
         Some(self.waiting.remove(handle))
     }
 
-    /// Records that the request stored under the hash `identity` has been ordered in the log under
-    /// a different hash, as can happen behind NAT. Returns the request as it was stored before this
-    /// call (protocol.md §7.16).
+    /// Records that the request stored under the hash `identity` has got a log entry under a
+    /// different hash. That can happen behind NAT (protocol.md §7.16). Returns the request as it
+    /// was stored before this call.
     ///
-    /// A request with an empty body is removed. Any other request stays and is marked as ordered,
-    /// because a later entry may refer to it by `identity`. It also stays in the leader's queue of
-    /// requests to order. Otherwise the leader would ignore all its retransmissions without ever
-    /// ordering it.
+    /// A request with an empty body is removed. Any other request is kept and marked as having an
+    /// entry, because a later entry may refer to it by `identity`. It also stays in the leader's
+    /// queue of requests that await an entry. Otherwise the leader would ignore all its
+    /// retransmissions without ever appending it to the log.
     pub fn settle(&mut self, identity: &Digest) -> Option<Waiting> {
         let waiting = self.get_mut(identity)?;
         if waiting.body.is_empty() {

@@ -36,7 +36,8 @@ use crate::service::table::{self, Entered, Summary, scope};
 #[derive(Debug, Default)]
 pub struct Typed<S>(pub S, IdempotencyTable, InForce);
 
-/// How the service version in force in the cluster relates to this program's own version.
+/// How the service version that the cluster currently runs relates to the version that this
+/// executable implements.
 #[derive(Debug, Default)]
 enum InForce {
     /// No log entry has set the cluster's service version. The service still has its initial state,
@@ -47,13 +48,14 @@ enum InForce {
     /// The cluster runs an older version of the service, which this program's version extends
     /// compatibly.
     Older(Arc<Older>),
-    /// The cluster still runs the service that this program's service will replace by migrating its
-    /// state. The field is that previous service, which holds the state and the idempotency keys
-    /// until then.
+    /// The cluster still runs the previous service, whose state has not yet been migrated to this
+    /// program's service. The field is that previous service, which holds the state and the
+    /// idempotency keys until the migration.
     Previous(Box<dyn Machine>),
 }
 
-/// The differences between the service and an older version that it extends.
+/// The differences between this program's service and an older, compatible version of it, in the
+/// schemas of the requests, the state and the tables.
 #[derive(Debug, Default)]
 struct Older {
     requests: Mapping,
@@ -96,8 +98,9 @@ impl<S: Service> Typed<S> {
         }
     }
 
-    /// Determines whether `in_force`, the cluster's active version of the service, is unset, this
-    /// program's own, or an older one that this program extends.
+    /// Compares `in_force`, the service version that the cluster currently runs, with this
+    /// program's version. There are three results: the cluster has no version yet, runs this
+    /// program's version, or runs an older one.
     fn compare_with(in_force: &Descriptor) -> InForce {
         match in_force.version() {
             0 => InForce::None,
@@ -178,8 +181,8 @@ impl Older {
         Self { tables: Arc::new(table::InForce::new([old.state(), new.state()], &state, &tables)), requests, state }
     }
 
-    /// Whether the older version of the service can express `request`, that is, the request uses no
-    /// enum variant that was added since.
+    /// Whether `request` is also valid in the older version of the service, because it uses no enum
+    /// variant that was added later.
     fn knows<S: Service>(&self, request: &[u8]) -> bool {
         // `is_older` has no limit on nesting.
         self.requests.added().is_none()
@@ -376,11 +379,11 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     ));
 }
 
-/// Executes a request that the leader has classified as a read. If this node's program classifies
-/// it as a write, replies with an error instead.
+/// Executes a request that the leader has classified as a read. If this node's version of the
+/// service classifies it as a write, replies with an error instead.
 ///
-/// That error is not marked as a refusal, which would promise the client that the request is never
-/// executed. Another leader may still order a retransmission as a write.
+/// That error does not promise the client that the request will never be executed. A different
+/// leader may still append a retransmission of it to the log as a write.
 #[inline]
 pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &QueryContext, reply: &mut Reply) {
     match S::classify(&request) {

@@ -15,8 +15,8 @@ pub enum Mistake {
     /// A table was given a key whose encoded form sorts differently from its `Ord`. The text names
     /// the type and a remedy.
     KeyOrder(String),
-    /// A [transaction](super::Context::transaction) has failed after changing state outside the
-    /// key-value pairs of tables, which is not rolled back.
+    /// A [transaction](super::Context::transaction) has failed after changing state that cannot be
+    /// rolled back. Only changes to the key-value pairs in tables are rolled back.
     NotUndone,
 }
 

@@ -33,11 +33,12 @@ impl fmt::Display for ClientId {
 /// The sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Caller {
-    /// The session of the request, unless it has none or an anonymous one.
+    /// Id of the client session that sent the request. `None` if the request has no session, or if
+    /// the client has asked to hide its session from the service (an anonymous session).
     pub(crate) client: Option<ClientId>,
     /// Number of the client key with which the sender has authenticated, or 0 without one.
     pub(crate) key: u32,
-    /// Whether the sender has the right of operators.
+    /// Whether the sender has operator privileges.
     pub(crate) is_operator: bool,
 }
 
@@ -51,7 +52,8 @@ pub(crate) enum Seed {
 }
 
 impl Caller {
-    /// The caller of timers and callbacks, which no client has sent.
+    /// The value for calls of the service that no client has requested, such as timers and
+    /// callbacks.
     pub(crate) const NONE: Self = Self { client: None, key: 0, is_operator: false };
 }
 
@@ -108,14 +110,16 @@ impl QueryContext {
         Self { version, ..self }
     }
 
-    /// Replaces the agreed time of day.
+    /// Returns this context with `clock` as its wall clock, which gives the same time of day on all
+    /// replicas.
     #[must_use]
     pub const fn with_clock(self, clock: AgreedClock) -> Self {
         Self { clock, ..self }
     }
 
-    /// Returns this context with another timeline (the part of the log that one cluster has
-    /// written). Fencing tokens derive from the timeline.
+    /// Returns this context with its timeline replaced by `timeline`. A timeline is the stretch of
+    /// the log since a cluster started empty, or was restored or recovered. Fencing tokens are
+    /// derived from it.
     #[must_use]
     pub const fn with_timeline(self, timeline: Timeline) -> Self {
         Self { timeline, ..self }
@@ -140,18 +144,20 @@ impl QueryContext {
         self.index
     }
 
-    /// A number that is greater for each later operation, also after the cluster was restored from a
-    /// backup, recovered, or started empty. Use it for fencing tokens, versions and ids.
+    /// Returns a number that increases with every operation. It keeps increasing even after the
+    /// cluster is restored from a backup, recovered, or started empty. Use it for fencing tokens,
+    /// versions and ids.
     ///
-    /// It is below 2^53 until the year 2255, so JSON keeps it exact. It needs roughly right clocks
-    /// when a [`Timeline`] begins (protocol.md §3.7).
+    /// It stays below 2^53 until the year 2255, so JSON represents it exactly. It relies on roughly
+    /// correct clocks whenever the cluster is initialized, restored or recovered, which begins a
+    /// new [`Timeline`] (protocol.md §3.7).
     pub const fn token(&self) -> u64 {
         self.timeline.token(self.index)
     }
 
-    /// The cluster's current timeline: the part of the log since the last init, restore or
-    /// recovery. It tells a service that grants leases when the leases of earlier timelines are
-    /// over.
+    /// Returns the current timeline: the part of the log since the cluster was last initialised,
+    /// restored from a backup, or recovered from one node. Clients may still hold leases from
+    /// before that event. A service can use the timeline to tell when those leases have expired.
     pub const fn timeline(&self) -> Timeline {
         self.timeline
     }
@@ -168,10 +174,10 @@ impl QueryContext {
         self.now
     }
 
-    /// Time of day on which the members have agreed. It never decreases along the log, unless an
-    /// operator takes a wrong time back with `hovercraft cluster accept-time`.
+    /// Returns the wall-clock time on which the members have agreed. It never goes backwards along
+    /// the log, unless an operator corrects a wrong time with `hovercraft cluster accept-time`.
     ///
-    /// It differs from the median of the members' clocks by 0.2 s at most, unless these have jumped
+    /// It is within 0.2 s of the median of the members' clocks, unless those clocks have jumped
     /// (protocol.md §3.6). Use it for dates. For durations, [`now`](Self::now) is more exact.
     pub fn wall_clock(&self) -> UnixTime {
         self.clock.at(self.now)
@@ -196,9 +202,9 @@ impl QueryContext {
         }
     }
 
-    /// The client that has sent the request. `None` if the caller has no session of its own: an
-    /// HTTP call outside a session, a client that acts for anyone, or a plain R2P2 client. Refuse
-    /// such a caller anything that needs an owner, such as a lock.
+    /// The client that sent the request, or `None` if the caller has no session of its own. That
+    /// applies to HTTP calls outside a session, clients with an anonymous session, and plain R2P2
+    /// clients. Do not grant such a caller anything that needs an owner, such as a lock.
     pub const fn client(&self) -> Option<ClientId> {
         self.caller.client
     }

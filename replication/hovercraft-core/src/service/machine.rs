@@ -22,13 +22,16 @@ pub trait Machine: Any + Send {
     fn version(&self) -> u32;
     /// Returns [`StateMachine::IN_FLIGHT_MAX`].
     fn in_flight_max(&self) -> usize;
-    /// Describes the versions of the service that this program has, under the service's `name`.
+    /// Describes the versions of the service that this executable supports. `name` is the service's
+    /// name.
     ///
     /// # Errors
-    /// Why no node can run the service, such as a type that the encoding cannot carry.
+    /// If the service cannot run on any node, for example because one of its types cannot be
+    /// encoded.
     fn versions(&self, name: &str) -> Result<Versions, String>;
-    /// Tells the state machine which service version its initial state has, or the snapshot that it
-    /// restores next. `in_force` describes that version; see [`StateMachine::follow`].
+    /// Tells the state machine which service version to assume for its initial state, or for the
+    /// next snapshot that it restores. `in_force` describes that version; see
+    /// [`StateMachine::follow`].
     ///
     /// # Panics
     /// May panic for a version that fails [`Versions::check`].

@@ -185,7 +185,8 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Names the keys of tables that a request is going to read; see [`Service::prefetch`].
+    /// Announces which table keys `request` is going to read, so that they can be loaded from disk
+    /// in advance. See [`Service::prefetch`].
     fn prefetch(&self, request: &Bytes) {
         let _ = request;
     }
@@ -265,8 +266,8 @@ pub trait StateMachine: Send + 'static {
         self.restore(&snapshot)
     }
 
-    /// Tells the state machine which version of the service the state that it gets next belongs to.
-    /// That state is either the initial one, before the first request, or a snapshot about to be
+    /// Announces the service version of the state that this state machine is about to start from.
+    /// It is called for the initial state before the first request, and before a snapshot is
     /// [restored](Self::restore). Version 0 stands for the version of this executable.
     ///
     /// If the snapshot format has changed between versions, remember the version, and write the old
@@ -287,11 +288,12 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
-    /// Names another program that executes the requests, with the part of its version that decides
-    /// its behaviour, such as `Redis 7.0`. The default is empty.
+    /// Returns the name of the external program that executes this service's requests, such as
+    /// `Redis 7.0`. The name includes as much of the version as determines the program's behaviour.
+    /// The default is the empty string.
     ///
-    /// The log records the value of the first leader. A node with another value does not start,
-    /// join or restore a backup, and its error names both.
+    /// The cluster's first leader records its value in the log. A node with a different value
+    /// refuses to start, to join, or to restore a backup. Its error message shows both values.
     fn engine(&self) -> String {
         String::new()
     }
@@ -323,7 +325,7 @@ pub trait StateMachine: Send + 'static {
     }
 }
 
-/// First words of the message with which [`stop_node`] unwinds.
+/// Prefix of the panic message that [`stop_node`] raises.
 pub(crate) const LOCAL_FAILURE: &str = "the service cannot continue on this node";
 
 /// Ends this node from within a write, a timer or a session callback, and reports `reason`.

@@ -71,8 +71,8 @@ impl Reply {
         self.kind == Kind::Refusal
     }
 
-    /// Replaces the reply by the error `message`, for a request that was executed as a read but
-    /// that this program classifies as a write.
+    /// Replaces the reply with the error `message`. Used when a request was submitted for execution
+    /// as a read, but this node's version of the service classifies it as a write.
     pub(super) fn fail_as_write(&mut self, message: &str) {
         self.replace(Kind::NoRead, message);
     }

@@ -30,12 +30,12 @@ pub struct Timeline {
     /// Timestamp that the leader wrote into the first entry of this timeline, the part of the log
     /// that one cluster has written.
     began: Instant,
-    /// Microseconds by which fencing tokens may be ahead of the time of day. Tokens start from the
-    /// time of day when a cluster is initialised, restored or recovered. So they are ahead if the
-    /// clocks were ahead then.
+    /// Number of microseconds by which fencing tokens, read as timestamps, may be ahead of the wall
+    /// clock. Tokens start at the wall-clock time at which a cluster is initialised, restored or
+    /// recovered. If the clocks were fast at that moment, the tokens are ahead too.
     lead: u64,
-    /// Minimum time in seconds for which services grant no lease after a restore, a recovery or an
-    /// empty start. It is the operator's setting `timing.lease_wait_s`.
+    /// Minimum time in seconds that services wait before granting leases, after the cluster was
+    /// restored, recovered or started without data. The operator sets it as `timing.lease_wait_s`.
     lease_wait_s: u64,
 }
 
@@ -63,15 +63,16 @@ impl Timeline {
         Self { lease_wait_s, ..self }
     }
 
-    /// Minimum time in seconds that the leases of an earlier cluster are assumed to last after an
-    /// init, restore or recovery. See [`earlier_leases_end`](Self::earlier_leases_end).
+    /// Minimum time in seconds to wait for old leases to expire after the cluster is initialized,
+    /// restored or recovered. Leases granted before that event may still be held. See
+    /// [`earlier_leases_end`](Self::earlier_leases_end).
     pub const fn lease_wait_s(&self) -> u64 {
         self.lease_wait_s
     }
 
-    /// The first [fencing token](super::QueryContext::token) of this timeline, the part of the log
-    /// that one cluster has written. A smaller token in the state dates from before the cluster's
-    /// empty start, restore or recovery.
+    /// Returns the first [fencing token](super::QueryContext::token) since the cluster was
+    /// initialised, restored or recovered. Any smaller token in the service's state was issued
+    /// before that event.
     pub const fn first_token(&self) -> u64 {
         self.first_token
     }
@@ -102,8 +103,9 @@ impl Timeline {
         (self.first_index, self.first_token)
     }
 
-    /// Returns this timeline (the part of the log that one cluster has written) with another log
-    /// index and fencing token for its first entry.
+    /// Returns a copy of this timeline whose first entry has the log index `first_index` and the
+    /// fencing token `first_token`. A timeline is the part of the log written since the cluster was
+    /// initialised, restored or recovered.
     pub(crate) const fn with_beginning(self, (first_index, first_token): (u64, u64)) -> Self {
         Self { first_index, first_token, ..self }
     }
@@ -115,12 +117,12 @@ impl Timeline {
         self.first_token.saturating_add(index.saturating_sub(self.first_index))
     }
 
-    /// Checks whether `lead`, the recorded amount by which fencing tokens may be ahead of the time
-    /// of day, is still large enough. Compares the token at log index `index` with the time of day
-    /// `date`. Returns `None` if `lead` suffices, and otherwise a copy with a larger `lead`.
+    /// Returns a copy with a larger `lead` if the fencing token at log index `index` is more than
+    /// `lead` ahead of the time `date`. Otherwise returns `None`.
     ///
-    /// After a restore or recovery, tokens start again from the time of day. Adding `lead` keeps
-    /// them above all tokens of this cluster.
+    /// The field `lead` bounds how far this cluster's fencing tokens run ahead of the time of day.
+    /// After a restore or recovery, tokens restart from the time of day plus `lead`, so they exceed
+    /// all of this cluster's tokens.
     pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
         (lead > self.lead).then_some(Self { lead: lead.saturating_add(LEAD_MARGIN), ..self })

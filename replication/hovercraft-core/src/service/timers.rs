@@ -135,8 +135,8 @@ impl Timers {
         self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Time at which the next timer fires, among the timers that need several partitions of the
-    /// service's state.
+    /// Returns the earliest due time among the timers whose callbacks access several partitions
+    /// (shards) of the service's state.
     pub(crate) fn next_across(&self) -> Option<Instant> {
         self.pending().across.first_key_value().map(|((at, _), _)| *at)
     }

@@ -36,7 +36,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     type Request: Message;
     /// The reply to a request.
     type Reply: Message;
-    /// A message that the service sends by itself. `()` if it sends nothing.
+    /// Type of the messages that the service pushes to clients, as opposed to replies. Use `()` if
+    /// it pushes none.
     type Event: Message;
 
     /// Version of the service, counted from 1. Raise it with every change of the state, the
@@ -61,16 +62,16 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
     /// Executes a write: changes the state and returns the reply.
     ///
-    /// **Nothing is undone by itself,** also if the reply is an `Err`: a change before a `?` stays. Within
-    /// [`Context::transaction`], an error undoes the changes of tables, timers and messages. Other fields
-    /// are never undone.
+    /// **Changes are not rolled back automatically,** even if the reply is an `Err`: a change made
+    /// before a `?` stays. Within [`Context::transaction`], an error rolls back changes to tables,
+    /// timers and messages. The service's other fields are never rolled back.
     ///
-    /// Every node calls this in log order, once for each write, and again for the newest writes
-    /// after a restart. State and reply must be the same on every node.
+    /// Every node calls this once for each write, in log order, and again for the newest writes
+    /// after a restart. The resulting state and reply must be the same on every node.
     ///
     /// # Panics
-    /// A panic would occur on every node, so the group stops before this request. It continues with
-    /// a corrected program, or when an operator skips the entry (`cluster skip`).
+    /// A panic would occur on every node, so the cluster halts just before this request. It resumes
+    /// once the program is fixed, or when an operator skips the entry with `cluster skip`.
     fn apply(&mut self, request: Self::Request, context: &mut Context<'_, Self::Event>) -> Self::Reply;
 
     /// Executes a read: returns the reply and changes nothing. Only the node that answers the

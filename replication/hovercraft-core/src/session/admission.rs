@@ -12,9 +12,9 @@ pub enum Admission {
     /// Execute the request. A write counts as executed from now on, and
     /// [`record`](super::SessionTable::record) may add its reply.
     Execute,
-    /// The client is incompatible with the service version that the cluster runs. Refuse the
-    /// request, even if it looks like a read. It counts as an executed write from now on, and the
-    /// refusal is its reply.
+    /// Refuse the request, because the client is incompatible with the service version that the
+    /// cluster runs. Even if the request looks like a read, the session records it as an executed
+    /// write, with the refusal as its reply.
     Refuse,
     /// The write was executed before. Do not execute it, and answer with the remembered result.
     Duplicate(Remembered),

@@ -16,12 +16,13 @@ use crate::small_bytes::SmallBytes;
 
 const _: () = assert!(size_of::<Run>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
 
-/// Length in bytes of the header before each reply body in a run's buffer. It has the seq's offset
-/// from the run's base (u16), the status (u8) and the body's length (u32).
+/// Length in bytes of the header that precedes each cached reply in a buffer of replies. The header
+/// holds a u16 offset from the buffer's base sequence number, a u8 status, and the u32 length of
+/// the reply's body.
 const HEAD_LEN: usize = 7;
 
-/// Maximum length in bytes of a run (a buffer of cached replies) with several replies. Removing
-/// some of its replies copies the others.
+/// Maximum size in bytes of a buffer (run) that holds more than one cached reply. Removing only
+/// some replies from such a buffer requires copying the rest.
 const RUN_BYTES_MAX: usize = 2048;
 
 /// The replies that all sessions keep for answering retransmissions, in log order. It also tracks
@@ -88,7 +89,8 @@ impl Written {
 struct Run {
     client: u64,
     index: LogIndex,
-    /// The seq of the first reply that was added. Each reply stores its seq as an offset from it.
+    /// Sequence number of the first reply added to this buffer. Each reply stores its own sequence
+    /// number as an offset from this one.
     base: u64,
     /// Sum of the hashes of the replies.
     sum: u64,
@@ -224,8 +226,8 @@ impl ReplyCache {
         if self.open == Some(handle) { &self.buffer } else { &self.runs.get(handle).replies }
     }
 
-    /// Returns the id of the authentication key whose client owns the cached replies at `handle`. A
-    /// handle refers to the replies of one log entry.
+    /// Returns the owner of the cached replies at `handle`, as the id of the key with which their
+    /// client has authenticated. A handle refers to the replies of one log entry.
     pub(super) fn owner_of(&self, handle: Handle) -> u32 {
         self.runs.get(handle).owner
     }

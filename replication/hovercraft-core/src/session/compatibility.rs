@@ -32,10 +32,11 @@ enum Verdict {
     /// that this version lacks. The service refuses only the requests that use them.
     Ahead,
     /// The client's message types are incompatible with the active service version, but were
-    /// compatible with an earlier version. The service therefore knows of the client's session.
+    /// compatible with an earlier one. The service was told about the client's session at that
+    /// time.
     Outdated,
-    /// The client has never been compatible with the service's name or message types, so the
-    /// service was never told about its session.
+    /// The client expects a different service name or incompatible message types, and has done so
+    /// since its session began. The service was therefore never told about the session.
     Foreign,
 }
 
@@ -91,10 +92,10 @@ impl Compatibility {
         (Self { verdict, fingerprint }, difference)
     }
 
-    /// Returns whether a session's client is compatible with the service after an upgrade to the
-    /// version `new`. `None` if the stored fingerprint of the client's message types is not enough
-    /// to tell. The client must then open a new session, and state its types again in its
-    /// ClientHello.
+    /// Returns the compatibility of this session's client with the service after an upgrade to the
+    /// version `new`. Returns `None` if the stored hash of the client's message types is not enough
+    /// to decide. The client must then open a new session, and send its types again in the
+    /// handshake (ClientHello).
     pub(super) fn after(self, change: Change, new: &Descriptor) -> Option<Self> {
         // The name of a service never changes.
         if self.fingerprint == 0 || change == Change::Same {
@@ -123,8 +124,8 @@ impl Compatibility {
         self.verdict == Verdict::Ahead
     }
 
-    /// Whether the service has not been told of the session, because its client has never been
-    /// compatible.
+    /// Whether the session is hidden from the service, because its client has never been compatible
+    /// with the service's version.
     pub(super) fn is_hidden(self) -> bool {
         self.verdict == Verdict::Foreign
     }

@@ -39,7 +39,8 @@ use window::{Place, Window};
 /// Minimum expiry time that a client can choose for its session.
 const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
 
-/// Number of the oldest sessions or replies among which an eviction searches its victim.
+/// Maximum number of sessions or cached replies that are examined, oldest first, to choose one for
+/// eviction.
 const LOOKED_AT_MAX: usize = 64;
 
 /// Version of the format of [`SessionTable::snapshot`].
@@ -83,7 +84,8 @@ pub struct SessionTable {
     own_expiries: OwnExpiries,
     /// The sessions that have ended since the last call of [`SessionTable::take_ended`].
     ended: VecDeque<(u64, SessionEnd)>,
-    /// Sum of the hashes of all sessions and executed seqs; see [`SessionTable::hash`].
+    /// Sum of the hashes of all sessions, and of the sequence numbers of their executed operations;
+    /// see [`SessionTable::hash`].
     sum: u64,
     counters: SessionCounters,
 }
@@ -104,7 +106,8 @@ struct SessionState {
     address: Address,
     /// Time at which the session was opened, on the clock of the log entries' timestamps.
     opened: Instant,
-    /// Expiry time that the client has chosen; zero for that of the cluster.
+    /// Session timeout that the client has chosen, or zero if the cluster's session timeout
+    /// applies.
     own_expiry: Duration,
     window: Window,
     /// The sequence numbers in `window` whose requests were refused. They are recorded here because
@@ -117,8 +120,8 @@ struct SessionState {
     /// Hash of this session's state. It leaves out the executed sequence numbers, the cached
     /// replies and the field `compatibility`.
     hash: u64,
-    /// Whether the client is compatible with the service version that the cluster runs. The field
-    /// `hash` leaves this value out, so that it need not be hashed again for each request.
+    /// Whether the client is compatible with the service version that the cluster runs. This value
+    /// is excluded from the session's `hash` field, to avoid hashing it again for each request.
     compatibility: Compatibility,
 }
 
@@ -184,8 +187,9 @@ impl SessionTable {
         }
     }
 
-    /// Opens a session and returns its id, which is the index of the entry that requested it. Only
-    /// requests with the key `owner` can use it.
+    /// Opens a client session and returns its id, which is the `index` of the log entry that
+    /// requested it. Only requests authenticated with the key whose id is `owner` can use the
+    /// session.
     ///
     /// # Panics
     /// If entries arrive out of order.
@@ -244,9 +248,10 @@ impl SessionTable {
             .map_or_else(Compatibility::default, |handle| self.sessions.get(*handle).compatibility)
     }
 
-    /// Checks each client's message types against the service version `new`, which replaces
-    /// `former`. Ends a session if its client's compatibility cannot be determined. Returns the ids
-    /// of the sessions whose clients are compatible for the first time, the oldest first.
+    /// Rechecks whether each client's message types are compatible with the service, when the
+    /// service version changes from `former` to `new`. Ends a session if its client's compatibility
+    /// cannot be determined. Returns the ids of the sessions whose clients have become compatible
+    /// for the first time, oldest first.
     pub(crate) fn change_version(&mut self, former: &Descriptor, new: &Descriptor) -> Vec<u64> {
         let (change, mut fit_at_last) = (Change::between(former, new), Vec::new());
         // Many clients run the same program, and comparing a fingerprint takes time.
@@ -315,12 +320,12 @@ impl SessionTable {
             .map_or(Admission::Expired, |session| self.admit_in(session, request.seq, read_only))
     }
 
-    /// Does the part of [`admit`](Self::admit) that all operations of a log entry share. It marks
-    /// the session as used, and forgets the sequence numbers that the client has acknowledged.
-    /// Returns the session, or `None` if it is unknown.
+    /// Performs the steps of [`admit`](Self::admit) that are needed only once per log entry. It
+    /// marks the client's session as used, and forgets the sequence numbers that the client has
+    /// acknowledged. Returns the session, or `None` if it is unknown.
     ///
-    /// Call this before admitting the operations, because a request's sequence number may be below
-    /// the first unacknowledged one that the request itself states.
+    /// Call this before admitting the entry's operations, because a request may acknowledge its own
+    /// sequence number.
     pub(crate) fn enter(
         &mut self,
         request: Session,
@@ -528,7 +533,9 @@ impl SessionTable {
         })
     }
 
-    /// The sender of a request that the table has admitted, as the service sees it.
+    /// Returns the sender's identity as it is presented to the service: its session id, the number
+    /// of its authentication key, and whether it has operator rights. The session table must
+    /// already have accepted `request`.
     #[inline]
     pub(crate) fn caller(&self, request: &RequestHead) -> Caller {
         let client = request.session.map(|session| session.client).filter(|client| !self.is_anonymous(*client));
@@ -558,15 +565,16 @@ impl SessionTable {
         self.anonymous.contains(&client) && !mutated!(AnonymousSessionShown)
     }
 
-    /// Returns whether the open session `client` is hidden from the replicated service. It is
-    /// hidden if the client has asked for that, or if the client's message types have never been
-    /// compatible with the active service version.
+    /// Whether the replicated service has not been told about the open session `client`. That is so
+    /// if the client asked to stay anonymous, or if its message types have never been compatible
+    /// with the running service version.
     pub(crate) fn is_hidden(&self, client: u64) -> bool {
         self.is_anonymous(client) || self.compatibility(client).is_hidden()
     }
 
-    /// Hash of everything that determines later decisions, equal on all replicas at equal indices.
-    /// It is a sum that every change updates, so this call is cheap.
+    /// Returns a hash of all session state that affects how later requests are handled. Replicas at
+    /// the same log index have the same hash. It is maintained incrementally as a sum, so this call
+    /// is cheap.
     #[must_use]
     pub fn hash(&self) -> u64 {
         mix(&[
@@ -957,15 +965,16 @@ impl SessionState {
         self.refused.iter().flat_map(|refused| refused.iter())
     }
 
-    /// Returns the sum of one hash for each sequence number that this session records as executed
-    /// or refused.
+    /// Hashes each sequence number that this session records as executed or refused, and returns
+    /// the sum of these hashes.
     fn hash_of_seqs(&self) -> u64 {
         let executed = self.window.iter().map(|seq| executed_hash(self.client, seq));
         executed.chain(self.refused().map(|seq| refused_hash(self.client, seq))).fold(0, u64::wrapping_add)
     }
 
-    /// Returns the cached reply to the write `seq`. If it was evicted, the search visits all
-    /// earlier runs of replies, of which there are fewer than `seq_window`.
+    /// Returns the cached reply to the write `seq`, or `None` if it is not cached. For an evicted
+    /// reply, the search visits all of this session's earlier reply buffers, of which there are
+    /// fewer than `seq_window`.
     fn cached(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
         let earlier = self.runs.range(..self.runs.partition_point(|(first, _)| *first <= seq));
         earlier.rev().find_map(|(_, run)| cache.get(*run, seq))
@@ -1017,9 +1026,9 @@ fn own_end(by_client: &BTreeMap<u64, Handle>, sessions: &OrderedSlab<SessionStat
     (!session.own_expiry.is_zero()).then(|| session.used_time + session.own_expiry)
 }
 
-/// Whether executing the request `earlier` can prevent the execution of `later`. Both must belong
-/// to one session. In addition, `earlier` must have the same sequence number as `later`, or
-/// acknowledge the sequence number of `later` as finished.
+/// Returns whether executing the request `earlier` can prevent `later` from being executed. This is
+/// so if both belong to the same session, and `earlier` either has the same sequence number or
+/// acknowledges `later` as finished.
 #[inline]
 pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
     earlier.client == later.client && (earlier.seq == later.seq || earlier.first_unacked > later.seq)

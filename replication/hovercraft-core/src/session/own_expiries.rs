@@ -20,14 +20,15 @@ pub(super) struct OwnExpiries {
 }
 
 impl OwnExpiries {
-    /// Adds a session that ends at `end` unless it is used.
+    /// Registers the session of `client`, which expires at `end` unless the client uses it before
+    /// then.
     pub(super) fn insert(&mut self, client: u64, end: Instant) {
         self.bounds.insert((end, client));
     }
 
-    /// Drops the recorded expiry times of ended sessions, if there are more than twice as many
-    /// records as `open` sessions. Clients choose their expiry times, so these records might
-    /// otherwise stay for years.
+    /// Drops the expiry records of sessions that have ended, once there are more than twice as many
+    /// records as `open` sessions. Otherwise a record could stay until its expiry time, which the
+    /// client may have set years ahead.
     pub(super) fn prune(&mut self, open: usize, end_of: impl Fn(u64) -> Option<Instant>) {
         if self.bounds.len() > 2 * open {
             self.bounds.retain(|(_, client)| end_of(*client).is_some());
@@ -57,9 +58,9 @@ impl OwnExpiries {
         expired.into_iter().map(|(_, client)| client).collect()
     }
 
-    /// Checks that no session's expiry can be noticed too late. `ends` has the ids and actual
-    /// expiry times of open sessions. For each, this index must store a time that is not later than
-    /// the actual one. The error describes the violated invariant.
+    /// Checks that every session will be examined no later than it expires. `ends` yields the id
+    /// and actual expiry time of each open session that has its own expiry time. The time stored
+    /// here for that session must not be later. The error describes the violated invariant.
     pub(super) fn check(&self, mut ends: impl Iterator<Item = (u64, Instant)>) -> Result<(), String> {
         let bounds: BTreeMap<u64, Instant> = self.bounds.iter().map(|(bound, client)| (*client, *bound)).collect();
         let are_bounded = ends.all(|(client, end)| bounds.get(&client).is_some_and(|bound| *bound <= end));

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The open sessions, grouped by the number of the client key that owns them.
+/// The open client sessions, grouped by the id of the authentication key with which each was
+/// opened.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owners {
     /// Ids of the open sessions, by the number of the client key with which each was opened.
     sessions: BTreeMap<u32, BTreeSet<u64>>,
-    /// The client keys that own sessions, as (number of sessions, key number), in ascending order.
+    /// One pair of (number of sessions, key id) for each client authentication key that has open
+    /// sessions, in ascending order.
     by_count: BTreeSet<(usize, u32)>,
 }
 

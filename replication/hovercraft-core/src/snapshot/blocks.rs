@@ -58,8 +58,8 @@ pub(crate) struct BlockReader<'a> {
     left: usize,
     /// Whether the empty block at the end was read.
     ended: bool,
-    /// The first error from reading `from`. It is kept because the service may return it in another
-    /// form, or not at all.
+    /// The first error from reading the underlying stream `from`. It is kept here because the
+    /// service that reads the blocks may convert the error or swallow it.
     pub(crate) error: Option<io::Error>,
 }
 

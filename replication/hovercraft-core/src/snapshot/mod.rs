@@ -75,7 +75,7 @@ pub trait SnapshotView: Send {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()>;
 }
 
-/// A state that already consists of bytes.
+/// Lets a state that is already serialized serve as a snapshot: its bytes are written unchanged.
 impl SnapshotView for Vec<u8> {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&self)
@@ -130,7 +130,8 @@ pub enum Sealed {
     /// Chunks are missing, and the value is the number of the first of them. The snapshot store
     /// continues to receive.
     Missing(u64),
-    /// All chunks are there, but they are not the announced snapshot. They were discarded.
+    /// All chunks have arrived, but their hash does not match the id of the expected snapshot. They
+    /// were discarded.
     Another,
     /// No snapshot is being received.
     NothingBegun,
@@ -196,7 +197,8 @@ pub trait SnapshotStore: Send {
     /// The snapshot that is being received.
     fn receiving(&self) -> Option<SnapshotInfo>;
 
-    /// Number of the first missing chunk, starting from `from`.
+    /// Returns the number of the first chunk at or after `from` that is still missing from the
+    /// snapshot being received.
     fn missing(&self, from: u64) -> Option<u64>;
 
     /// Finishes receiving a snapshot. Adds it to the store if all chunks have arrived and their

@@ -41,12 +41,12 @@ pub struct ChunkWindow {
     /// One more than the highest chunk number that was requested. A request for a lower number
     /// counts as a retransmission.
     fresh: u64,
-    /// The sequence number (`Asked::turn`) of the most recently sent request whose snapshot chunk
-    /// has arrived, and the latest unambiguous round-trip time.
+    /// The highest sequence number (`Asked::turn`) among the chunk requests that were answered, and
+    /// the latest unambiguous sample of the round-trip time.
     latest: (u64, Duration),
-    /// Allowance for tolerating random loss, counted in snapshot chunks. Each chunk that arrives
-    /// adds one. While the congestion window is small, a loss spends a fixed part of the allowance,
-    /// if there is enough, instead of shrinking the window.
+    /// Token bucket that lets the transfer tolerate occasional random loss. Each snapshot chunk
+    /// that arrives adds one token. While the congestion window is small, a loss costs a fixed
+    /// number of tokens instead of shrinking the window, provided that enough are left.
     arrivals: usize,
 }
 
@@ -159,8 +159,8 @@ impl ChunkWindow {
         }
     }
 
-    /// Declares those chunks lost that later requested chunks have overtaken by more than the
-    /// tolerance for reordering. Returns their numbers.
+    /// Marks snapshot chunks as lost, and returns their numbers. A chunk is lost if one that was
+    /// requested later has arrived, and the time allowed for reordering has passed.
     pub fn take_overtaken(&mut self, now: Instant) -> Vec<u64> {
         let (turn, round_trip) = self.latest;
         self.take_lost(now, |asked| asked.turn < turn && now.since(asked.at) > round_trip * 5 / 4 + REORDERING)

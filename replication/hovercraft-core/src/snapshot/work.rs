@@ -24,7 +24,7 @@ pub enum Reader {
     Peer(NodeId),
     /// The snapshot chunk goes to an administration client that is downloading a backup.
     Operator {
-        /// Address of the operator.
+        /// Address of the administration client that is downloading the snapshot as a backup.
         from: Address,
         /// Request id of the operator's request.
         rid: u16,
@@ -94,7 +94,7 @@ pub enum SnapshotStoreWork {
     ReadJournal {
         /// Log index of the first record to read from the journal.
         first: LogIndex,
-        /// Length in bytes after which no further record is wanted.
+        /// Size limit in bytes. Reading stops once the records read so far have reached it.
         bytes_max: usize,
     },
     /// Check the next part of the journal. Results in [`SnapshotStoreEvent::JournalScrubbed`].
@@ -106,8 +106,9 @@ pub enum SnapshotStoreWork {
 pub enum SnapshotStoreEvent {
     /// A snapshot was taken, and is stored as durably as the node's policy demands.
     Taken(SnapshotInfo),
-    /// Progress report: the snapshot that is being taken has this many bytes so far. The event is
-    /// optional, unless the snapshot is made from the service's on-disk tables.
+    /// Reports how many bytes of the snapshot in progress have been written so far. The snapshot
+    /// store must send this event for a snapshot of the service's on-disk tables, and may omit it
+    /// for other snapshots.
     Taking(u64),
     /// A checkpoint was written and synced: the changes to the service's key-value tables, and the
     /// rest of the replicated state.
@@ -123,9 +124,9 @@ pub enum SnapshotStoreEvent {
     /// not written. Holds the storage error, or `None` if the reason is that a snapshot has
     /// replaced the state meanwhile.
     NotSaved(Option<StorageError>),
-    /// The applier has ignored the request for a snapshot or checkpoint of this index, because the
-    /// service had panicked. The node core cannot infer that from the report of the panic: the
-    /// installation of a snapshot may revive the service before that report is sent.
+    /// The request for a snapshot or checkpoint at this log index was ignored, because the service
+    /// had panicked. The node cannot rely on the panic report to learn this. Installing a snapshot
+    /// may revive the service before that report is sent.
     Ignored(LogIndex),
     /// A chunk was read.
     Read {
@@ -154,7 +155,8 @@ pub enum SnapshotStoreEvent {
         /// The reason.
         error: StorageError,
     },
-    /// Chunks of the snapshot with this id were checked.
+    /// The result of checking some chunks of a stored snapshot for damage. The number is the
+    /// snapshot's id.
     Scrubbed(u64, Result<(), StorageError>),
     /// A part of the tables was checked for damage. The value says whether that has completed a
     /// pass over all tables.
@@ -172,8 +174,8 @@ pub enum SnapshotStoreEvent {
         /// it.
         received: Received,
     },
-    /// The snapshot store has checked whether the snapshot that it was receiving is complete, and
-    /// is the announced one.
+    /// The snapshot store has finished verifying a snapshot received from another node. It has
+    /// checked that the snapshot is complete, and that it is the one that the sender announced.
     Sealed {
         /// Result of verifying the snapshot that was received from another node.
         sealed: Sealed,
@@ -203,7 +205,8 @@ pub struct SnapshotWanted {
     pub meta: Bytes,
 }
 
-/// Writes a state into the snapshot store. The caller has frozen it at [`SnapshotWanted::index`].
+/// Saves `state` as a snapshot in `snapshot_store`, and returns an event that reports the outcome.
+/// `state` must be the state as of the log index [`SnapshotWanted::index`].
 ///
 /// # Errors
 /// As for [`carry_out`](crate::table::carry_out).

@@ -187,11 +187,12 @@ impl<'a, H: Host> Listener<'a, H> {
         }
     }
 
-    /// Handles `cluster init`: takes this process's identity in the new cluster, whose initial
-    /// processes have these `boot_ids`.
+    /// Handles the command `cluster init`, which makes this process a founding member of a new
+    /// cluster. `boot_ids` identifies the founding processes, each by the random number that it
+    /// drew at startup.
     ///
     /// # Errors
-    /// Why the command is not for this process.
+    /// The reason why this process refuses the command.
     fn init(&mut self, boot_ids: &BTreeMap<NodeId, u64>) -> Result<(), String> {
         let StartConfig { node, ref first, .. } = *self.config;
         if let Some(state) = &self.unusable_data {

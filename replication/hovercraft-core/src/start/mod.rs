@@ -65,8 +65,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// The environment of a starting node: its network, its files and its clock.
 ///
-/// As a [`Transport`] it knows the nodes of the configuration. [`Transport::completions`] must also
-/// return soon after a datagram has arrived for [`Host::receive`], or the node was asked to stop.
+/// Its [`Transport`] implementation knows the nodes that the configuration lists.
+/// [`Transport::completions`] must also stop waiting promptly when a datagram arrives for
+/// [`Host::receive`], or when the node is asked to stop.
 pub trait Host: Transport {
     /// The reason why the host cannot change a file.
     type Error;
@@ -113,7 +114,8 @@ pub struct StartConfig {
     pub first: Membership,
     /// Addresses of all nodes in the configuration.
     pub configured: BTreeMap<NodeId, Addresses>,
-    /// Whether the node asks to be added even if the group does not list it at its address (`--join`).
+    /// Whether the node asks to join the cluster even if the membership does not list this node
+    /// with its current address (`--join`).
     pub join: bool,
     /// Whether the node stays a learner if the group adds it.
     pub learner: bool,
@@ -123,7 +125,8 @@ pub struct StartConfig {
     /// permanently identifies its copy of the replicated state. It never equals the reserved value
     /// [`UNCLAIMED`](crate::membership::UNCLAIMED).
     pub boot_id: u64,
-    /// The fields of the node's status that only the driver knows, such as mode and durability.
+    /// The parts of the node's status report that the caller must supply, such as the replication
+    /// mode and the durability policy.
     pub status: StatusReport,
 }
 
@@ -135,26 +138,28 @@ pub struct Identity {
     pub group: GroupId,
     /// Id of the group member as which this node runs.
     pub member: MemberId,
-    /// Random number that tells this copy of the member's state from any other (protocol.md §7.5).
+    /// Random number that a node draws when it starts without data. It distinguishes this copy of
+    /// the member's state from any other copy (protocol.md §7.5).
     pub boot_id: u64,
-    /// Id of the cluster, or `ClusterId::UNKNOWN` if the node did not know it when it became a
-    /// member. A node that was restored from a backup has the id in its snapshot instead.
+    /// Id of the cluster, or `ClusterId::UNKNOWN` if the node did not know the id when it became a
+    /// member. A node that was restored from a backup takes the id from its snapshot instead of
+    /// from this field.
     pub cluster: ClusterId,
     /// The membership with which the node's log begins. Later edits of the configuration must not
     /// change which nodes vote.
     pub membership: Membership,
 }
 
-/// What earlier processes have left in the data directory of a node. In memory mode there is
-/// nothing.
+/// The contents of a node's data directory at startup, as left by earlier runs. Empty for a node
+/// that keeps its data only in memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Found {
     /// What the node has found in its data directory at startup.
     pub data: Data,
-    /// The contents of the marker that says that the data in this directory must be replaced;
-    /// `None` without a marker. The first value is the generation number of the storage that last
-    /// owned the data. The second is the proof that the directory has reverted to an earlier state,
-    /// or `None` if the data is damaged instead.
+    /// Contents of the marker that flags this directory's data for replacement, or `None` if there
+    /// is no marker. The first value is the node's incarnation that last owned the data; a node
+    /// gets a new incarnation whenever it loses its storage. The second is evidence that the
+    /// directory was rolled back to an earlier state, or `None` if the data is damaged instead.
     pub mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
@@ -164,7 +169,7 @@ pub enum Data {
     /// The directory is empty or missing.
     #[default]
     None,
-    /// The directory has the store of this member.
+    /// The directory contains the stored data of the cluster member with the given identity.
     Store(Identity),
     /// The directory has a store that cannot be loaded, so the node's term and vote are lost.
     Damaged {
@@ -174,18 +179,19 @@ pub enum Data {
         /// A description of the damage.
         what: String,
     },
-    /// The directory has files that are no store of this node, or the disk fails.
+    /// The directory contains files that are not this node's data, or the disk is failing.
     Unreadable,
 }
 
 /// A change of the files of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// Mark the node's stored data as damaged if its incarnation number is this one or lower. That
-    /// number increases each time the node loses its storage.
+    /// Mark the node's stored data as damaged, unless it belongs to a later incarnation than the
+    /// given one. A node's incarnation is a number that increases each time the node loses its
+    /// storage.
     Mark(Incarnation),
     /// Move the data of this incarnation (one generation of the node's storage) out of the data
-    /// directory. The marker which says that the node's data must be replaced stays.
+    /// directory. Keep the marker that says that the node's data must be replaced.
     SetAside(Incarnation),
     /// Create a store in the empty data directory.
     Store(Identity),
@@ -193,26 +199,28 @@ pub enum Write {
     RemoveMark,
 }
 
-/// The result of a start: the node may run.
+/// The result of a node's successful startup procedure, including the identity under which the node
+/// may now run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Startup {
-    /// The member as which the node runs.
+    /// The node's identity as a member of the group.
     pub identity: Identity,
     /// Whether the identity was loaded from the node's store. Otherwise it is new, and no earlier
     /// process has used it.
     pub is_stored: bool,
-    /// Evidence that the node's data directory has gone back to an earlier state, unless a leader
-    /// has since added the node as a new member. With `Some`, the node runs but does not vote.
+    /// Evidence that the node's data directory has been rolled back to an earlier state. If this is
+    /// `Some`, the node runs but does not vote. It is `None` if there is no such evidence, or if a
+    /// leader has since added the node as a new member.
     pub stale_store: Option<StaleStore>,
 }
 
 impl StartConfig {
-    /// Returns the result of starting the node as `identity`. `is_stored` says whether that
+    /// Builds the startup state for a node that runs as `identity`. `is_stored` says whether that
     /// identity was loaded from disk.
     ///
-    /// As long as the cluster has its initial membership, the members' addresses are taken from the
-    /// configuration, so the cluster may move. After the first membership change, the log defines
-    /// the addresses.
+    /// While the cluster still has its initial membership, the members' addresses come from the
+    /// configuration, so editing it can move the cluster to new addresses. After the first
+    /// membership change, the addresses come from the log.
     fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {
         if identity.membership.epoch == self.first.epoch {
             for (id, member) in &mut identity.membership.members {
@@ -242,11 +250,11 @@ impl StartConfig {
     }
 }
 
-/// Decides the start of a node that needs neither to contact its group nor to change its files.
-/// Returns `None` for any other node, which needs [`Start::run`].
+/// Returns the node's startup state if the node can start without contacting other nodes or
+/// changing its files. Otherwise returns `None`, and the caller must use [`Start::run`].
 ///
 /// # Errors
-/// Why the node may not run.
+/// The reason why the node must not start.
 pub fn resume<E>(config: &StartConfig, found: &Found) -> Result<Option<Startup>, Refusal<E>> {
     let is_alone = config.configured.keys().all(|other| *other == config.node);
     match (&found.data, found.mark) {
@@ -258,7 +266,7 @@ pub fn resume<E>(config: &StartConfig, found: &Found) -> Result<Option<Startup>,
     }
 }
 
-/// The startup procedure of a node's process, which decides as which member it runs.
+/// The startup procedure of a node. It determines the node's identity as a member of the cluster.
 #[derive(Debug)]
 pub struct Start<'a, H> {
     config: &'a StartConfig,
@@ -272,13 +280,14 @@ pub struct Start<'a, H> {
 /// to run.
 type Decision<H> = Result<Startup, Refusal<<H as Host>::Error>>;
 
-/// The reason why one attempt to join the cluster has not given the node an identity.
+/// Reason why an attempt to join the cluster as a member has not succeeded.
 enum Setback {
     Wait(Wait),
     Incompatible(Incompatibility),
 }
 
-/// Incarnation 0, which stands for a node that has never been a member.
+/// Placeholder for a node that has never been a member. Real incarnation numbers are above 0, and
+/// increase each time a node rejoins after losing its storage.
 const NEVER: Incarnation = Incarnation(0);
 
 impl<'a, H: Host> Start<'a, H> {
@@ -320,10 +329,12 @@ impl<'a, H: Host> Start<'a, H> {
     }
 
     /// Handles a data directory that has turned out to be an outdated copy. Asks the group to add
-    /// this node again as a new member, in place of its earlier membership `old`.
+    /// this node again as a new member. `old` identifies the generation of the node's storage that
+    /// the new member replaces.
     ///
-    /// If the group does not add it, the node runs with the outdated copy, but without a vote. That
-    /// data may be the newest that exists, and only a running node can recover the cluster alone.
+    /// If the group does not add it, the node runs with the outdated copy, but does not vote. It
+    /// runs because its data may be the newest that still exists, and a cluster can only be
+    /// recovered from a running node.
     async fn replace_stale_store(&mut self, copy: Identity, old: Incarnation, proof: StaleStore) -> Decision<H> {
         self.listener().set_unusable_data("its store is stale".to_owned());
         match self.attempt(Some(old)).await {
@@ -336,13 +347,13 @@ impl<'a, H: Host> Start<'a, H> {
         }
     }
 
-    /// Waits until the group adds this node again as a new member, because its data cannot be
-    /// loaded. The new member's incarnation (the generation number of the node's storage) is higher
-    /// than `last`. `what` describes the damage.
+    /// Handles data that cannot be loaded: waits until the group adds this node again as a new
+    /// member, and then replaces the data. The new member's incarnation (the generation number of
+    /// the node's storage) is higher than `last`. `what` describes the damage.
     ///
-    /// Only a leader adds a node, and the other voters have elected that leader without this node.
-    /// So a damaged node counts as crashed, however many nodes are damaged. Its files stay in place
-    /// until it is added.
+    /// Only a leader can add the node, and the other voters must have elected that leader without
+    /// it. So a damaged node is equivalent to a crashed one, however many nodes are damaged. Its
+    /// files stay in place until it is added.
     async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision<H> {
         self.listener().set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
         let identity = self.wait(last).await?;

@@ -9,8 +9,8 @@ pub enum Refusal<E> {
     /// This program cannot execute the service, or the version of it, that the cluster currently
     /// runs.
     Incompatible(Incompatibility),
-    /// The node's data directory cannot be read, and has no mark that tells the node to set the
-    /// data aside as stale or damaged.
+    /// The node's data directory cannot be read. It is also not flagged as stale or damaged, which
+    /// would allow the node to set the data aside.
     Unreadable,
     /// The node's data is damaged, and the configuration lists no other node that could add it to
     /// the group again.

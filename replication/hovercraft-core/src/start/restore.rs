@@ -28,9 +28,10 @@ pub struct BackupPlace {
 }
 
 impl BackupPlace {
-    /// Returns whether this backup is of the same cluster as `old`, has a higher index, and was not
-    /// written earlier. The last condition detects a cluster that has kept its id while all its
-    /// data was rolled back, as with snapshots of its machines.
+    /// Returns whether this backup supersedes `old`: it is from the same cluster, has a higher log
+    /// index, and was not written before `old`. The time matters if a cluster was rolled back
+    /// without changing its id, for example from snapshots of its machines. An outdated backup can
+    /// then have the higher index.
     fn supersedes(&self, old: &Self) -> bool {
         let is_earlier = self.written_us.zip(old.written_us).is_some_and(|(new, old)| new < old);
         self.index > old.index && (self.cluster == old.cluster && !is_earlier || mutated!(BackupsOrderedByIndex))
@@ -70,15 +71,16 @@ pub fn choose<T>(all: &[T], takes_last: bool, place: impl Fn(&T) -> BackupPlace)
     }
 }
 
-/// The data with which a member of a restored group begins, beside the state in the backup.
+/// The identity, membership, term and snapshot metadata with which a node starts when its cluster
+/// is restored from a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Restored {
     /// The node's member id in the new group. The old group never used this id.
     pub member: MemberId,
     /// The members of the new group.
     pub membership: Membership,
-    /// The metadata for the snapshot from which the restored node starts. It names the new group's
-    /// members, and another cluster than the backup did.
+    /// Metadata of the snapshot from which the restored node starts. It lists the new group's
+    /// members, and has a different cluster id than the backup.
     pub meta: Bytes,
     /// The term in which the node begins.
     pub term: Term,

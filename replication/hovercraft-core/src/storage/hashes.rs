@@ -8,15 +8,17 @@ use crate::id::{LogIndex, Program};
 pub const HASHES_MAX: usize = 256;
 
 /// Hashes of the replicated state after a log entry, which replicas compare to detect divergence
-/// (§7.13). In a message, `index` 0 means that the sender has no hash yet. The header of such a
-/// message still reports how much the sender has stored.
+/// (§7.13).
+///
+/// A node that has no hash yet sends this with `index` 0. Such a message is still useful, because
+/// its header reports how much data the sender has stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StateHash {
     /// Index of the entry.
     pub index: LogIndex,
-    /// Hash of all replies to writes and all messages to clients since the first entry, and of the
-    /// sessions, timers and settings. See
-    /// [`StateDigest::replies`](crate::applier::StateDigest::replies).
+    /// Hash of the output that clients have been sent since the first log entry: all replies to
+    /// writes, and all messages that the service has pushed. It also covers the sessions, timers
+    /// and settings. See [`StateDigest::replies`](crate::applier::StateDigest::replies).
     pub replies: u64,
     /// Hash of the service's state, or `None` if there is no such hash. If the cluster's active
     /// service version differs from the version in `program`, the hash covers only the service's
@@ -60,9 +62,9 @@ pub struct ConfirmedHashes(Vec<(StateHash, Outcome)>);
 pub enum Outcome {
     /// A quorum of replicas has computed the same state hash at this log index.
     Confirmed,
-    /// A quorum has computed a different state hash, but runs a different program, so this replica
-    /// has kept its state instead of repairing it. If a log replay after a restart gives the stored
-    /// hash, it has reproduced that kept state.
+    /// This replica's state hash differs from the quorum's, but the replica kept its state because
+    /// the quorum runs a different executable. The stored hash is that of the kept state, so a log
+    /// replay after a restart can be checked against it.
     Held,
 }
 
@@ -86,7 +88,8 @@ impl ConfirmedHashes {
         later.iter().for_each(|(hash, outcome)| self.push(hash, outcome));
     }
 
-    /// Removes the hashes up to `index`, because a snapshot or a comparison has covered them.
+    /// Removes the state hashes up to the log index `index`. They are no longer needed, because
+    /// they have been compared or a snapshot includes their entries.
     pub fn remove_up_to(&mut self, index: LogIndex) {
         self.0.drain(..self.0.partition_point(|(hash, _)| hash.index <= index));
         verify!(self.0.first().is_none_or(|(hash, _)| hash.index > index), "no hash up to {index} is left");

@@ -52,7 +52,8 @@ pub trait Journal: Send {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryJournal {
     terms: Terms,
-    /// The records after the last compacted entry, which is the base of `terms`.
+    /// The stored log entries that have not been compacted, in order. They start right after the
+    /// base index of `terms`.
     records: VecDeque<StoredRecord>,
 }
 

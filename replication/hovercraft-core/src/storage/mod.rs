@@ -64,7 +64,8 @@ pub struct HardState {
 pub struct PeerStorage {
     /// The member whose storage progress this is.
     pub member: MemberId,
-    /// Random id of the member's process from which the last message came.
+    /// Identifies the run of the member that sent the latest message. A node draws this random id
+    /// each time its process starts.
     pub process: u32,
     /// Sequence number of the last journal write (batch) that the member is known to have
     /// persisted.
@@ -88,20 +89,21 @@ impl PeerStorage {
 /// storage must persist next.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Persist {
-    /// Number of the batch, one more than that of the last.
+    /// Sequence number of this batch: the previous batch's number plus one.
     pub number: u64,
     /// Term and vote, if they have changed.
     pub hard_state: Option<HardState>,
     /// The members that this node has heard from for the first time, each with the random id that
     /// identifies that member's stored data (§7.5).
     pub boot_ids: Vec<(MemberId, u64)>,
-    /// Progress of other members' storage. It replaces older values of the same members.
+    /// For other members, the last write that each is known to have persisted. Each item replaces
+    /// the stored item for the same member.
     pub peers: Vec<PeerStorage>,
     /// The record of this node's process starts, which replaces the stored one. It is empty except
     /// in the first batch of a process.
     pub starts: Starts,
-    /// Hashes that a quorum has confirmed since the last batch (§7.13). A hash is removed when
-    /// its entry is compacted.
+    /// Hashes of the replicated state that a quorum has confirmed since the last batch (§7.13).
+    /// Each hash belongs to a log entry, and is removed from storage when that entry is compacted.
     pub hashes: ConfirmedHashes,
     /// Index and term of the last entry of a persisted snapshot. The log up to there may be
     /// removed. If the stored entry at this index has another term, the whole log must be removed.
@@ -115,8 +117,8 @@ pub struct Persist {
     /// batch. A restart then needs few of the earlier log records. The storage may note where those
     /// records are, so that it need not read them at a restart. This flag itself is not stored.
     pub follows_checkpoint: bool,
-    /// Whether this batch is a repair, which writes log records again that the storage has lost. A
-    /// repair changes no term. It also removes no record, except that a repair without records
+    /// Whether this batch is a repair, which rewrites log records that the storage has lost. A
+    /// repair changes no term. A repair with records removes none. A repair without records
     /// truncates the log so that it ends before the index `first`.
     pub is_repair: bool,
     /// Index of the first record. Except in a repair, the records replace everything stored from there on.

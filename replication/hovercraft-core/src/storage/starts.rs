@@ -7,11 +7,13 @@
 
 use std::collections::VecDeque;
 
-/// Maximum number of its own process starts that a node remembers. A query for the membership that
-/// lists all of them still fits into the smallest datagram that a configuration permits.
+/// Maximum number of records that a node keeps of its own recent process starts. A membership query
+/// that carries all these records still fits into the smallest datagram size that can be
+/// configured.
 pub const STARTS_MAX: usize = 24;
 
-/// The start of one process of a durable node.
+/// Records one start of a node that stores its data on disk, to identify which process has written
+/// which data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Start {
     /// Random number that the process drew at its start, which tells it apart from other processes
@@ -27,7 +29,8 @@ pub struct Start {
 pub struct Starts(VecDeque<Start>);
 
 impl Starts {
-    /// Adds the newest start. The oldest one is forgotten if there are more than [`STARTS_MAX`].
+    /// Appends `start` to this history of the node's process starts. Drops the oldest record if
+    /// there would be more than [`STARTS_MAX`].
     pub fn push(&mut self, start: Start) {
         if self.0.len() == STARTS_MAX {
             self.0.pop_front();
@@ -35,8 +38,9 @@ impl Starts {
         self.0.push_back(start);
     }
 
-    /// Replaces this list of the processes that have written the node's data by the list in a
-    /// `later` journal batch, unless that is empty. It is empty in most batches.
+    /// Updates this list of the processes that have written the node's data. `later` is the list
+    /// from a later journal batch, and replaces this one unless it is empty. Most batches have an
+    /// empty list.
     pub fn update(&mut self, later: &Self) {
         if !later.is_empty() {
             self.clone_from(later);
@@ -54,13 +58,14 @@ impl Starts {
         self.0.is_empty()
     }
 
-    /// Whether the data that this node's newest process loaded at its start contains the journal
-    /// batch `number`, as written by the earlier process with the id `process`.
+    /// Whether this node's data, as loaded at its latest start, contains the batch `number` that
+    /// the earlier process with the id `process` wrote. A batch is one numbered write to the
+    /// write-ahead log.
     ///
-    /// For example, process 7 starts after batch 10, and process 8 after batch 13. Then the data
-    /// has the batches 11 to 13 of process 7. It lacks a batch 14 of process 7, and a batch 12 of
-    /// any other process. A batch from before the oldest recorded start counts as contained,
-    /// because its writer is no longer known.
+    /// For example, suppose that process 7 starts after batch 10, and process 8 after batch 13.
+    /// Then the data contains batches 11 to 13 of process 7. It lacks batch 14 of process 7, and
+    /// batch 12 of any other process. A batch from before the oldest recorded start counts as
+    /// contained, because its writer is no longer known.
     pub fn has_batch(&self, process: u32, number: u64) -> bool {
         let loaded = self.0.back().map_or(0, |newest| newest.loaded);
         let writer = self.0.iter().rev().find(|start| start.loaded < number);

@@ -84,8 +84,9 @@ impl Terms {
         index > self.base.0 && self.term_at(index) != Some(term)
     }
 
-    /// Compacts the entries up to this one, or the whole log if it does not contain this entry. An
-    /// index that was already compacted has no effect.
+    /// Discards the entries up to and including the one with this `index` and `term`. Discards all
+    /// entries if the log does not contain that one. Does nothing if `index` has already been
+    /// compacted.
     pub fn compact(&mut self, (index, term): (LogIndex, Term)) {
         if index <= self.base.0 {
             return;

@@ -26,7 +26,8 @@ pub(super) struct Import {
     /// Number of tables that have not begun yet; `None` until the header with the number of tables
     /// is parsed.
     tables_left: Option<u32>,
-    /// The id of each table so far, with the count, size and hash of its pairs that have arrived.
+    /// For each table of the snapshot that has begun to arrive: its id, and the count, size and
+    /// hash of its key-value pairs so far.
     tables: Vec<(TableId, Totals)>,
     /// Number of key-value pairs that are still to be read for the current table, and the last key
     /// read. That key serves to check that the keys ascend.

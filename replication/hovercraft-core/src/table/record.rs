@@ -30,8 +30,9 @@ const KEY: &[u8] = b"checkpoint";
 /// the record's first field.
 const FORMAT: u16 = 2;
 
-/// Bounds on the length in bytes of the pieces into which a checkpoint cuts the state outside the
-/// tables. The average is about 12 KiB.
+/// Minimum and maximum size in bytes of a piece of serialized state. When the service's tables are
+/// saved to disk, the remaining state, such as sessions and timers, is split into such pieces. The
+/// average size is about 12 KiB.
 const PIECE_LEN: std::ops::Range<usize> = 4 << 10..48 << 10;
 /// Number of leading zero bits in the rolling hash that mark a boundary in content-defined
 /// chunking. A checkpoint cuts the state outside its tables into pieces at these boundaries.
@@ -82,9 +83,11 @@ impl Record {
         (record, hashed.into_iter().collect())
     }
 
-    /// Writes this description of a checkpoint as the first changes of `batch`, with those `pieces`
-    /// of the state outside the tables that are not stored yet. It replaces the `previous`
-    /// checkpoint's description, and deletes the pieces that only that checkpoint used.
+    /// Writes this record, which describes a checkpoint (a save of the replicated state to disk),
+    /// as the first changes of `batch`. It replaces the `previous` checkpoint's record.
+    ///
+    /// `pieces` hold the state that is not in tables. This method writes the pieces that are not
+    /// stored yet, and deletes those that only the previous checkpoint used.
     pub(super) fn write(
         &self,
         batch: &mut dyn Batch,
@@ -185,10 +188,12 @@ impl Label {
         encode(&Self { format, owner, index, term, len: record.info().len, meta: record.meta.clone() })
     }
 
-    /// Decodes the summary of a checkpoint (the state last saved to disk), and returns the
-    /// checkpoint's log position, length and metadata. The summary is stored outside the service's
-    /// tables. `None` if `bytes` are invalid, or were written for a storage whose random id is not
-    /// `owner`.
+    /// Decodes the summary of a checkpoint, the replicated state last saved to disk. The summary is
+    /// stored outside the service's tables. Returns the checkpoint's log position, length and
+    /// metadata.
+    ///
+    /// `owner` is the random id of this node's storage. Returns `None` if `bytes` are invalid or
+    /// belong to a different storage.
     pub(super) fn parse(bytes: &[u8], owner: u64) -> Option<(SnapshotInfo, Bytes)> {
         let label = decode::<Self>(bytes).ok().filter(|label| (label.format, label.owner) == (FORMAT, owner))?;
         Some((SnapshotInfo { id: 0, index: label.index, term: label.term, len: label.len }, label.meta.into()))

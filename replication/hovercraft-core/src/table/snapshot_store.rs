@@ -21,8 +21,9 @@ use crate::storage::StorageError;
 /// less than this far ahead of the first missing chunk.
 pub(crate) const EARLY_CHUNKS_MAX: u64 = 1024;
 
-/// A snapshot store that also offers the tables of a [`Store`] as snapshots, and receives such
-/// snapshots into it.
+/// The snapshot store of a durable node. Besides snapshot files, it serves the key-value tables of
+/// a [`Store`] as snapshots. When it receives a snapshot with tables, it writes them into that
+/// `Store`.
 pub struct DurableSnapshotStore {
     files: Box<dyn SnapshotStore>,
     store: Arc<Store>,
@@ -45,9 +46,10 @@ struct Incoming {
 enum Target {
     /// The bytes received so far, which do not show yet whether the snapshot has tables.
     Unknown(Vec<u8>),
-    /// The snapshot has tables: its metadata, and the import that writes them into a new file.
+    /// The incoming snapshot contains key-value tables of the service. Holds the snapshot's
+    /// metadata, and the importer that writes the tables into a new file.
     Tables(Bytes, Box<Import>),
-    /// The chunks match their checksums, but are no snapshot.
+    /// The received chunks match their checksums, but do not form a valid snapshot.
     Malformed,
 }
 
@@ -126,8 +128,8 @@ impl SnapshotStore for DurableSnapshotStore {
         self.store.with_view(id, read).unwrap_or_else(|| self.files.read(id, number))
     }
 
-    /// Checks a snapshot for damage, if it has a file of its own. A snapshot that is read directly
-    /// from the saved tables shares their file, which is checked separately.
+    /// Checks the snapshot `id` for damage, if it is stored in its own file. Other snapshots are
+    /// generated from the file of the key-value tables, which is checked separately.
     fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError> {
         self.files.scrub(id, first, count)
     }

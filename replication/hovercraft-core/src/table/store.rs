@@ -39,10 +39,10 @@ pub struct Store {
     /// Lock that is held while the tables are committed to disk, so that the replica's state is not
     /// replaced meanwhile.
     committing: Mutex<()>,
-    /// The saved states of the on-disk tables that can be read as snapshots, and the conversion to
-    /// a snapshot that is in progress, if any. A saved state is listed once it has been converted,
-    /// or if it was received as a snapshot. The threads that execute the log need this lock only to
-    /// install such a snapshot.
+    /// The saved states of the on-disk tables that can be read as snapshots. A state is listed if
+    /// it was received as a snapshot, or once it has been converted to one. The second element is
+    /// the conversion in progress, if any. The threads that execute log entries need this lock only
+    /// to install a snapshot.
     views: Mutex<(Vec<View>, Option<Box<Export>>)>,
     /// Log index of the saved state whose summary (label) is currently on the disk, beside the
     /// files of the tables. The lock is held while a summary is written.
@@ -53,16 +53,16 @@ pub struct Store {
 struct State {
     /// The newest checkpoint: the replicated state as it was last saved to disk.
     saved: Option<Arc<Saved>>,
-    /// The file to which the next checkpoint is written; `None` if that checkpoint must create a
-    /// new file.
+    /// The file to which the node next saves its replicated state; `None` if that save must create
+    /// a new file.
     live: Option<Arc<TableFile>>,
-    /// The service's key-value tables that are stored in the file `live`, to which the node saves
-    /// its state. Each table id maps to a weak handle of the table in memory.
+    /// Weak handles to the service's in-memory key-value tables, by table id. It lists the tables
+    /// that are saved in the current on-disk file, `live`.
     tables: BTreeMap<TableId, WeakTable>,
     /// Number of times that the node's whole replicated state has been replaced, for example by a
     /// snapshot.
     generation: u64,
-    /// Highest number of a file so far.
+    /// Highest number assigned to a file of key-value tables so far.
     last_number: u64,
     /// Numbers of the table files that earlier runs of this node have left behind, and that can be
     /// removed.
@@ -228,11 +228,11 @@ impl Store {
             .for_each(|old| old.file().set_obsolete(true));
     }
 
-    /// Stores the label of the checkpoint (saved state) that `record` describes, unless a later
-    /// checkpoint's label is already stored. A label is a summary that is kept outside the tables'
-    /// file.
+    /// Saves a summary (label) of the on-disk state that `record` describes, unless a newer summary
+    /// is already saved. The summary is kept outside the file that holds the service's tables, so
+    /// it survives damage to that file.
     ///
-    /// If the disk is full, the old label stays and no error is returned. The only consequence is
+    /// If the disk is full, the old summary stays and no error is returned. The only consequence is
     /// that the node cannot vote if its tables get damaged.
     fn put_label(&self, record: &Record) -> Result<(), StorageError> {
         let mut labelled = lock(&self.labelled);
@@ -314,7 +314,8 @@ impl Store {
         Ok(file)
     }
 
-    /// Removes the files that earlier processes have left or set aside.
+    /// Removes the table files that earlier runs of this node have left behind, or have renamed to
+    /// take them out of use.
     fn remove_leftovers(&self) -> Result<(), StorageError> {
         let (files, leftovers) = (&self.directory.files, std::mem::take(&mut self.state().leftovers));
         leftovers.into_iter().try_for_each(|number| files.remove(number))?;
@@ -323,12 +324,15 @@ impl Store {
         self.check().and_then(|()| files.remove_set_aside())
     }
 
-    /// Discards this node's on-disk tables, to free space for a copy from another member. Intact
-    /// tables take two calls. The first only sets them aside, in a way that survives a crash. After
-    /// a restart they count as damaged, and the second call removes them.
+    /// Deletes this node's on-disk tables, to make room for a copy from another member.
+    ///
+    /// Damaged tables are deleted at once. Intact tables need two calls with a restart in between.
+    /// The first call durably sets them aside, so that they count as damaged after the restart. The
+    /// second call deletes them.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if intact tables were set aside. The node must then restart.
+    /// [`StorageError::Damaged`] if this call has set intact tables aside. The node must then
+    /// restart.
     pub(crate) fn discard(&self) -> Result<(), StorageError> {
         let saved = self.state().saved.clone();
         saved.map_or_else(|| self.remove_leftovers(), |saved| Err(saved.file().give_up()))
@@ -369,13 +373,15 @@ impl Store {
         })
     }
 
-    /// Cancels the running [export](Self::export), and drops its progress.
+    /// Cancels the running [export](Self::export), which turns the state last saved to disk into a
+    /// snapshot. Its progress is discarded.
     pub(crate) fn cancel_export(&self) {
         lock(&self.views).1 = None;
     }
 
-    /// The snapshots that this store serves directly from its checkpoints (saved states of the
-    /// tables), without a copy. They include this node's own snapshots and received ones.
+    /// Lists the snapshots that have no file of their own, because this store serves them directly
+    /// from saved versions of its on-disk tables. They include both snapshots taken by this node
+    /// and snapshots received from others.
     pub(super) fn views(&self) -> Vec<SnapshotInfo> {
         lock(&self.views).0.iter().map(View::info).collect()
     }

@@ -16,8 +16,9 @@ use crate::service::table::layers::Totals;
 use crate::service::table::layout::ROWS_CHECKED;
 use crate::session::SnapshotError;
 
-/// The format version with which the state of a snapshot with tables begins. After the tables, the
-/// rest of the state follows in the format without tables.
+/// Format version at the start of a snapshot's serialized state if the snapshot contains key-value
+/// tables. The tables come first. The rest of the state follows, encoded as in a snapshot without
+/// tables.
 pub(crate) const VERSION: u16 = 8;
 
 /// Whether a snapshot contains key-value tables. `state` is the first bytes of the snapshot's

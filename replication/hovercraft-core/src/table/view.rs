@@ -16,15 +16,15 @@ use crate::snapshot::stream::SnapshotHasher;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, chunk_checksum};
 use crate::storage::StorageError;
 
-/// Maximum number of snapshot chunks in a block, which makes 1 MiB. When a snapshot is served from
-/// the on-disk tables, its bytes are generated one block at a time. A small snapshot is divided
-/// into about 64 shorter blocks, each of at least one chunk.
+/// Maximum number of snapshot chunks in a block; that many chunks are 1 MiB. A block is the unit in
+/// which a snapshot's bytes are generated from the on-disk tables. A small snapshot is divided into
+/// about 64 shorter blocks, each of at least one chunk.
 const BLOCK_CHUNKS_MAX: u64 = 128;
 /// Number of generated blocks of a snapshot's byte stream that stay in memory, for retransmissions
 /// and for several readers.
 const BLOCKS_KEPT: usize = 6;
-/// Maximum number of positions that a view (a checkpoint read as a snapshot) remembers in the
-/// snapshot's byte stream. Table scans start from these positions.
+/// Maximum number of seek points that are remembered when the on-disk tables are streamed as a
+/// snapshot. Each is a position in the snapshot's byte stream from which a table scan can resume.
 const PLACES_MAX: u64 = 4096;
 /// Number of blocks read in one step of an [`Export`], which presents the saved on-disk tables as a
 /// snapshot. Reads of snapshot chunks for other nodes wait during a step.
@@ -44,7 +44,8 @@ struct Place {
     key: Option<Vec<u8>>,
 }
 
-/// A run of whole chunks of a snapshot, generated on demand from the tables on disk.
+/// A sequence of consecutive, complete chunks of a snapshot, generated on demand from the key-value
+/// tables on disk.
 struct Block {
     number: u64,
     bytes: Bytes,
@@ -56,8 +57,8 @@ struct Block {
 /// be read chunk by chunk, without a copy. See the [module](self).
 pub(super) struct View {
     info: SnapshotInfo,
-    /// The contents of the file at the checkpoint. This field precedes `saved`, so that it is
-    /// dropped before the file.
+    /// A fixed version of the tables' file, as it was when the state was saved. This field is
+    /// declared before `saved`, which holds the file, so that it is dropped first.
     version: Arc<dyn Version>,
     saved: Arc<Saved>,
     /// Known positions in the snapshot's byte stream, at about equal distances and in ascending
@@ -81,7 +82,7 @@ impl View {
         Self { info, version, saved, places: vec![Place::default()], blocks: VecDeque::new() }
     }
 
-    /// Returns an independent reader of the same checkpoint, which it presents as a snapshot. The
+    /// Returns a second, independent reader that streams the same saved state as a snapshot. The
     /// new reader starts at the beginning.
     pub(super) fn reopen(&self) -> Self {
         let (version, saved) = (Arc::clone(&self.version), Arc::clone(&self.saved));
@@ -156,8 +157,9 @@ impl View {
     }
 }
 
-/// Returns the first bytes of the snapshot that is generated from `saved`, a state saved in the
-/// on-disk tables. They are the snapshot's metadata, and the header before the first table.
+/// Returns the first bytes of the snapshot for `saved`, a state stored in the on-disk key-value
+/// tables. These bytes are the snapshot's metadata, followed by the header that precedes the first
+/// table.
 fn head(saved: &Saved) -> Vec<u8> {
     let (meta, tables) = (saved.record().wanted().meta, saved.record().tables().len());
     [&(meta.len() as u32).to_be_bytes()[..], &meta, &stream::head(tables)].concat()
@@ -168,8 +170,8 @@ fn head(saved: &Saved) -> Vec<u8> {
 /// is a table row, and the item's encoded bytes. It returns whether to continue.
 type Visitor<'a> = dyn FnMut(usize, Option<(&[u8], &[u8])>, &[&[u8]]) -> bool + 'a;
 
-/// Passes the items of the snapshot stream to `each`, starting at the position `from`, until `each`
-/// returns false.
+/// Serializes the saved tables in the snapshot format, starting at the position `from`. Passes each
+/// header and each key-value pair to `each`, and stops when `each` returns false.
 fn walk((saved, version): (&Saved, &dyn Version), from: &Place, each: &mut Visitor<'_>) -> Result<(), StorageError> {
     let (record, mut goes_on) = (saved.record(), from.section > 0 || each(0, None, &[&head(saved)]));
     for (section, (id, totals)) in (1..).zip(record.tables()).skip(from.section.saturating_sub(1)) {

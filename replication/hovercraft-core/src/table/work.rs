@@ -5,12 +5,13 @@ use super::Store;
 use crate::snapshot::{Reader, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use crate::storage::{Journal, StorageError, Stored};
 
-/// Carries out one item of the node core's work, and returns the event to report, if any. Only a
-/// durable node has a `store`.
+/// Performs one storage operation that the node has requested, and returns the event to report
+/// back, if any. `store` holds the service's on-disk tables, and is `None` unless the node keeps
+/// its data on disk.
 ///
 /// # Errors
-/// The node must stop after any error. A full disk and a failed read are not errors here, but
-/// events.
+/// The node must stop after any error. A full disk and a failed read are reported as events, not as
+/// errors.
 pub fn carry_out(
     snapshot_store: &mut dyn SnapshotStore,
     (journal, store): (&mut dyn Journal, Option<&Store>),
@@ -54,13 +55,14 @@ pub fn carry_out(
     }
 }
 
-/// Finds the newest intact saved state, and records it and any newer damaged snapshots in `stored`.
-/// That state is either a snapshot or the checkpoint, the state last committed to the on-disk
-/// tables in `store`. The checkpoint supersedes all snapshots up to its index.
+/// Finds the newest intact saved state, and records it in `stored`, along with any newer snapshots
+/// that are damaged. That state is either a snapshot or the checkpoint, which is the state last
+/// committed to the on-disk tables in `store`. The checkpoint supersedes all snapshots up to its
+/// index.
 ///
-/// If no saved state reaches the beginning of the journal, the checkpoint's tables may have been
-/// lost. The function then tries the checkpoint's label, a summary that is stored outside the
-/// tables.
+/// If there is a gap between the saved state and the journal's first entry, the checkpoint's tables
+/// may have been lost. The function then falls back on a summary of the checkpoint that is stored
+/// outside the tables.
 ///
 /// # Errors
 /// [`StorageError::Version`] if another version has written a snapshot.

@@ -18,8 +18,8 @@ use super::runs::{Merged, Run, Runs};
 
 /// Minimum number of sorted runs in a merge of runs of similar size.
 const SIMILAR_RUNS_MIN: usize = 10;
-/// In a merge of runs of similar size: the minimum ratio of their total size to the size of the
-/// largest run.
+/// Threshold for size-tiered compaction. Sorted runs count as similar in size if their total size
+/// is at least this many times that of the largest one.
 const GROWTH_MIN: u64 = 5;
 /// Limit on the number of sorted runs. At this number, runs are merged even if their sizes differ.
 /// Above it, commits wait for the compaction.

@@ -14,8 +14,8 @@ use hovercraft_core::storage::{Room, StorageError, io_error, io_error_at};
 use hovercraft_runtime::storage::{Activity, files};
 use lsm_tree::{Cache, DescriptorTable};
 
-/// File name of the LSM tree's manifest, which lists its sorted files. The next constant names a
-/// new manifest while it is being written.
+/// File name of the LSM tree's manifest, which lists its sorted files. While a new manifest is
+/// being written, it has the temporary name `NEXT_MANIFEST`.
 pub(super) const MANIFEST: &str = "manifest";
 const NEXT_MANIFEST: &str = "manifest.part";
 /// End of the name of a sorted file. Its number precedes it.
@@ -32,7 +32,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// A locked directory with a manifest and sorted files.
 pub(super) struct Directory {
     path: PathBuf,
-    /// The directory itself, which has the lock.
+    /// Open handle to the directory, on which the `flock` lock is held.
     handle: File,
     activity: Arc<Activity>,
     cache: Arc<Cache>,
@@ -112,9 +112,9 @@ impl Directory {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Bytes of disk space that the tables may still use. They leave half of the reserved free
-    /// space (the [floor](Room::floor)), so that the journal can record what a checkpoint has
-    /// freed.
+    /// Bytes of disk space that the tables may still use. This is the free space minus half of the
+    /// node's emergency reserve (the [floor](Room::floor)). That half is kept for the write-ahead
+    /// log, which must itself write a record in order to release space.
     fn room(&self) -> u64 {
         files().room(&self.path).map_or(u64::MAX, |room: Room| room.available.saturating_sub(room.floor() / 2))
     }

@@ -84,7 +84,8 @@ pub(super) struct SortedFile {
     directory: Arc<Directory>,
     table: OnceLock<Table>,
     metrics: Arc<Metrics>,
-    /// Whether the manifest lacks the file, so that it is deleted when its last reader has ended.
+    /// Whether the LSM tree's manifest does not list this file. If so, the file is deleted once its
+    /// last reader has finished.
     is_obsolete: AtomicBool,
 }
 
@@ -322,7 +323,8 @@ impl FileWriter {
         directory.writing(|| self.writer.write(encode(entry, info.seqnos.1 - 1)))
     }
 
-    /// Completes a file with at least one entry, and syncs it and its name.
+    /// Finishes writing the file, and syncs both the file and its directory entry to disk. The file
+    /// must contain at least one entry.
     pub(super) fn finish(self) -> Result<Arc<SortedFile>, StorageError> {
         let Self { writer, mut file, .. } = self;
         let path = file.path();

@@ -44,8 +44,8 @@ impl Prefetched {
     }
 }
 
-/// A clone is empty, because it belongs to another version of the tree, in which the results may be
-/// outdated.
+/// Cloning yields an empty cache. The clone is for another version of the LSM tree, for which the
+/// prefetched results may be outdated.
 impl Clone for Prefetched {
     fn clone(&self) -> Self {
         Self::default()

@@ -120,7 +120,8 @@ impl Connection {
         self.core.cancel(self.clock.now(), ticket)
     }
 
-    /// Gives up operations even if the socket has failed, and returns all complete operations.
+    /// Cancels the operations in `tickets`, which works even if the socket has failed. Returns the
+    /// results of all operations that have ended and were not collected yet.
     pub fn give_up(&mut self, tickets: impl IntoIterator<Item = Ticket>) -> Vec<Completion> {
         for ticket in tickets {
             self.cancel(ticket);
@@ -185,7 +186,8 @@ impl Connection {
         self.core.close(self.clock.now());
     }
 
-    /// Begins to end the session, in such a way that the service sees it expire.
+    /// Starts to end the client's session. The replicated service sees the session as expired,
+    /// rather than as closed by the client.
     pub fn begin_abandon(&mut self) {
         self.core.abandon(self.clock.now());
     }

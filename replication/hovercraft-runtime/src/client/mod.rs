@@ -131,17 +131,19 @@ pub struct ClientOptions {
     /// Where the client finds its key. The client reads the file again when it is replaced.
     #[doc(hidden)]
     pub keys: KeySource,
-    /// Whether the client keeps using its old key after the key file is replaced, as long as that
-    /// keeps a session with [`session_expiry`](Self::session_expiry) alive. A session belongs to
-    /// the name of a key. Switching to a key with another name would end the session, together with
-    /// its locks and watches.
+    /// Whether the client keeps using its old authentication key after the key file is replaced, in
+    /// order to preserve its session. This applies only while a session with
+    /// [`session_expiry`](Self::session_expiry) is alive. A session is tied to the key's name.
+    /// Switching to a key with another name would end the session, together with its locks and
+    /// watches.
     pub keeps_session: bool,
     /// Seed for request ids and the jitter of retransmissions. Clients with the same IP address
     /// need different seeds. `None` draws one.
     pub seed: Option<u64>,
 }
 
-/// The processes that receive requests for the group.
+/// Where a client sends its requests: directly to the nodes, or to a gateway or router in front of
+/// them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Frontend {
     /// Clients send their requests directly to the nodes, without a gateway or router.

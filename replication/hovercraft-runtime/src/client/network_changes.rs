@@ -24,8 +24,8 @@ pub(super) struct NetworkChanges {
     /// Addresses of the nodes that the configuration states without a host name.
     fixed: Vec<Address>,
     attachment: Option<Attachment>,
-    /// The thread of a running look-up. It returns the addresses of the nodes, and that of the
-    /// gateway or router.
+    /// The thread that is resolving host names, if one is running. It returns the addresses of the
+    /// nodes, and the address of the gateway or router.
     look_up: Option<JoinHandle<(Vec<Address>, Option<Address>)>>,
     /// The client's count of timeouts at the last check.
     timeouts: u64,

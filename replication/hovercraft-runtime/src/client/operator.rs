@@ -228,11 +228,12 @@ impl Operator {
         finish(self.core.steady_status(address, timeout))
     }
 
-    /// Lets `node` continue alone after the loss of a majority. Returns its report once it leads,
-    /// or `None` after `timeout`. See [`operator::Operator::recover`].
+    /// Tells `node` to continue as the only member after a majority of the cluster was lost.
+    /// Returns the node's membership report once it is the leader, or `None` after `timeout`. See
+    /// [`operator::Operator::recover`].
     ///
     /// # Errors
-    /// If the node does not answer, or refuses.
+    /// If the node does not answer, or refuses the command.
     pub fn recover(
         &mut self,
         node: NodeId,

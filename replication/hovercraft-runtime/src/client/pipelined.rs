@@ -65,9 +65,9 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.submit(kind, S::encode_request(request))
     }
 
-    /// Gives up an operation, and returns whether it was in flight. Its completion says whether the
-    /// operation may have been executed. The group does not execute it after the client's next
-    /// request.
+    /// Cancels an operation, and returns whether it was still in flight. The operation still gets a
+    /// completion, which says whether it may have been executed. Once the cluster has processed
+    /// this client's next request, it will no longer execute the cancelled operation.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
         self.connection.cancel(ticket)
     }

@@ -52,9 +52,9 @@ section! {
     /// Each field is a field or a table of the configuration file; see the
     /// [module](super). The default is three nodes on this machine, at the default ports.
     pub struct ClusterConfig as config {
-        /// Failures that an acknowledged write survives: with `memory` the end of a minority of
-        /// nodes, with `os` the end of all node processes, with `sync` a power loss everywhere.
-        /// Default: `sync` with a `data_dir`, and `memory` without one.
+        /// Failures that an acknowledged write survives. With `memory`, a minority of the nodes may
+        /// crash. With `os`, all node processes may crash. With `sync`, all machines may lose
+        /// power. Default: `sync` with a `data_dir`, and `memory` without one.
         pub durability: Option<Durability> = None, see "operating.md#durability", common true;
         /// Directory in which the nodes keep their data. Each node uses `node-<id>` in it.
         pub data_dir: Option<PathBuf> = None, common true;
@@ -86,8 +86,8 @@ section! {
         pub initial_nodes: Option<u16> = None, see "networks.md#one-name-for-all-nodes";
         /// Turns off all authentication and encryption, for measurements.
         pub insecure: bool = false;
-        /// Directory for the default key file of a cluster in memory. Default:
-        /// `hovercraft-<uid>/group-<group>` in the system's directory for temporary files.
+        /// Directory for the default key file of a cluster that keeps its data only in memory.
+        /// Default: `hovercraft-<uid>/group-<group>` in the system's directory for temporary files.
         pub runtime_dir: Option<PathBuf> = None;
         /// Number of threads on which a node runs its network I/O and its service. `auto` means two
         /// on a machine with at least 4 cores.
@@ -103,16 +103,16 @@ section! {
         /// Longest time for which an idle thread polls for work before it blocks, in microseconds.
         /// The thread shortens this time by itself when polling finds nothing.
         pub spin_us: u64 = Self::SPIN_US_DEFAULT, range 0..=1000 * HOUR_MS;
-        /// Runs the network threads of nodes before all ordinary threads of the machine
-        /// (`SCHED_RR`), if the system permits it. With one thread per node, that includes the
-        /// service.
+        /// Gives the nodes' network threads real-time priority (`SCHED_RR`) over all ordinary
+        /// threads of the machine, if the system permits it. If a node runs on a single thread, the
+        /// service gets this priority too.
         pub realtime: bool = false, see "operating.md#busy-machines";
         /// How the leader chooses the node that answers a request: the one with the fewest replies
         /// still to send, or any eligible one.
         pub replier_choice: ReplierChoice = ReplierChoice::default();
-        /// Serves clients that do not name the cluster in their requests, such as those of the
-        /// published C implementation. No other cluster may use `request_group` and `peer_group`
-        /// then.
+        /// Whether to serve clients whose requests carry no cluster id, such as clients of the
+        /// published C implementation. If this is set, no other cluster may use the same multicast
+        /// addresses, `request_group` and `peer_group`.
         pub sessionless_clients: bool = false, see "wire-compatibility.md";
     }
     with {
@@ -146,8 +146,9 @@ section! {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FanOut {
-    /// IP multicast: the network copies the datagram. Nodes and clients send copies to those that
-    /// it does not reach (protocol.md §7.15).
+    /// Use IP multicast, so that the network delivers one datagram to all nodes. If multicast does
+    /// not reach a node, the other nodes and the clients send it unicast copies (protocol.md
+    /// §7.15).
     #[default]
     Auto,
     /// The sender sends one copy to each node, for networks without multicast.
@@ -287,8 +288,8 @@ impl ClusterConfig {
         of_nodes.chain(self.forwarders().into_iter().chain(self.aggregator()).filter_map(|at| self.names.behind(at)))
     }
 
-    /// Replaces IPv4 multicast addresses, such as the defaults, by the same numbers in ff15::/16 if
-    /// all nodes have only IPv6.
+    /// Converts IPv4 multicast group addresses, such as the defaults, to IPv6 if all nodes use only
+    /// IPv6. Each new address is in ff15::/16, with the IPv4 address as its low 32 bits.
     fn match_groups_to_nodes(&mut self) {
         if self.nodes.iter().all(|entry| entry.peers.ip().is_ipv6()) {
             for group in [&mut self.request_group, &mut self.peer_group] {
@@ -904,7 +905,8 @@ impl ClusterConfig {
         }
     }
 
-    /// Configuration of the gateway core, or `None` without a gateway.
+    /// Returns the configuration of the gateway, the proxy that admits client requests to the
+    /// cluster. `None` if the cluster has no gateway.
     #[doc(hidden)]
     pub fn gateway_config(&self) -> Option<GatewayConfig> {
         let section = self.gateway?;

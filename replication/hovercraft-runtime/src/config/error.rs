@@ -64,7 +64,8 @@ pub enum ConfigError {
     AggregatorOnLoopback {
         /// Address of the aggregator.
         address: Address,
-        /// Address of a node on another machine.
+        /// Address of a node that runs on another machine, and so cannot reach the aggregator's
+        /// loopback address.
         peers: Address,
     },
     /// All nodes are to join the group, so it has no initial members.
@@ -143,8 +144,9 @@ pub enum ConfigError {
         /// Why the multicast group is invalid.
         error: GroupError,
     },
-    /// A node lacks `group_requests`, its second address for client requests. Every node needs it
-    /// with unicast and sessionless clients.
+    /// A node has no `group_requests` address, at which it receives the requests that clients send
+    /// to all nodes. Every node needs one if the cluster uses unicast instead of multicast and
+    /// serves clients without sessions.
     #[error(
         "fan_out = \"unicast\" with sessionless clients needs nodes[{index}].group_requests, the address at which the node receives requests \
          that clients send to all nodes; add it, with a port that differs from `requests`"
@@ -211,7 +213,8 @@ pub enum ConfigError {
         value: String,
         /// The permitted range, as "1 to 255".
         range: String,
-        /// Help text of the key. It names any other keys on which the range depends.
+        /// Help text for the configuration key whose value is out of range. It names any other keys
+        /// on which the permitted range depends.
         help: String,
     },
     /// The configuration does not list this node.

@@ -50,8 +50,8 @@ section! {
     pub(super) struct NodeSection as node {
         /// Number of the node.
         pub(super) id: Option<u16> = None, range 1..=NodeId::MAX, common true;
-        /// Address at which others reach the node. It is short for `requests`, with `peers` at the
-        /// next port.
+        /// Address at which clients and other nodes reach the node. It is shorthand for setting
+        /// `requests` to this address, and `peers` to the same host with the next port.
         pub(super) advertise: Option<Address> = None, read "host::optional", common true;
         /// Address at which the node opens its sockets, if others reach it at another one. The port
         /// is optional. `0.0.0.0` means all IPv4 addresses of the machine, `::` all addresses.
@@ -64,7 +64,8 @@ section! {
         pub(super) join: bool = false, common true;
         /// Makes a joining node a permanent learner, which has all data and no vote.
         pub(super) learner: bool = false;
-        /// Address at which the node receives requests for itself alone, and from which it answers.
+        /// Unicast address at which the node receives the client requests that are sent only to it.
+        /// The node also sends its replies from this address.
         pub(super) requests: Option<Address> = None, read "host::optional";
         /// Address at which the node receives its unicast copy of each request that is meant for
         /// all nodes. It applies with `fan_out = "unicast"`, and only clients without sessions need

@@ -121,8 +121,8 @@ fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
     [Address::v4(Ipv4Addr::new(239, 194, a, b), ports[0]), Address::v4(Ipv4Addr::new(239, 195, b, c), ports[1])]
 }
 
-/// Range of ports that [`LocalPorts::free`] tries. It is below the range from which the system
-/// assigns ports to sockets that do not request one.
+/// First port of the range that [`LocalPorts::free`] tries. The range lies below the operating
+/// system's ephemeral ports.
 const FIRST: u16 = 12_000;
 const CANDIDATES: u16 = 20_000;
 /// Random offset in the range of candidate ports at which this process began its search for free

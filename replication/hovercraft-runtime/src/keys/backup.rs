@@ -17,7 +17,7 @@ use crate::trusted;
 /// Suffix that is appended to the name of a signed file to name its signature file.
 const SUFFIX: &str = ".signature";
 
-/// Reason why a backup is not signed or not accepted.
+/// Reason why signing a backup, or verifying its signature, has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupSignatureError {
     /// A file cannot be read or written, or another user could change it between check and use.
@@ -28,8 +28,8 @@ pub enum BackupSignatureError {
         /// Error from the operating system.
         source: io::Error,
     },
-    /// The backup is not the one that the cluster has written. The message does not say what
-    /// differs.
+    /// The backup does not match its signature: the key is wrong, or the backup is forged,
+    /// incomplete or damaged. The error message does not say which.
     #[error(
         "{} is not signed with this key, or it is incomplete or damaged; name the key file that the cluster had at the \
          time of the backup with --key. If nobody else could write to the directory, --trust checks only for damage",

@@ -85,7 +85,8 @@ pub enum KeyError {
         has: &'static str,
         /// The kind of process that tried to use the file.
         is: &'static str,
-        /// The file to use instead.
+        /// The key file that this kind of process should use instead, as named in the error
+        /// message.
         remedy: &'static str,
     },
 }
@@ -127,8 +128,8 @@ impl Owner {
     }
 }
 
-/// A secret with its epoch, which numbers the secrets of successive key rotations. If a file has
-/// several, the first is in use, and all are accepted.
+/// A secret and its epoch, a number that identifies it across key rotations. If a key file lists
+/// several secrets, the first is used for sending, and all are accepted when receiving.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Numbered {

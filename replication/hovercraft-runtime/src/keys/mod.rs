@@ -190,8 +190,8 @@ impl Keys {
         Ok(cluster.protector(ProtectorConfig { permits_plain, ..new_protector() }, sockets, AGGREGATED))
     }
 
-    /// Configuration of the packet protector of a client. `frontend` is the gateway or router to
-    /// which it sends.
+    /// Returns the configuration with which a client encrypts and authenticates packets. `frontend`
+    /// is the gateway or router to which the client sends, if any.
     ///
     /// # Errors
     /// If the key file is that of a gateway, or if the key has expired.
@@ -245,17 +245,18 @@ impl Keys {
         self.warning()
     }
 
-    /// Configuration of the packet protector of an operator who asks a gateway, router or
-    /// aggregator for its status.
+    /// Returns the encryption and authentication settings that an operator needs to ask a gateway,
+    /// router or aggregator for its status.
     ///
     /// # Errors
-    /// If the key file is that of a client.
+    /// If these keys come from a client's key file.
     pub fn role_status(&self) -> Result<ProtectorConfig, KeyError> {
         let missing = || self.wrong("operator", "the key file of the cluster, or one from `hovercraft key gateway`");
         Ok(status_protector(new_protector(), self.roles().ok_or_else(missing)?))
     }
 
-    /// Configuration of the packet protector of a gateway or router at this address.
+    /// Returns the configuration with which a gateway or router at `address` encrypts and
+    /// authenticates packets.
     ///
     /// # Errors
     /// If the key file is that of a client.
@@ -268,7 +269,9 @@ impl Keys {
             .protector(ProtectorConfig { permits_plain, ..new_protector() }, address))
     }
 
-    /// Configuration of the packet protector of an aggregator. `sockets` are its sockets, by index.
+    /// Returns the configuration with which an aggregator (the process that merges the followers'
+    /// acknowledgements) encrypts and authenticates packets. `sockets` gives the role of each of
+    /// its sockets, by index.
     ///
     /// # Errors
     /// If the key file is that of a client or a gateway.
@@ -301,7 +304,8 @@ impl Keys {
         self.members().iter().map(|(_, secret)| secret.derive("connections")).collect()
     }
 
-    /// Returns whether this is the key file of the cluster, which alone signs backups.
+    /// Returns whether these keys come from the cluster's own key file, the only one that can sign
+    /// backups.
     pub fn can_sign_backups(&self) -> bool {
         self.cluster.is_some()
     }
@@ -348,7 +352,8 @@ impl Keys {
     }
 }
 
-/// Returns the configuration of a packet protector that has no keys yet, with a fresh random seed.
+/// Returns a configuration for encrypting and authenticating packets, with a fresh random seed and
+/// no keys yet.
 fn new_protector() -> ProtectorConfig {
     ProtectorConfig::new(Secret::new(entropy::secret()), wall_time())
 }

@@ -33,13 +33,15 @@ pub(super) struct Connections {
     bearer: Option<String>,
     /// Detects a replaced key file, so that the server derives a new bearer token from it.
     watch: Option<KeyWatch>,
-    /// Whether the server listens on loopback, where processes of this user need no token. At other
-    /// addresses a local proxy may forward the requests of any user.
+    /// Whether the metrics server listens on a loopback address. Only then may processes of the
+    /// same OS user omit the bearer token. On other addresses, a local connection may come from a
+    /// proxy that forwards any user's requests.
     is_on_loopback: bool,
     clock: Clock,
     open: BTreeMap<Token, Connection>,
     last_token: Token,
-    /// Time at which the server accepts connections again, after the system has refused one.
+    /// Time at which the metrics server resumes accepting connections. It pauses after an `accept`
+    /// call has failed.
     accept_at: Option<Instant>,
 }
 

@@ -18,13 +18,13 @@ r2p2::counters! {
     admin_requests_answered,
     /// Admin requests dropped because too many were waiting.
     admin_requests_dropped_full,
-    /// Admin requests answered without fresh figures from the applier (the part that executes log
-    /// entries), because it took too long to report them.
+    /// Admin requests answered without up-to-date statistics on the execution of log entries,
+    /// because the executing component (the applier) took too long to report them.
     admin_requests_without_report,
 }
 
 r2p2::counters! {
-    /// Counters of the queue in front of an applier.
+    /// Counters of the work queue of the applier, which executes committed log entries.
     pub(crate) struct QueueCounters;
 
     /// Work that was dropped because the queue of work to execute was full. Only work without a log
@@ -33,7 +33,7 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
-    /// Current values of the queue in front of an applier.
+    /// Gauges of the work queue of the applier, which executes committed log entries.
     pub(crate) struct QueueGauges;
 
     /// Number of work items queued for the applier, which executes committed log entries.
@@ -48,14 +48,15 @@ r2p2::counters! {
 
     /// Batches of entries written to the log on disk.
     batches_written,
-    /// Batches that the network thread wrote itself, because that could not block.
+    /// Batches of log entries that the network thread wrote itself instead of passing them to the
+    /// disk thread. It does so only when the write cannot block.
     batches_written_directly,
     /// Times that the disk thread synced the batches of log entries that it had written.
     syncs,
 }
 
 r2p2::counters! {
-    /// Current values of the log on disk.
+    /// Gauges that describe the on-disk write-ahead log.
     pub(crate) struct DiskGauges;
 
     /// Batches of log writes that are not durable on disk yet.
@@ -116,9 +117,11 @@ r2p2::counters! {
     reads,
     /// Lookups in the files of the tables that took 40 µs or more.
     slow_reads,
-    /// Keys of tables that other threads were asked to read ahead.
+    /// Number of keys in the service's on-disk tables that background threads were asked to
+    /// prefetch.
     prefetches,
-    /// Keys of tables not read ahead, because 1024 others were waiting.
+    /// Number of keys in the service's on-disk tables that were not prefetched, because 1024 other
+    /// keys were already queued.
     prefetches_dropped,
     /// Bytes written to the files of the tables, by checkpoints and by compaction.
     bytes_written,
@@ -135,7 +138,8 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
-    /// Counters of the connections by which nodes notice the end of a process.
+    /// Counters of the idle TCP connections between members, through which a node notices that
+    /// another member's process has exited.
     pub(crate) struct WatchCounters;
 
     /// Connections whose peers have identified themselves.
@@ -182,19 +186,21 @@ r2p2::counters! {
     /// Bytes of disk space that the node lacks to catch up, to accept log entries, or to serve a
     /// backup.
     missing_room_bytes,
-    /// 1 while this node refuses a jump of the time of day.
+    /// 1 while this node's system clock has jumped and the node does not trust the new time;
+    /// otherwise 0.
     clock_refused,
     /// Version of the service in the node's program.
     program_version,
     /// Version of the service that the cluster executes, or 0 if the node knows none yet.
     version_in_force,
-    /// 1 while an operator holds the next change of the version back, otherwise 0.
+    /// 1 while an operator is holding back the next upgrade of the service's version, otherwise 0.
     upgrade_held,
     /// 1 on a leader while a member has a newer program and the version cannot change, otherwise 0.
     upgrade_waiting,
     /// Requests that were received but are not in the log yet.
     unordered_requests,
-    /// Epoch of the last committed membership.
+    /// Version number (epoch) of the last committed cluster membership. It increases with each
+    /// membership change.
     membership_epoch,
 }
 
@@ -203,8 +209,8 @@ r2p2::counters! {
     /// of an overloaded cluster.
     pub(super) struct OverloadGauges;
 
-    /// 1 on the leader while the cluster is overloaded and this resource limits it: processor,
-    /// link, disk or unknown. Otherwise 0.
+    /// 1 on the leader while the cluster is overloaded and this gauge's resource is the bottleneck,
+    /// otherwise 0. The resource is one of processor, link, disk and unknown.
     overloaded,
 }
 

@@ -79,8 +79,8 @@ pub struct MetricsServer {
     thread: Option<JoinHandle<()>>,
 }
 
-/// A socket for metrics that does not serve them yet. A node opens it before it does anything that
-/// cannot be undone.
+/// The listening socket of the metrics server, bound but not serving yet. A node opens it early in
+/// its startup, before any step that cannot be undone.
 #[derive(Debug)]
 pub(crate) struct MetricsListener {
     address: Address,

@@ -59,7 +59,7 @@ pub(super) struct Metric {
     reasons: BTreeMap<&'static str, String>,
 }
 
-/// The Prometheus time series as which a counter of a status report is exported.
+/// The Prometheus time series that corresponds to one counter in a status report.
 #[derive(Debug)]
 pub(super) struct Series {
     /// Name of the metric.
@@ -77,8 +77,9 @@ pub(super) struct Reference {
     pub(super) series: BTreeMap<String, Series>,
 }
 
-/// Names of the metrics that `/metrics` serves. Prometheus stores every series for every node, so
-/// the counters that only contributors read stay in `status --counters`.
+/// Names of the metrics that `/metrics` serves. Counters that only this project's developers need
+/// are left out, because Prometheus would store each of them for every node. `status --counters`
+/// still shows them.
 const EXPORTED: &[&str] = &[
     // The stable metrics (docs/compatibility.md). The alerts and the dashboard use only these.
     "hovercraft_aggregator_armed_groups",
@@ -223,7 +224,8 @@ const HISTOGRAMS: [(&str, &str, Option<&str>, &str); 3] = [
 /// exported metrics have seconds instead.
 pub(super) const MICROSECONDS: &str = "_us";
 
-/// Verbs after which the rest of a counter's name is the value of the label `reason`.
+/// Verbs at which a counter's name is split for export. The text after the verb becomes the value
+/// of the metric's `reason` label, such as `full` in `requests_refused_full`.
 const VERBS: [&str; 5] = ["_refused_", "_dropped_", "_ignored_", "_suspected_", "_transferred_"];
 
 /// Splits a counter's name into the metric name and the value of its `reason` label. For example,

@@ -85,7 +85,8 @@ impl Names {
         all
     }
 
-    /// Returns those of `names` that are not the `requests` address of a configured node.
+    /// Filters `names`, dropping each name that a configured node uses as its address for client
+    /// requests (`requests`).
     pub(crate) fn others(&self, names: &[String]) -> Vec<String> {
         names.iter().filter(|name| self.nodes.iter().all(|known| known.requests != **name)).cloned().collect()
     }
@@ -133,8 +134,9 @@ impl Names {
 }
 
 impl NodeNames {
-    /// Returns the names of a node whose `advertise` setting is `name`: requests use that port, and
-    /// peers the next port.
+    /// Derives a node's `host:port` names from its `advertise` setting, `name`. Clients send
+    /// requests to the port in `name`, and other nodes use that port plus one. Returns `None` if
+    /// `name` is malformed or has the highest port.
     pub(crate) fn advertised(node: NodeId, name: &str) -> Option<Self> {
         let (host, port) = host::split(name).ok()?;
         Some(Self {
@@ -155,8 +157,9 @@ impl NodeNames {
         has_name.then_some(Self { node, requests, group_requests, peers })
     }
 
-    /// Resolves the node's host names. Returns one full set of its addresses for each IP address of
-    /// the name in `peers`.
+    /// Resolves the node's host names. The name in `peers`, at which other nodes reach this one,
+    /// may resolve to several IP addresses. The result has one complete set of the node's socket
+    /// addresses for each of them.
     pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
         let (own_host, _) = host::split(&self.peers)?;
         let complete = |peers: Address| {

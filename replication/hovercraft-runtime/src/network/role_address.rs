@@ -43,8 +43,9 @@ impl RoleAddress {
         if local.ip().is_unspecified() { Address::v4(Ipv4Addr::LOCALHOST, local.port()) } else { local }
     }
 
-    /// Starts a thread that periodically sends a running gateway, router or aggregator its current
-    /// addresses. Returns `None` if its socket is bound to the advertised address.
+    /// Starts a thread that keeps a running gateway, router or aggregator informed of its own
+    /// addresses, which can change. The thread periodically sends them through `role`. Returns
+    /// `None`, and starts no thread, if the socket is bound directly to the advertised address.
     pub(crate) fn follow(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
         if self.listen.is_none() {
             return Ok(None);

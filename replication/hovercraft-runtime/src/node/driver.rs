@@ -11,7 +11,8 @@ use super::group::Group;
 use super::process::Process;
 use super::running::Stopper;
 
-/// Longest time that a stopping node waits for a quorum to confirm the hash of its last replies.
+/// Longest time that a stopping node waits for a quorum to confirm its latest state hash, which
+/// also covers its last replies to clients.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The event loop of the network thread. Each iteration reads the sockets, lets this node's replica
@@ -76,8 +77,8 @@ impl Driver {
     }
 
     /// Advances a requested shutdown, and returns whether the node may stop now. The node first
-    /// stores the hash of its last replies, and then transfers leadership. Each step has a
-    /// deadline.
+    /// persists a hash of its latest results, against which it can check the log replay after a
+    /// restart. It then transfers leadership if it is the leader. Each step has a deadline.
     fn may_stop(&mut self) -> Result<bool, NodeError> {
         if !self.stopper.is_requested() {
             return Ok(false);

@@ -139,7 +139,8 @@ pub enum NodeError {
     #[error("cannot restore the service from a snapshot: {0}")]
     #[doc(hidden)]
     Restore(#[from] RestoreError),
-    /// The protocol does not permit the node to continue.
+    /// The replication protocol requires this node to stop, for example because its storage has
+    /// reverted to an earlier state.
     #[error(transparent)]
     #[doc(hidden)]
     Stopped(#[from] StopReason),

@@ -107,14 +107,15 @@ fn on_service_stack<T: Send>(work: impl FnOnce() -> T + Send) -> std::io::Result
 
 /// Starts node `node` of the group that `config` describes, on threads of this process.
 ///
-/// A durable node needs the [engines](crate::storage::Engines). `hovercraft::start` installs them, and
-/// explains the arguments.
+/// A node that keeps its data on disk needs the [storage engines](crate::storage::Engines) to be
+/// installed. `hovercraft::start` installs them, and its documentation explains the arguments.
 ///
-/// The node's sockets are open when this function returns, so it receives everything that is sent
-/// to it from then on. A node without data then waits for its group, or for [`init`].
+/// The node's sockets are open when this function returns, so the node receives everything that is
+/// sent to it from then on. A node without data then waits until its group adds it, or until
+/// [`init`] creates the cluster.
 ///
 /// # Errors
-/// Why the node cannot start, and what to do about it.
+/// The error says why the node cannot start, and what to do about it.
 pub fn start<Kind, S: IntoStateMachine<Kind>>(
     config: &ClusterConfig,
     node: NodeId,

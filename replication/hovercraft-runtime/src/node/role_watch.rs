@@ -52,8 +52,8 @@ impl Shared {
     }
 }
 
-/// The side on which the network thread publishes the node's role. Dropping it ends all
-/// [`RoleChanges`].
+/// The sending end of the channel on which the network thread publishes the node's Raft role.
+/// Dropping it ends all [`RoleChanges`] subscriptions.
 #[derive(Debug)]
 pub(super) struct Publisher {
     shared: Arc<Shared>,
@@ -81,7 +81,8 @@ pub(super) fn channel(clock: Clock) -> (Publisher, RoleWatch) {
 }
 
 impl Publisher {
-    /// Publishes the role, and the time until which the node is ready.
+    /// Publishes the node's Raft role to the program that runs the node. Also publishes
+    /// `ready_until`, the time until which the node counts as caught up; `None` if it is not ready.
     pub(super) fn publish(&mut self, role: Role, ready_until: Option<Instant>) {
         // Only this thread writes the number, so it needs no atomic addition.
         self.shared.turns.store(self.shared.turns.load(Ordering::Relaxed) + 1, Ordering::Relaxed);

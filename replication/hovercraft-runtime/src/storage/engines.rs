@@ -55,7 +55,8 @@ impl From<NoEngines> for StorageError {
     }
 }
 
-/// Tests of a node without database engines. No unit test of this crate has such engines.
+/// Tests of a node for which no database engines are available, as is the case in all unit tests of
+/// this crate.
 #[cfg(test)]
 mod tests {
     use hovercraft_core::{Class, Context, NodeId, QueryContext, Service};

@@ -83,7 +83,8 @@ impl FileSystem for OsFileSystem {
         trusted::check_tree(path).map_err(path_error)
     }
 
-    /// The lock is on the directory itself, so there is no lock file that could remain.
+    /// Takes an exclusive `flock` on the directory `path`, without waiting. The directory itself is
+    /// locked, so no lock file can be left behind.
     fn lock(&self, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
         let directory = fs::File::open(path).map_err(io_error)?;
         // SAFETY: the descriptor is open.

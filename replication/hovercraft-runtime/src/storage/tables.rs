@@ -143,7 +143,8 @@ impl Activity {
         self.cache_bytes
     }
 
-    /// Counts a key to read ahead, which was queued or dropped.
+    /// Counts a request to prefetch a key: as queued if `is_queued` is set, and otherwise as
+    /// dropped.
     pub fn count_prefetch(&self, is_queued: bool) {
         if is_queued { &self.prefetches } else { &self.prefetches_dropped }.fetch_add(1, Ordering::Relaxed);
     }

@@ -291,7 +291,8 @@ fn write_trailer(file: &dyn File, info: &SnapshotInfo) -> io::Result<()> {
     file.write_all_at(&trailer(info), end)
 }
 
-/// Identifies the snapshot in a file, which must have the name of that snapshot.
+/// Reads which snapshot `file` contains. Returns an error if the file's name does not match that
+/// snapshot.
 fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageError> {
     let info = identify(files, file)?;
     if file.ends_with(file_name(&info)) {

@@ -76,8 +76,9 @@ use crate::{DiskJournal, Safety, StoreConfig, high_water, room};
 /// Number of a store's first segment.
 const FIRST_SEGMENT: u64 = 1;
 
-/// Distance in bytes between a journal batch that changes more than entries, such as the vote, and
-/// the last summary record that repeats this change. One bad disk page then cannot destroy both.
+/// Distance in bytes between two copies of a metadata change, such as a new vote, in the
+/// write-ahead log. The first copy is the batch that makes the change, and the other is the last
+/// summary record that repeats it. At this distance, one bad disk page cannot destroy both.
 const SUMMARY_DISTANCE: u64 = 2 * PAGE;
 
 /// A store in a directory. See the [module](self).
@@ -112,15 +113,16 @@ pub struct DiskStorage {
     /// Offset of the last batch in the current segment, if the next sync must write a bookmark. A
     /// bookmark lets a start skip the journal up to that batch.
     bookmark_due: Option<u64>,
-    /// Number of the next batch in the journal. It differs from the numbers of the node core,
-    /// because the store writes batches of its own.
+    /// Sequence number of the next batch of writes in the write-ahead log. This numbering differs
+    /// from that of the batches which the node submits, because the store also writes batches of
+    /// its own.
     next: u64,
     /// Sequence number of the first batch of writes in the write-ahead log that is not yet known to
     /// be durable.
     safe: u64,
-    /// Number of the first write-ahead log batch whose persistence is not yet recorded on disk,
-    /// either in the log or in the manifest. It lags behind `safe`, which is the same boundary as
-    /// this process knows it in memory.
+    /// The on-disk counterpart of `safe`: the log or the manifest records that all write batches
+    /// with lower sequence numbers are durable. It lags behind `safe`, which is only kept in
+    /// memory.
     known_safe: u64,
     has_failed: bool,
     contents: Contents,
@@ -141,7 +143,8 @@ pub struct DiskStorage {
 #[derive(Debug)]
 struct SealedSegment {
     number: u64,
-    /// Highest index of an entry in the segment that no later batch has replaced.
+    /// Highest index among this segment's log entries, not counting entries that a later write has
+    /// replaced.
     highest: LogIndex,
 }
 
@@ -178,9 +181,9 @@ impl DiskStorage {
         })
     }
 
-    /// Opens and loads the store of `node` in `path`. Returns the state of the data as the
-    /// [start](hovercraft_core::start) protocol needs it, and the store with its contents, if there
-    /// is one.
+    /// Opens and loads the store of `node` in `path`. The first result tells the node's
+    /// [startup](hovercraft_core::start) procedure whether the data is intact, absent, damaged or
+    /// unreadable. The second is the store with its contents, or `None` if there is no store.
     pub fn find(
         path: &Path,
         group: GroupId,
@@ -384,13 +387,15 @@ impl DiskStorage {
         Some(marked)
     }
 
-    /// Opens the journal segment `number` for loading, and adds it to the journal's index. Returns
-    /// `None` if the file is missing. `is_last` says whether it is the newest segment, which a
-    /// store that syncs reads from the disk instead of the page cache.
+    /// Opens segment `number` of the write-ahead log for loading, and adds it to the log's index.
+    /// Returns its header and a read cursor, or `None` if the file is missing.
     ///
-    /// The returned cursor starts after the segment's header, or after `marked` if that range lies
-    /// in this segment. The range need not be read again, because the result of replaying it was
-    /// saved.
+    /// `marked` is a range that need not be read again, because the result of replaying it was
+    /// saved. If it lies in this segment, the cursor starts after it, and otherwise after the
+    /// header.
+    ///
+    /// `is_last` says whether this is the newest segment. If fsync is enabled, that segment is read
+    /// from the disk instead of the page cache.
     fn open_segment(
         &mut self,
         number: u64,
@@ -615,9 +620,9 @@ impl DiskStorage {
         &self.contents.stored().log
     }
 
-    /// Returns the payload of a journal record that changes nothing, to be written after `batch`.
-    /// If a recent change, such as a new vote, has no second copy elsewhere in the journal yet, the
-    /// payload summarises the store's whole state.
+    /// Returns the payload of a no-op journal record to write after `batch`. If a recent change,
+    /// such as a new vote, is stored only once in the journal, the payload summarises the store's
+    /// whole state. That gives the change a second copy.
     fn mark_after(&self, batch: &Persist) -> Payload<'static> {
         if self.summary_due.is_none() && !self.contents.is_revision(batch) {
             return self.contents.mark_after(batch);
@@ -652,8 +657,9 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Writes a safety marker, a record that states that all batches are persisted. Does nothing if
-    /// some are not, or if the journal already states it.
+    /// Appends a marker record to the write-ahead log, stating that all earlier write batches are
+    /// durable. Does nothing if some batch is not durable yet, or if the log already records that
+    /// they all are.
     fn write_marker(&mut self) -> Result<(), StorageError> {
         if self.safe != self.next || self.known_safe == self.safe {
             return Ok(());
@@ -663,12 +669,12 @@ impl DiskStorage {
         self.current_mut().mark(safe, &marker)
     }
 
-    /// Records in the manifest where the journal ends. A marker in the journal itself would be lost
-    /// together with the journal's last page.
+    /// Records the end position of the write-ahead log in the store's manifest. An end marker in
+    /// the log itself would be lost together with the log's last page.
     ///
-    /// If the store does not sync, this is done only after a batch that did more than append
-    /// entries. The manifest then reaches the disk before the journal, so every power failure would
-    /// otherwise look like damage.
+    /// If fsync is disabled, the position is recorded only after a batch that did more than append
+    /// entries. Without fsync, the manifest reaches the disk before the log. Recording every batch
+    /// would therefore make every power failure look like a damaged log.
     fn register_end(&mut self) -> Result<(), StorageError> {
         let (revision, safe) = self.registered;
         let is_behind =
@@ -729,8 +735,9 @@ impl DiskStorage {
         room::release_spare(self.files(), &self.path, self.config.segment_bytes())
     }
 
-    /// Writes a bookmark in the background, if one is due, so that a start can skip the journal up
-    /// to here. All batches must be visible to readers.
+    /// Writes the bookmark file in the background, if it is due. The bookmark summarizes the
+    /// journal so far, so that a restart need not read that part. Call this only when all written
+    /// batches are visible to the journal's readers.
     fn write_bookmark(&mut self) -> Result<(), StorageError> {
         let Some(last_at) = self.bookmark_due.take() else { return Ok(()) };
         let ((extents, points), summary) = (self.index.to_parts(), self.contents.summary(true));
@@ -960,9 +967,9 @@ fn await_removal(removing: Option<Task<()>>) -> Result<(), StorageError> {
     removing.map_or(Ok(()), Task::join)
 }
 
-/// Returns whether the journal segment file `number`, which the manifest does not list, holds any
-/// batch after its first. If `boot_id` (the random id of this node's store) is given, a file of
-/// another store yields false.
+/// Returns whether the journal segment file `number` contains any write batch after its first one.
+/// It is called for files that the manifest does not list. If `boot_id`, the random id of this
+/// node's store, is given, returns false for a file from another store.
 fn is_used(files: &Files, path: &Path, number: u64, boot_id: Option<u64>) -> Result<bool, StorageError> {
     let mut cursor = Cursor::open(files, path, number, 0..u64::MAX)?;
     let bytes = cursor.header()?;

@@ -103,8 +103,9 @@ impl<S: Interface> AsyncClient<S> {
         self.run(Kind::Write, request)
     }
 
-    /// Sends a request that only reads, and returns the outcome. The service alone decides whether
-    /// a request is a read, see [`Client::read`](hovercraft_runtime::client::Client::read).
+    /// Sends a read-only request, and returns the outcome. Calling this method is only a hint: the
+    /// service decides whether a request is a read or a write. See
+    /// [`Client::read`](hovercraft_runtime::client::Client::read).
     pub fn read(&self, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
         self.run(Kind::Read, request)
     }
@@ -112,13 +113,13 @@ impl<S: Interface> AsyncClient<S> {
     /// Returns a stream of the messages that the service sends to this client. Each subscription
     /// gets every event.
     ///
-    /// Messages that arrive while there is no subscription wait for the first one, as far as the
-    /// group keeps them. A subscription that falls 16 MiB behind learns how many messages it has
-    /// missed.
+    /// Messages that arrive before any subscription exists are delivered to the first one, provided
+    /// that the cluster still holds them. A subscription that falls 16 MiB behind is told how many
+    /// messages it has missed.
     ///
-    /// With [`ClientOptions::session_expiry`], the client keeps its session alive while it only
-    /// waits for events, and reports [`Event::ContactLost`] if that fails. Otherwise the group ends
-    /// the session after a time without operations.
+    /// If [`ClientOptions::session_expiry`] is set, the client keeps its session alive even while
+    /// it is only waiting for events. It reports [`Event::ContactLost`] if that fails. Without that
+    /// option, the cluster ends the session after a period without operations.
     pub fn subscribe(&self) -> Subscription<S> {
         let mut state = self.driver.shared.state();
         state.subscriptions += 1;
@@ -136,16 +137,19 @@ impl<S: Interface> AsyncClient<S> {
         self.end(Connection::begin_close)
     }
 
-    /// Like [`close`](Self::close), but the service learns that the session has expired. This is
-    /// for a server whose caller has vanished. That caller may still rely on its leases, which a
-    /// service may end at once when a session is closed.
+    /// Ends the session like [`close`](Self::close), but tells the service that the session has
+    /// expired rather than been closed.
+    ///
+    /// Use this in a proxy that holds the session on behalf of a remote client, when that client
+    /// has vanished. The remote client may still rely on its leases, and a service may end leases
+    /// at once when a session is closed.
     pub fn abandon(&self) -> impl Future<Output = ()> + Send + use<S> {
         self.end(Connection::begin_abandon)
     }
 
-    /// Keeps the session alive now, and opens one if there is none. Returns whether the group has
-    /// confirmed that within [`ClientOptions::give_up`]. The session then exists for its expiry
-    /// time, counted from this call.
+    /// Renews the client's session now, or opens one if there is none. Returns whether the cluster
+    /// has confirmed the renewal within [`ClientOptions::give_up`]. If so, the session lasts for
+    /// its full expiry time, counted from this call.
     pub fn renew(&self) -> impl Future<Output = bool> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
@@ -230,7 +234,7 @@ impl<S> Drop for Subscription<S> {
     }
 }
 
-/// Events that a subscription has not taken yet.
+/// Queue of the events that were received for one subscriber, and that it has not consumed yet.
 #[derive(Debug, Default)]
 struct Feed {
     events: VecDeque<Event>,

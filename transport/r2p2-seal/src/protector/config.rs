@@ -35,9 +35,9 @@ impl Accepted {
         }
     }
 
-    /// Returns the root secret of the key `name`, or `None` if this rule accepts packets without
-    /// decrypting them. The decryption keys are derived from the root secret, one for each salt. A
-    /// salt identifies one sequence of packets from a sender.
+    /// Returns the root secret of the key `name`. A separate decryption key is derived from it for
+    /// each salt, the id of one sender's packet sequence. Returns `None` if `self` says to accept
+    /// packets without decrypting them.
     pub(super) fn root(&self, name: KeyName) -> Option<Secret> {
         match self {
             Self::Of(.., source) => Some(source.key(name).root),
@@ -51,7 +51,8 @@ impl Accepted {
 /// protects. Both functions get an unencrypted packet.
 #[derive(Clone, Debug)]
 pub struct Aggregation {
-    /// The key in use.
+    /// The current key that the nodes share with the aggregator, the process that merges the
+    /// followers' acknowledgements.
     pub key: Key,
     /// Returns whether an outgoing packet is encrypted and authenticated with the aggregator's key,
     /// instead of the key that only the members have.
@@ -64,7 +65,8 @@ pub struct Aggregation {
 /// Describes one socket of the thread whose packets are encrypted and authenticated.
 #[derive(Clone, Copy, Debug)]
 pub struct SocketRole {
-    /// The address to which peers send if they mean this receiver alone.
+    /// Unicast address of this receiver: peers send to it when a packet is meant for this receiver
+    /// only.
     pub address: Address,
     /// Index of the socket on which to send security messages, such as anti-replay challenges, in
     /// response to packets that arrive on this socket.
@@ -101,9 +103,9 @@ pub struct ProtectorConfig {
     /// Key that encrypts and authenticates replies to requests that were not authenticated with a
     /// client's key.
     pub answers: Option<Key>,
-    /// For packets to clients: their purpose (replies or refusals), and the secrets from which
-    /// their encryption keys are derived. Each secret comes with its generation number in key
-    /// rotation.
+    /// Key material for packets sent to clients. The `Purpose` says whether these packets are
+    /// replies or refusals. The list holds the secrets from which the encryption keys are derived,
+    /// each with its key rotation number.
     pub clients: Option<(Purpose, Vec<(u8, Source)>)>,
     /// Secret for address tokens, with which a client proves that it receives packets at its
     /// address. If set, the protector accepts requests only from such validated addresses.

@@ -18,7 +18,7 @@ r2p2::counters! {
     /// Packets refused as duplicates or replays of packets that were already authenticated and
     /// decrypted.
     packets_refused_copies,
-    /// Packets that were sent to another address than one of this process.
+    /// Packets refused because they were meant for an address that does not belong to this process.
     packets_refused_other_receiver,
     /// Packets under an expired key.
     packets_refused_expired,

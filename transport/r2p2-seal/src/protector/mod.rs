@@ -26,8 +26,9 @@ use crate::windows::Windows;
 pub use config::{Accepted, Aggregation, ProtectorConfig, SocketRole};
 pub use counters::ProtectorCounters;
 
-/// Sizes of the table of [`Attempts`], which limits the work that replayed packets can cause: (in a
-/// server, in a client).
+/// Capacity of the [`Attempts`] table, first for a server and second for a client. The table
+/// remembers recent packets that caused costly work, so that replaying them does not cause that
+/// work again.
 const ATTEMPTS: (usize, usize) = (1024, 32);
 
 /// Encrypts the outgoing packets of one thread, and authenticates and decrypts its incoming
@@ -60,13 +61,13 @@ pub struct PacketProtector {
     /// The last requests of this client, kept for retransmission in case a receiver refuses one
     /// with a challenge.
     recent: VecDeque<Recent>,
-    /// Time at which this client sent its first request, or last got a challenge (a receiver's
-    /// demand to prove that a request is no replay). Challenges are likely soon after this time, so
-    /// the client then keeps more requests for retransmission.
+    /// Time at which this client last received a challenge, or else sent its first request. With a
+    /// challenge, a receiver demands proof that a request is not a replay. Further challenges are
+    /// likely soon after this time, so the client then keeps more requests for retransmission.
     unsure_since: Option<WallTime>,
-    /// Caches the destination address of the last packet that was authenticated for sending, with
-    /// the [`receiver`] value that stands for that address inside a packet. A single cached address
-    /// suffices for a follower, whose packets name only its leader as their receiver.
+    /// The last destination address and its hash, as computed by [`receiver`], cached for the next
+    /// outgoing packet. The hash binds a packet to its destination. One cached address suffices for
+    /// a follower, which binds packets only to its leader.
     last_receiver: (Address, u32),
     control: VecDeque<Control>,
     counters: ProtectorCounters,
@@ -80,8 +81,7 @@ struct Arrival {
     from: Address,
 }
 
-/// The addresses of a socket, in the short form that appears in the seal (authentication data) of a
-/// packet.
+/// The addresses of a socket, in the compact form used in a packet's authentication data.
 #[derive(Debug)]
 struct Socket {
     source: u64,
@@ -169,9 +169,9 @@ impl PacketProtector {
         self.windows.len()
     }
 
-    /// Returns the state that encrypts packets to a peer. `purpose` is the purpose of the key with
-    /// which that peer encrypts its own packets. `None` if this process has no key for sending to
-    /// such a peer.
+    /// Returns the encryption state for sending to a peer. `purpose` is the type of key that the
+    /// peer uses for its own packets, and so tells what kind of peer it is. Returns `None` if this
+    /// process has no key for sending to such a peer.
     const fn sealer_towards(&mut self, purpose: Purpose) -> Option<&mut Sealer> {
         match purpose {
             Purpose::Members => self.messages.as_mut(),
@@ -203,10 +203,10 @@ const MEMBERS: &[u8] = b"members";
 /// Number of recent request packets that a client keeps, to retransmit them when a receiver refuses
 /// them with a challenge.
 const RECENT_MAX: usize = 64;
-/// Number of recent request packets that a client keeps, to send them again if a receiver refuses
-/// them with an authentication challenge. It applies just after the client's start or a challenge,
-/// when more challenges are likely. A client without a session never retransmits by itself, so it
-/// would otherwise lose most of its first burst.
+/// Number of recent request packets that a client keeps just after it has started or received an
+/// authentication challenge. Receivers are then likely to reject packets with further challenges,
+/// and the client resends those packets. A client without a session has no other retransmission, so
+/// it would otherwise lose most of its first burst.
 const RECENT_AT_FIRST_MAX: usize = 4096;
 /// Maximum age of a request that a client retransmits after a receiver has refused it with an
 /// authentication challenge. The limit exists because an attacker can provoke such a challenge by
@@ -239,7 +239,8 @@ pub trait Outbound {
     fn set_sealed(&mut self, sealed: Bytes);
 }
 
-/// Sealing of outgoing packets, and the choice of the key for each kind of packet.
+/// Methods that encrypt and authenticate outgoing packets, and choose the key for each kind of
+/// packet.
 impl PacketProtector {
     /// Seals (encrypts and authenticates) all datagrams, and removes those for which this process
     /// has no key. Adjacent datagrams that share their payload are sealed once and stay equal, so
@@ -551,9 +552,10 @@ impl PacketProtector {
     }
 }
 
-/// Whether the packet is from a client without an address token, and asks for a session or asks one
-/// node for the members. The reply is not much longer than such a request, so it may go to an
-/// unvalidated address.
+/// Whether the packet is a request that may be answered although the client has no token that
+/// proves its source address. Two requests qualify: opening a session, and asking a single node for
+/// the member list. Their replies are not much longer than the requests, so they cause little
+/// amplification.
 fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
     let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else { return false };
     let is_short = match header.extensions.session {
@@ -580,8 +582,8 @@ const PERIOD: WallTime = 10 * SECOND;
 /// with an authentication challenge. A gateway and a node may each send one challenge, and a client
 /// clock that is ahead causes a third.
 const RETRANSMISSIONS_MAX: u8 = 3;
-/// R2P2 header of the authentication challenges and of their answers (proofs). Its message type is
-/// ACK, on which no other process acts.
+/// R2P2 header of authentication challenges and of the responses to them. Its message type is ACK,
+/// so a process that does not handle challenges ignores these packets.
 const HEADER: [u8; HEADER_LEN] = [MAGIC, 8, (MessageType::Ack as u8) << 4 | 1, 0xc0, 0, 0, 0, 1];
 /// Length in bytes of a challenge, which asks the sender of a refused packet to authenticate
 /// itself. The body has that packet's salt and number, a value that the answer must echo, and the
@@ -599,9 +601,9 @@ struct Control {
 
 #[derive(Debug)]
 enum Message {
-    /// An authentication challenge to send to the sender of a refused packet. Holds the public
-    /// attributes of the refused packet's key (`KeyName`), and that packet's cryptographic header,
-    /// the `Seal`.
+    /// A challenge that asks the sender of a rejected packet to authenticate itself. The `KeyName`
+    /// identifies the key that the packet used, and the `Seal` is the packet's cryptographic
+    /// header.
     Challenge(KeyName, Seal),
     /// The response to a receiver's challenge. It proves that this sender is live, and that its
     /// packets are not replayed. Holds the `Purpose` of the challenger's encryption key, and the
@@ -705,10 +707,10 @@ impl PacketProtector {
         sealed
     }
 
-    /// Answers a challenge, with which a receiver checks that this sender's packets are not
-    /// replays. Queues a proof that echoes the challenge's value, and retransmits the request or
-    /// announcement that the receiver has refused. Does nothing if the packet is itself a proof,
-    /// which has an empty `body`.
+    /// Answers a challenge, which a receiver sends to check that this sender's packets are not
+    /// replays. Queues a reply that echoes the challenge's value, and resends the packet that the
+    /// receiver has rejected: a request or an announcement. Does nothing if `body` is empty,
+    /// because the packet is then itself the answer to a challenge.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
         // The reply is longer than the challenge, so it must not go to a victim.

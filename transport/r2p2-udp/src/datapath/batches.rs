@@ -9,8 +9,8 @@ use r2p2::{Address, Instant};
 
 use super::SocketId;
 
-/// Memory of a datapath with one received datagram, such as a frame that a network card has
-/// written. See [`ReceiveBatch::lend`].
+/// A buffer that belongs to the packet I/O backend and holds one received datagram. An example is a
+/// frame that a network card has written. See [`ReceiveBatch::lend`].
 pub trait Buffer: Debug + Send {
     /// Returns the UDP payload.
     fn bytes(&self) -> &[u8];
@@ -182,12 +182,12 @@ impl ReceiveBatch {
         &mut self.arena[self.used..]
     }
 
-    /// Keeps `len` bytes that were written at `start`, and returns their final offset. `start` must
-    /// not be less than [`Self::used`].
+    /// Marks the `len` bytes received at offset `start` as used, and returns their final offset.
+    /// `start` must not be less than [`Self::used`].
     ///
-    /// The system needs large buffers, but most datagrams are short. Short datagrams are moved
-    /// together, so that the next system call uses the same memory, which is in the cache, and only
-    /// received bytes take up space.
+    /// Receive calls need large buffers, but most datagrams are short. So a short datagram is moved
+    /// to directly after the previous one. That wastes no space, and lets the next system call
+    /// reuse memory that is still in the CPU cache.
     pub(crate) fn keep(&mut self, start: usize, len: usize) -> usize {
         assert!(self.used <= start, "free memory starts after the last datagram");
         let at = if len <= MOVED_MAX { self.used } else { start };
@@ -210,9 +210,9 @@ impl Drop for ReceiveBatch {
     }
 }
 
-/// Maximum length in bytes of a received datagram that `keep` moves next to the previous one in the
-/// receive buffer. Moving a longer datagram costs more than leaving it, because it fills its memory
-/// pages anyway.
+/// Received datagrams of up to this many bytes are packed together in the receive buffer: `keep`
+/// moves each one directly behind the previous one. Longer datagrams stay where they are. They fill
+/// their memory pages anyway, so moving them would cost more than it saves.
 const MOVED_MAX: usize = 4096;
 
 /// One datagram in a [`TransmitBatch`].

@@ -97,8 +97,9 @@ pub trait Datapath: Debug + Send {
         true
     }
 
-    /// Sets whether datagrams on this socket may stay unread until another event ends a `wait`. A
-    /// datapath that supports this saves wake-ups, and must report a deferred socket as
+    /// Marks a socket as deferred, or clears that mark. Datagrams that arrive on a deferred socket
+    /// need not wake `wait`, and may stay unread until another event does. An implementation that
+    /// supports this saves wake-ups, and must report a deferred socket as
     /// [`readable`](Self::readable).
     fn defer(&mut self, _socket: SocketId, _deferred: bool) {}
 
@@ -109,8 +110,8 @@ pub trait Datapath: Debug + Send {
         None
     }
 
-    /// Returns a sentence for the operator if the machine should be set up differently. Nodes and
-    /// network roles log it when they start.
+    /// Returns a sentence of advice for the operator if the machine should be configured
+    /// differently. Nodes, gateways, routers and aggregators log it when they start.
     fn advice(&self) -> Option<String> {
         None
     }

@@ -16,8 +16,8 @@ const BUSY_GAP: Duration = Duration::from_micros(300);
 /// every operation.
 const BUSY_WAITS: u32 = 8;
 
-/// Decides whether a wait ends by a timeout of its own or by the alarm, a kernel timer that many
-/// waits share. It does no I/O.
+/// Decides how a thread's blocking wait is timed: with its own timeout, or with the alarm, one
+/// kernel timer that many successive waits share. This type does no I/O.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
     rings_at: Option<Instant>,
@@ -28,11 +28,14 @@ pub(super) struct Alarm {
 /// The way in which a wait ends at its deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Limit {
-    /// The wait has a timeout of its own.
+    /// The waiting system call gets its own timeout, instead of relying on the kernel timer that
+    /// many waits share.
     Timeout,
-    /// The caller sets the alarm to the deadline.
+    /// The caller must set the alarm, a kernel timer that many waits share, to this wait's
+    /// deadline.
     NewAlarm,
-    /// The alarm is set, and rings early enough.
+    /// The kernel timer is already set to fire no later than the deadline, so the wait can reuse
+    /// it.
     OldAlarm,
 }
 

@@ -52,9 +52,9 @@ pub(crate) struct Linux {
 }
 
 impl Linux {
-    /// Opens the datapath. The time for which a wait spins before it blocks adapts, down to zero,
-    /// and is zero on a single core. With a spin time of [`Duration::MAX`] a wait never blocks,
-    /// which suits dedicated cores.
+    /// Opens the datapath. When it waits for packets, it first spins and then blocks. The spin time
+    /// adapts and may shrink to zero; on a single core it is always zero. With a spin time of
+    /// [`Duration::MAX`] it never blocks, which suits dedicated cores.
     pub(crate) fn open(setup: Setup) -> Result<Self, SetupError> {
         if let Some(call) = forbidden_call() {
             return Err(SetupError::Forbidden(call));

@@ -29,7 +29,8 @@ pub(super) struct Poller {
     /// unknown whether the file descriptor is readable.
     ignored: Vec<bool>,
     alarm: Alarm,
-    /// The timerfd with which the alarm ends waits. It is created on first use.
+    /// The timerfd that wakes the thread from an epoll wait at its deadline. It is created on first
+    /// use.
     timer: Option<OwnedFd>,
 }
 

@@ -55,8 +55,8 @@ impl<'a> Run<'a> {
         &self.window[self.mask.trailing_zeros() as usize]
     }
 
-    /// Returns whether `next` may be appended to this run: datagrams for one receiver that the
-    /// kernel takes as one buffer and splits itself.
+    /// Returns whether the datagram `next` may be appended to this run. A run is a series of
+    /// datagrams for one receiver, which the kernel takes as one buffer and splits itself.
     fn may_go_on(self, next: &Outgoing) -> bool {
         let (first, len) = (self.first(), next.packet.len());
         let segment = first.packet.len();

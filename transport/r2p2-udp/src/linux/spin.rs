@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Decides how long a wait spins.
+/// Decides how long a thread busy-polls for datagrams before it blocks.
 ///
-/// Spinning avoids the delay of waking the thread, provided that a core is free for it. Otherwise
-/// it delays the threads that would send the awaited datagrams. That is not visible in the waiting
-/// time: those threads run as soon as this one blocks, so datagrams still arrive within
-/// microseconds. Therefore the time in the run queue is checked too.
+/// Busy-polling avoids the delay of waking the thread, but only helps if a core is free. Otherwise
+/// it holds up the very threads that would send the datagrams. The waiting time does not reveal
+/// this: those threads run as soon as this one blocks, so datagrams still arrive within
+/// microseconds. So the decision also considers the time spent in the scheduler's run queue.
 #[derive(Debug)]
 pub(super) struct Spin {
     max: Duration,
@@ -71,8 +71,8 @@ struct Contention {
     check_at: Instant,
     /// Length of the next pause in spinning. It doubles while the contention lasts.
     pause: Duration,
-    /// Start of the current trial period with spinning, and the thread's total time in the run
-    /// queue at that moment.
+    /// When the current period of busy-polling began, and how long the thread had waited in the
+    /// kernel's run queue in total by then.
     begun: (Instant, Duration),
 }
 
@@ -85,8 +85,8 @@ impl Default for Contention {
 }
 
 impl Contention {
-    /// Pauses or resumes spinning, depending on how long the thread has lately waited for a core.
-    /// `waited` is the total time that the thread has spent in the run queue.
+    /// Suspends or resumes busy-polling, depending on how long the thread has recently had to wait
+    /// for a CPU core. `waited` is the total time that the thread has spent in the run queue.
     fn check(&mut self, now: Instant, waited: Duration) {
         let (begun, before) = self.begun;
         if !self.paused && waited.saturating_sub(before) > now.since(begun) / CONTENDED {

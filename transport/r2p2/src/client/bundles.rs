@@ -18,25 +18,27 @@ use crate::wire::ITEM_LEN;
 /// several operations).
 const LIMIT_MIN: usize = 2;
 
-/// Number of operations that the client sends in one request each when combining them has not paid
-/// off. That is the case when the nodes have sent separate replies even to the smallest combined
-/// request.
+/// Number of operations that the client sends individually after batching has failed to pay off.
+/// Batching has failed if the nodes answer even the smallest batch with a separate reply for each
+/// operation.
 const ALONE_FOR: u8 = 32;
 
 /// Minimum number of separate replies to writes that must arrive within [`TARGET_DELAY`] to count
-/// as one reply to a bundle (a request with several operations).
+/// as a burst. A burst shows that the writes are quick, so the client may combine more of them into
+/// one request.
 const BURST_MIN: usize = 4;
 
-/// Minimum duration, counted in requests, of the size cap that the client applies after a bundle (a
-/// request with several operations) got no reply. The next constant is the maximum. The cap keeps
-/// bundles smaller than the unanswered one. It is brief at first, because overload also leaves
-/// bundles unanswered, and overloaded nodes need batching most.
+/// Minimum number of requests for which the client limits its batch size after a batch of
+/// operations got no reply. `CAPPED_MAX` is the maximum. During that time, batches stay smaller
+/// than the unanswered one. The limit is brief at first, because overload also leaves batches
+/// unanswered, and overloaded nodes need batching most.
 const CAPPED_MIN: u16 = 16;
 const CAPPED_MAX: u16 = 1024;
 
-/// Number of timeouts after which the client splits a bundle (a request with several operations)
-/// into single requests. It applies if the nodes have already answered a bundle of at least this
-/// length. Splitting may still help, because they may have lowered their length limit since.
+/// Number of timeouts after which the client splits a request with several operations into one
+/// request per operation. This value applies only if the nodes have answered an equally long or
+/// longer combined request before. Splitting may still help, because the nodes may have lowered
+/// their length limit since.
 const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 
 /// The client's state for packing several operations into one request, called a bundle. It holds
@@ -59,8 +61,8 @@ pub(super) struct Bundles {
     /// Number of operations that are batched in requests not sent yet. Reads and writes are counted
     /// separately, indexed by [`Kind`].
     gathered: [usize; 2],
-    /// Bytes that the operations in all unsent requests take as bundle items, with their item
-    /// headers.
+    /// Total size in bytes of the operations in all unsent requests. It includes the header that
+    /// each operation needs when several share a request.
     len: usize,
     /// Maximum number of operations that the client may pack into its next request. Indexed by
     /// [`Kind`]: read or write.
@@ -71,14 +73,15 @@ pub(super) struct Bundles {
     /// The current burst of replies that each answer a single write instead of a batch: the arrival
     /// time of the first reply, and the number of replies.
     burst: (Instant, usize),
-    /// Temporary limit after a bundle got no reply: (operations per bundle, number of further
-    /// requests to which the limit applies).
+    /// Temporary limit on the operations per request, set after a request with several operations
+    /// got no reply. Holds the limit, and the number of further requests to which it applies.
     cap: (usize, u16),
-    /// Duration, counted in requests, of the latest temporary limit (`cap`) on the number of
-    /// operations per request. 0 if a request with more operations has been answered since.
+    /// Number of requests for which the latest `cap` was imposed. `cap` temporarily limits the
+    /// operations per request after a request got no reply. This field is reset to 0 once a request
+    /// that exceeds the limit is answered.
     capped_for: u16,
-    /// Wire id of the request that caused the current `cap` on the size of requests that combine
-    /// several operations. It was such a combined request, and got no reply.
+    /// Wire id of the unanswered multi-operation request that made the client set `cap`, its
+    /// temporary limit on the operations per request.
     capped_by: u16,
     /// Length in bytes of the longest bundle (a request with several operations) that the nodes
     /// have answered. It is reset to 0 when an unanswered bundle makes the client reduce the bundle
@@ -169,13 +172,13 @@ impl Bundles {
         self.limits[kind].min(config.bundle_max).min(if self.cap.1 > 0 { self.cap.0 } else { usize::MAX })
     }
 
-    /// Returns whether `request`, whose retransmission timer has fired, carries several operations
-    /// and must now be split into one request for each. The nodes may be unable to accept the
-    /// combined request, for example because it exceeds their size limit.
+    /// Returns whether `request`, which has just timed out, must now be split into one request per
+    /// operation. The nodes may be unable to accept a request with several operations, for example
+    /// because it exceeds their size limit.
     ///
-    /// If the nodes have answered a combined request of this length before, the split needs more
-    /// timeouts. The likelier cause is then a stall, which must not trigger a retransmission for
-    /// each operation.
+    /// If the nodes have answered a combined request of this length before, the client waits for
+    /// more timeouts before it splits. The likelier cause is then a stall, which must not trigger a
+    /// retransmission for each operation.
     pub(super) fn dissolves(&self, request: &Request) -> bool {
         let timeouts = || if len_of(request) <= self.taken_len { KNOWN_LENGTH_TIMEOUTS } else { 1 };
         request.operations().len() > 1 && request.attempts() > 1 && request.timeouts() >= timeouts()
@@ -203,11 +206,11 @@ impl Bundles {
         (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), self.capped_for), rid, 0);
     }
 
-    /// Records a reply to the request `rid`, which carried several operations. If the client has
-    /// capped the size of such requests because this request seemed lost, the cap is lifted: the
-    /// nodes were only late.
+    /// Records that the request `rid`, a batch of several operations, was answered. If the client
+    /// limited its batch size because this request seemed lost, lifts that limit, since the reply
+    /// was only late.
     ///
-    /// If the cap stayed, a few stalls would make a client with a small congestion window send its
+    /// Otherwise, after a few stalls, a client with a small congestion window would send its
     /// operations one by one for minutes.
     pub(super) const fn shared(&mut self, rid: u16) {
         if rid == self.capped_by {
@@ -215,10 +218,10 @@ impl Bundles {
         }
     }
 
-    /// Records that the reply to a write, of `len` bytes, has `arrived` in its own packet while
-    /// other operations wait. A burst of such replies lets the client combine more writes into one
-    /// request. A server's worker threads answer each write separately, but a burst shows that the
-    /// writes are quick enough to be combined.
+    /// Records that a write's reply of `len` bytes came in a packet of its own at the time
+    /// `arrived`, while other operations were waiting. A server with worker threads answers each
+    /// write separately. If many such replies arrive in a burst, the writes are evidently quick, so
+    /// the client batches more of them into one request.
     pub(super) fn answered_alone(&mut self, arrived: Instant, len: usize, config: &ClientConfig) {
         if BURST_MIN * (ITEM_LEN + len) > bytes_max(config) {
             return;
@@ -247,13 +250,14 @@ impl Bundles {
     }
 }
 
-/// Returns the bytes that the operations of a bundle take, with their item headers.
+/// Returns the total size in bytes of the operations batched in the request `bundle`, including the
+/// header of each operation.
 fn len_of(bundle: &Request) -> usize {
     bundle.operations().iter().map(|operation| ITEM_LEN + operation.body.len()).sum()
 }
 
-/// Returns the limit on the bytes that the operations of a bundle may take, with their item
-/// headers.
+/// Returns the maximum total length in bytes of the operations that are packed into one request,
+/// including the header of each operation.
 fn bytes_max(config: &ClientConfig) -> usize {
     Length::short_max(config).min(config.request_max)
 }

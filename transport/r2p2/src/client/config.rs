@@ -13,9 +13,9 @@ use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
 /// Destination of the first transmission of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Route {
-    /// Always send to [`Target::Group`](super::Target::Group), so the client does not need to know
-    /// the leader. Use this in mode `hovercraft`. It also suits a client without sessions whose
-    /// caller sends the group's packets to a single server or router.
+    /// Always send to all nodes ([`Target::Group`](super::Target::Group)), so the client does not
+    /// need to know the leader. Use this in mode `hovercraft`. It also suits a client without
+    /// sessions, if the caller redirects the packets for the group to a single server or router.
     #[default]
     Group,
     /// Send to the node that sent the latest reply. Send to the group if there is none yet, and for
@@ -24,8 +24,9 @@ pub enum Route {
     Sticky,
 }
 
-/// The callers for which a client acts. A service identifies a caller by its session, so callers
-/// that must not share locks or messages must not share a session that the service sees.
+/// On whose behalf a client sends requests: its own program, one external caller, or many unrelated
+/// callers. This matters because the replicated service identifies callers by session. Callers that
+/// share a session visible to the service also share their locks and messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum ActsFor {
@@ -36,9 +37,9 @@ pub enum ActsFor {
     /// The client acts for many unrelated callers, as in a web server. Each write is still executed
     /// once, but the service sees no client id with it, and never learns of the session.
     Anyone,
-    /// The client acts for one caller in another program, which would not notice if a new session
-    /// replaced the old one. So the client opens only one session, and sends no operation after its
-    /// end.
+    /// The client is a proxy for a single caller in another program. That caller would not notice
+    /// if its session were replaced by a new one. So the client opens only one session, and sends
+    /// no more operations once that session has ended.
     OneCaller,
 }
 
@@ -58,8 +59,9 @@ pub enum Delivery {
     /// The network copies the packet to all nodes by IP multicast. The client sends probes to learn
     /// which nodes the copies reach.
     Multicast,
-    /// The code that does the client's I/O sends a unicast copy to each node in a list. The client
-    /// adds no extra copies for individual nodes, because they would take the same network paths.
+    /// The I/O layer sends a unicast copy of the packet to each node in a list. Unlike with
+    /// multicast, the client sends no extra copies to nodes that seem unreachable, because those
+    /// would take the same network paths.
     List,
     /// A gateway or router forwards the packet to the nodes.
     Forwarder,
@@ -97,12 +99,12 @@ pub struct ClientConfig {
     /// Only with sessions: limit on the operations that share one request, a bundle (1 to
     /// [`BUNDLE_MAX`]). More than 1 requires servers that support bundles (protocol.md §3.8).
     pub bundle_max: usize,
-    /// R2P2 routing policy in the headers of requests. With `None` it follows from the operation's
-    /// [`Kind`](super::Kind): `Replicated` or `ReplicatedNoSideEffects`. For a load-balancing
-    /// router set `Some(Policy::LoadBalanced)`.
+    /// R2P2 routing policy in the headers of requests. With `None`, the operation's
+    /// [`Kind`](super::Kind) selects `Replicated` or `ReplicatedNoSideEffects`. For a
+    /// load-balancing router, set `Some(Policy::LoadBalanced)`.
     ///
-    /// With `Fixed`, the nodes treat every read as a direct read (one without a log entry), and so
-    /// never answer a read that their service refuses.
+    /// With `Fixed`, every read bypasses the replicated log. As a consequence, a read that the
+    /// service refuses gets no reply at all.
     pub policy: Option<Policy>,
     /// Retransmission timeout before the first measured round trip.
     pub retransmit_initial: Duration,
@@ -187,8 +189,8 @@ pub struct ClientConfig {
 }
 
 impl Default for ClientConfig {
-    /// A client with sessions for a `hovercraft` group, with an MTU of 1500 bytes, that knows only
-    /// the group's address.
+    /// Returns the configuration for a client of a group in `hovercraft` mode. The client uses
+    /// sessions, assumes an MTU of 1500 bytes, and knows only the group's address.
     fn default() -> Self {
         Self {
             sessions: true,
@@ -230,7 +232,8 @@ impl Default for ClientConfig {
 }
 
 impl ClientConfig {
-    /// Returns whether the group is a multicast address that the client can probe.
+    /// Returns whether the client sends to the servers by multicast, and can use probes to test
+    /// which of them the multicast reaches.
     pub(super) fn has_multicast(&self) -> bool {
         self.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::Multicast)
     }

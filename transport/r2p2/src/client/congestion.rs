@@ -34,8 +34,9 @@ const OVERHEAD: usize = 150;
 /// Longest time over which the packets of one request are paced. Meanwhile the congestion signals
 /// about its first packet become stale, and the servers hold the incomplete request.
 const PACING_MAX: Duration = Duration::from_millis(20);
-/// Queueing delay above which a single inquiry (a query for the missing packets of a request)
-/// counts as a sign of overload. A request of 64 kB alone causes less delay on 20 Mbit/s.
+/// Queueing delay that counts as a sign of overload even if it is measured only once. The client
+/// measures it when it asks a node which packets of a request are missing. A single request of 64
+/// kB causes less delay than this on a 20 Mbit/s link.
 const LONG_QUEUE: Duration = Duration::from_millis(50);
 /// Minimum number of lost packets, among those sent or requested together, that indicates a full
 /// queue and not random loss.
@@ -54,10 +55,11 @@ const JITTER: Duration = Duration::from_millis(8);
 /// Time after a request within which further requests count as the same burst. They may queue
 /// behind the first one on the client's own link, although that link is idle between bursts.
 const BURST: Duration = TARGET_DELAY;
-/// Time to transmit one byte at 20 Mbit/s. A slower link needs most of the target delay for one
-/// packet.
+/// Time to transmit one byte at 20 Mbit/s. On a slower link, transmitting a single packet takes
+/// most of the queueing delay that congestion control aims for.
 const BYTE_TIME: Duration = Duration::from_nanos(400);
-/// Limit on the nodes whose paths are known. Beyond it, the node that answered first is forgotten.
+/// Maximum number of nodes for which the client tracks the network delay. When another node is
+/// added, the node that has been tracked the longest is forgotten.
 const PATHS_MAX: usize = 16;
 
 /// Whether a request has one packet or several.
@@ -77,7 +79,8 @@ impl Length {
         if len + OVERHEAD <= config.packet_max { Self::Short } else { Self::Long }
     }
 
-    /// Returns the bytes that the body of a short request may have.
+    /// Returns the maximum body length in bytes of a short request, which is one that fits in a
+    /// single packet.
     pub(super) const fn short_max(config: &ClientConfig) -> usize {
         config.packet_max.saturating_sub(OVERHEAD)
     }
@@ -117,7 +120,7 @@ impl Claim {
     }
 }
 
-/// A reply, as congestion control sees it.
+/// The measurements that congestion control takes from one reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) from: Address,
@@ -131,10 +134,11 @@ pub(super) struct Sample {
     pub(super) operations: usize,
     pub(super) len: usize,
     /// Whether the request was sent more than once. If its first transmission was lost, the
-    /// measured round trip is too long. That is a reason to slow down, but no evidence of an
-    /// overload that would explain a missing reply.
+    /// measured round-trip time is too long. The client may still slow down because of such a
+    /// sample, but does not take it as evidence that overload causes missing replies.
     pub(super) was_retransmitted: bool,
-    /// Number of further copies of each packet, for nodes that multicast does not reach.
+    /// Number of extra unicast copies sent of each request packet, for nodes that multicast does
+    /// not reach.
     pub(super) copies: usize,
 }
 
@@ -172,9 +176,9 @@ pub(super) struct Congestion {
     paths: Vec<Path>,
     /// Difference between the longest and the shortest base delay of the paths to the nodes.
     spread: Duration,
-    /// When a round trip last showed queueing delay; `None` if the latest round trip showed none.
-    /// Only paths whose minimum delay is confirmed count. A request that was not the first of its
-    /// burst can clear this field, but cannot set it.
+    /// Time of the latest round trip, if it showed queueing delay; otherwise `None`. Round trips
+    /// count only on network paths whose minimum delay is confirmed. Only the first request of a
+    /// burst can set this field, but any request can clear it.
     waited: Option<Instant>,
     /// Time until which further requests count as part of the latest burst of requests; see
     /// [`BURST`].
@@ -187,14 +191,15 @@ pub(super) struct Congestion {
     /// window. There is one time for single-packet requests and one for longer ones, indexed by
     /// [`Length`].
     resume: [Instant; 2],
-    /// Smoothed length of replies in bytes. Of a long reply it counts only the first packets, which
-    /// the server sends without being asked for them.
+    /// Moving average of the reply length in bytes. For a long reply, only the first packets count,
+    /// which the server sends without waiting for the client to request them.
     reply_len: usize,
     /// Latest round-trip time of a request that was not retransmitted, measured from its last
     /// packet.
     measured: Duration,
-    /// The round-trip time from which pauses in sending are computed. It is `measured`, or the time
-    /// in flight of an operation that was given up since the last reply.
+    /// The round-trip time that the client uses to pace its sending. Normally it equals `measured`.
+    /// If the client has given up on an operation since the last reply, it is the time that this
+    /// operation spent in flight.
     round_trip: Duration,
     /// Time of the latest retransmission timeout or detected packet loss.
     lost: Option<Instant>,
@@ -351,12 +356,13 @@ impl Congestion {
         if self.network.admits(now, pulled * PACKET, least * PACKET) { least } else { 0 }
     }
 
-    /// Updates the congestion window for the network after a round trip with the server `from`. In
-    /// that round trip, `flight`, the client has asked for packets of a long reply, or asked which
-    /// packets of a request are missing.
+    /// Updates the network's congestion window after the round trip `flight` with the server
+    /// `from`. In such a round trip, the client asks for more packets of a long reply, or asks
+    /// which packets of its request are missing.
     ///
     /// `arrived` is the arrival time of the answer, or `None` if the round trip says nothing about
-    /// the network. `pulled` is the number of further requested reply packets that are in flight.
+    /// the network. `pulled` is the number of other reply packets that the client has requested and
+    /// that are still in flight.
     pub(super) fn flight_ended(
         &mut self,
         now: Instant,
@@ -373,11 +379,13 @@ impl Congestion {
         self.network.acknowledged(now, message, queue);
     }
 
-    /// Records that `lost` of the packets in `flight` are missing. They belong to the request that
-    /// holds `claim`, or to its reply.
+    /// Records that `lost` of the packets in `flight` are missing, and adjusts the network's
+    /// congestion window. The packets belong to one request or to its reply. `claim` is that
+    /// request's share of the congestion windows.
     ///
-    /// Random loss takes a few packets, and must cause no pause. A full queue takes many, and may
-    /// let so few messages through that no round trip shows it.
+    /// A few lost packets count as random loss, which must not pause sending. Many lost packets
+    /// indicate a full queue. Such a queue may let so few messages through that round-trip times do
+    /// not reveal it.
     pub(super) fn packets_lost(&mut self, now: Instant, claim: Claim, flight: Flight, lost: usize) {
         self.lost = Some(now);
         let message = self.of_flight(flight, 0);
@@ -401,12 +409,13 @@ impl Congestion {
         self.network.pause(PACKET, round_trip)
     }
 
-    /// Handles the answer of `node` that it holds no packets of a request. The client has asked for
-    /// the request's missing packets at `sent`. Returns how much longer to wait for the request's
-    /// reply, based on the round trip of that query.
+    /// Returns how much longer to wait for the reply to a multi-packet request. At `sent`, the
+    /// client asked `node` which packets of the request were missing. The node has now answered
+    /// that it holds none of its packets.
     ///
-    /// The wait grows with the query's queueing delay. The log entry, its acknowledgements and the
-    /// reply each pass through the same network queue, and a full queue drops them repeatedly.
+    /// The wait grows with the round-trip time and the queueing delay of that query. The request's
+    /// log entry, its acknowledgements and the reply all pass through the same network queue, and a
+    /// full queue drops them repeatedly.
     pub(super) fn await_reply(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
         let (path, round_trip) = (self.paths.iter().find(|path| path.node == node), now.since(sent));
         let queue = round_trip.saturating_sub(path.and_then(|path| path.delay.base()).unwrap_or(round_trip));
@@ -447,8 +456,9 @@ impl Congestion {
         }
     }
 
-    /// Frees the room that `claim` occupies in the congestion windows. `operations` is the number
-    /// of ended operations that it covers.
+    /// Frees the space in the congestion windows that a request has reserved with `claim`.
+    /// `operations` is the number of the request's operations that have ended, and so are no longer
+    /// in flight.
     #[inline]
     pub(super) const fn release(&mut self, claim: Claim, operations: usize) {
         self.operations -= operations;
@@ -505,8 +515,9 @@ impl Congestion {
         self.gave_up >= Some(since)
     }
 
-    /// Checks the invariant that the congestion windows count exactly these `claims`, the shares
-    /// that the requests in flight occupy. Each comes with the number of operations that it covers.
+    /// Checks that the congestion windows' counts of bytes and operations in flight equal the
+    /// totals of `claims`. Each item describes one request in flight: the window space that it
+    /// occupies, and its number of operations.
     pub(super) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
         let (mut operations, mut bytes) = (0, [0; 2]);
         for (claim, count) in claims {

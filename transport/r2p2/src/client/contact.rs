@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use crate::Instant;
 
-/// Decides when the application learns that the servers do not confirm its session.
+/// Detects that the servers have stopped confirming the client's session, and decides when to tell
+/// the application that contact is lost.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
     /// Time of the first session update (such as a keep-alive) that was sent after the servers last
@@ -34,10 +35,10 @@ impl Contact {
         self.report = None;
     }
 
-    /// Returns when to tell the application next that contact with the servers is lost. That is at
-    /// least `expiry` after the previous such report, and after `used`, when the servers last
-    /// confirmed the session. `None` while no session update, such as a keep-alive, awaits
-    /// confirmation.
+    /// Returns the time at which the client should next tell the application that it has lost
+    /// contact with the servers. `used` is when the servers last confirmed the session. The result
+    /// is at least `expiry` later than both `used` and the previous report. Returns `None` unless a
+    /// session update, such as a keep-alive, is waiting for confirmation.
     pub(super) fn report_at(&self, used: Instant, expiry: Duration) -> Option<Instant> {
         // A client that was paused has sent its keep-alive late. The servers get the usual time.
         let overdue = self.asked? + (expiry - expiry / 4);

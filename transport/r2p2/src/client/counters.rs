@@ -25,7 +25,7 @@ crate::counters! {
     completed_unknown,
     /// Operations that ended as `Expired`.
     completed_expired,
-    /// Operations that ended as `TooLarge`.
+    /// Operations that ended with the outcome `TooLarge`, because they exceeded a size limit.
     completed_too_large,
     /// Operations that ended as `ReplyGone`: they were executed, but the servers no longer had the
     /// reply.
@@ -35,8 +35,8 @@ crate::counters! {
     completed_cluster_replaced,
     /// Operations to which the service replied with an error (outcome `ServiceError`).
     completed_service_error,
-    /// Operations that were not sent, because a congestion window had held them for half of their
-    /// timeout. They also count as not executed.
+    /// Operations that the client dropped unsent, because they had waited half of their timeout for
+    /// room in a congestion window. They are also counted as not executed.
     shed,
     /// Replies with a congestion mark, which says that the request has met a persistent queue in
     /// the servers.
@@ -79,7 +79,8 @@ crate::counters! {
     messages_ignored,
     /// Retransmission timeouts.
     timeouts,
-    /// Copies sent after the first one of an operation or a bundle.
+    /// Requests sent again. A request that carries several operations counts once per
+    /// retransmission.
     retransmissions,
     /// Changes of the node addresses.
     nodes_changed,
@@ -113,8 +114,8 @@ crate::counters! {
     acks,
     /// ACKs for requests that do not wait for one.
     acks_ignored,
-    /// Packets of replies to operations that have ended: late replies, or replies of another
-    /// replica or to another copy.
+    /// Reply packets received for operations that had already ended. The reply was late, came from
+    /// a second replica, or answered another transmission of the same request.
     responses_late,
     /// Reply packets with a request id that this client has never used.
     responses_unknown,

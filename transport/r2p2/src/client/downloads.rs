@@ -41,11 +41,12 @@ struct Download {
     /// standing queue in the server.
     is_marked: bool,
     cursor: u16,
-    /// Number of leading packets that the server sends without being asked. It is 0 after the first
-    /// pass over the missing packets.
+    /// Number of packets at the start of the response that the server sends without being asked. It
+    /// is reset to 0 when the download stalls and the client starts over to request all missing
+    /// packets.
     unasked: u16,
-    /// Number of packets that the client has requested in the current pass over the missing
-    /// packets, or that have arrived unrequested.
+    /// Number of response packets requested in the client's current pass over the missing packets,
+    /// plus those that the server delivered without being asked.
     asked: usize,
     /// Number of packets that the client has requested in the current pass over the missing
     /// packets, and that have not arrived.
@@ -75,9 +76,9 @@ pub(super) enum Progress {
     /// Packets of the multi-packet reply are arriving, or the client waits for room in the
     /// congestion window to request more. The operation's timer is due again after this time.
     Moving(Duration),
-    /// No packet of the response has arrived for one timeout. `pass` is the current round of
-    /// requested packets, of which `lost` are missing. The client begins to request those again,
-    /// and the timer is due after `wait`.
+    /// No packet of the multi-packet reply has arrived for a whole timeout. `pass` describes the
+    /// packets requested in the current round, and `lost` is how many of them are missing. The
+    /// client starts requesting those again, and the timer next fires after `wait`.
     Stalled { pass: Flight, lost: usize, wait: Duration },
     /// The client is no longer fetching the packets of a long reply to this request. Only a
     /// retransmission of the request can bring a reply.
@@ -104,16 +105,16 @@ impl Downloads {
         self.by_request.get(&id).map(|download| download.began)
     }
 
-    /// Returns whether the response to request `id` reports a persistent queue in the server. The
-    /// client's requests for further packets of the response wait in that queue too. Asking for
-    /// fewer packets at a time would not shorten the queue.
+    /// Returns whether the response to request `id` reports a persistent queue in the server. If
+    /// so, the client's requests for the remaining packets of that response are delayed by the same
+    /// queue. Requesting fewer packets at a time would not reduce that delay.
     pub(super) fn is_marked(&self, id: RequestId) -> bool {
         self.by_request.get(&id).is_some_and(|download| download.is_marked)
     }
 
-    /// Records a new packet of an incomplete response to an operation with a session. About once
-    /// per round trip, returns the packets that have arrived meanwhile as a sample for congestion
-    /// control.
+    /// Records the arrival of a new packet of a multi-packet response that is still incomplete.
+    /// Used only for operations that belong to a session. About once per round trip, returns a
+    /// sample for congestion control that covers the packets received since the previous sample.
     pub(super) fn receive(&mut self, now: Instant, id: RequestId, from: Address, header: &Header) -> Option<Flight> {
         let is_same = |download: &Download| {
             (download.from, download.header.extensions.entry_index) == (from, header.extensions.entry_index)
@@ -140,8 +141,9 @@ impl Downloads {
         Some(Flight { sent, packets: std::mem::take(&mut download.arrived) })
     }
 
-    /// Returns the next pull (a request for at most `room` missing packets of a response), with the
-    /// server's address and the header of a packet of that response.
+    /// Prepares the next `Pull`, a message that asks a server for at most `room` missing packets of
+    /// a response. Returns the server's address, a packet header of that response, and the `Pull`.
+    /// Returns `None` if there is nothing to ask for.
     pub(super) fn next_pull(
         &mut self,
         now: Instant,

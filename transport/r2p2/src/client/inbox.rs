@@ -22,10 +22,10 @@ pub enum Event<M = Bytes> {
         /// Contents of the message.
         body: M,
     },
-    /// The servers no longer had the next messages. The event does not say why. The servers drop
-    /// their oldest unacknowledged messages when those of all clients exceed a budget in bytes. They
-    /// also drop a message that is too long, or that this client would misread because the service
-    /// has changed its types.
+    /// The client has missed messages, because the servers dropped them before delivery. The event
+    /// does not say why. The servers drop the oldest unacknowledged messages when the messages for
+    /// all clients together exceed a size limit. They also drop a message that is too long, or that
+    /// this client would misread because the service has changed its types.
     Missed {
         /// Number of missed messages.
         count: u64,
@@ -86,9 +86,9 @@ pub(super) struct Inbox {
     newest: u64,
     /// The missing messages up to `newest`: the first number of each gap, and the number after it.
     gaps: BTreeMap<u64, u64>,
-    /// Events that wait for the application, in order. Each comes with the number of the last
-    /// service message that it delivers or reports as missed. That number is 0 for events of
-    /// earlier sessions.
+    /// Events that the application has yet to take, in order. Each is paired with the sequence
+    /// number of the last message from the service that it delivers or reports as missed. The
+    /// number is 0 for events from earlier sessions.
     ready: VecDeque<(u64, Event)>,
     /// Number of the last message that the application has taken or missed.
     taken: u64,

@@ -77,8 +77,9 @@ use session::{Current, Sessions};
 use session_updates::{COLLECTED_FOR, Fate, SessionUpdates};
 use upload::{Next, Part, Report};
 
-/// Minimum time after the last sign of an overload for which the client attributes waiting
-/// operations to it. It is twice the longest pause of congestion control.
+/// Minimum time for which the client assumes that an overload continues after the last sign of it.
+/// During this time, the client blames delays of unsent operations on overload rather than on an
+/// outage. The value is twice the longest pause that congestion control imposes.
 const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 
 /// Longest pause between two rounds in which the client retransmits missing packets of a
@@ -281,9 +282,9 @@ impl Client {
         self.submit_since(now, now, kind, body)
     }
 
-    /// Like [`submit`](Self::submit), for an operation whose caller has already been waiting for
-    /// room. Its timeout counts from `since`. If half of the timeout has passed, the operation ends
-    /// as not executed, because it would be sent just before its deadline.
+    /// Like [`submit`](Self::submit), for an operation that the caller has been waiting to submit
+    /// since `since`. The timeout counts from that time. If half of it has passed, the operation
+    /// fails as not executed, rather than being sent shortly before its deadline.
     ///
     /// # Errors
     ///
@@ -344,8 +345,8 @@ impl Client {
         Ok(self.send_alone(now, role, Kind::Read, operation, None).ticket())
     }
 
-    /// Gives up an operation. It completes as `Unknown`, or as `NotExecuted(NeverSent)` if it was
-    /// still held. Returns whether the operation was outstanding.
+    /// Cancels an operation. Its outcome is `Unknown`, or `NotExecuted(NeverSent)` if it had not
+    /// been sent yet. Returns whether the operation was outstanding.
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
         if self.end_held(ticket, NotExecuted::NeverSent) {
             return true;
@@ -374,10 +375,11 @@ impl Client {
         self.redirect(now);
     }
 
-    /// Sets the id of the cluster, and sends the operations that were held for it.
+    /// Sets the cluster id, and sends the operations that were waiting for the id to become known.
     ///
-    /// If another cluster was set before, that one has been replaced. All operations in flight then
-    /// end as [`Outcome::ClusterReplaced`], because the new cluster does not know their sessions.
+    /// If a different id was set before, the old cluster has been replaced. All operations in
+    /// flight then end as [`Outcome::ClusterReplaced`], because the new cluster does not know their
+    /// sessions.
     pub fn set_cluster(&mut self, now: Instant, cluster: u64) {
         let before = std::mem::replace(&mut self.cluster, cluster);
         if before == cluster {
@@ -397,11 +399,12 @@ impl Client {
         self.send_held(now);
     }
 
-    /// Ends all operations and the session, because the servers refuse the client's key.
+    /// Ends all operations and the session, because the servers have rejected the client's
+    /// authentication key.
     ///
-    /// Held operations end as [`NotExecuted::Key`]. Operations in flight end as
-    /// [`Outcome::Unknown`], because the key may have been valid when they arrived. Later operations
-    /// are tried again.
+    /// Operations that have not been sent yet end as [`NotExecuted::Key`]. Operations in flight end
+    /// as [`Outcome::Unknown`], because the key may have been valid when they arrived. The client
+    /// still tries to send operations that are submitted later.
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
         self.refusal = Some(refusal);
         self.updates.set_renewal(None);
@@ -592,9 +595,9 @@ impl Client {
         self.sessions.used()
     }
 
-    /// Returns the time until which the session certainly exists, even if the client reaches no
-    /// server any more. `None` without a session, or if the client has not chosen its expiry time. A
-    /// relative error of the clocks of 0.2 % is taken into account.
+    /// Returns the time until which the session is guaranteed to exist, even if the client can no
+    /// longer reach any server. The result allows for a clock drift of 0.2 %. Returns `None` if
+    /// there is no session, or if the client did not choose the session's expiry time.
     pub fn session_until(&self) -> Option<Instant> {
         self.updates.alive_until(&self.sessions)
     }
@@ -631,8 +634,8 @@ impl Client {
         self.config.sessions && self.config.needs_cluster && self.cluster == 0 && is_waiting
     }
 
-    /// Returns the highest membership epoch in any reply. See
-    /// [`Extensions::epoch`].
+    /// Returns the highest version number (epoch) of the cluster's membership that any reply has
+    /// reported. See [`Extensions::epoch`].
     pub const fn newest_epoch(&self) -> Option<NewestEpoch> {
         self.newest
     }
@@ -1073,9 +1076,10 @@ impl Client {
         self.retransmit(now, id, part, wait);
     }
 
-    /// Sheds load: under overload, fails the unsent operations that have waited for half of their
-    /// timeout. During an outage they wait until their deadlines instead. If the client has
-    /// meanwhile given up an operation in flight, they fail early in an outage too.
+    /// Fails unsent operations that have waited too long. Under overload, an operation fails after
+    /// half of its timeout, which sheds load. During an outage it waits until its deadline. The
+    /// exception is when the client has recently given up on an operation in flight: then it also
+    /// fails after half of its timeout.
     fn shed(&mut self, now: Instant) {
         while let Some((_, operation)) = self.held.next_timer().filter(|(at, _)| *at <= now) {
             let (ticket, since) = (operation.ticket, operation.submitted - self.config.give_up);
@@ -1229,8 +1233,9 @@ impl Client {
         }
     }
 
-    /// Records that a packet has the replies to `answered` operations of a request. The first reply
-    /// to a bundle (a request for several operations) determines the size of later bundles.
+    /// Records that a reply packet has answered `answered` operations of the request `id`. If the
+    /// request batches several operations, its first reply adjusts how many operations later
+    /// requests may batch.
     #[inline]
     fn note_answered(&mut self, id: RequestId, answered: usize) {
         let Some(request) = self.requests.find_mut(id) else { return };
@@ -1241,8 +1246,8 @@ impl Client {
         request.set_answered();
     }
 
-    /// Processes a packet of a multi-packet response that is still incomplete. For a duplicate
-    /// packet, it is only called to restart a download that has ended.
+    /// Processes a packet of a multi-packet response that is still incomplete. Duplicate packets
+    /// are passed here only if the client has stopped fetching the response and must resume.
     fn handle_part(&mut self, now: Instant, arrived: Instant, from: Address, id: RequestId, header: &Header) {
         if header.extensions.session.is_none() || header.extensions.entry_index.is_none() {
             return;
@@ -1255,8 +1260,9 @@ impl Client {
         }
     }
 
-    /// Returns whether a message about a session is from the cluster of this client. Two clusters
-    /// may have sessions with the same id, and so may a cluster and the one that has replaced it.
+    /// Returns whether a message about a session comes from this client's cluster. The session id
+    /// alone cannot show that: another cluster, or one that has replaced this cluster, may use the
+    /// same id.
     fn is_of_cluster(&self, message: &Extensions) -> bool {
         self.cluster == 0 || message.cluster.map_or(self.config.nonce_seed.is_none(), |cluster| cluster == self.cluster)
     }
@@ -1498,7 +1504,8 @@ impl Client {
         Some(())
     }
 
-    /// Processes a packet with a message of the service.
+    /// Processes a packet of an event: a message that the service pushes to this client outside of
+    /// any reply.
     fn handle_event(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
         let is_of_cluster = self.is_of_cluster(&header.extensions);
         let session =
@@ -1542,7 +1549,8 @@ impl Client {
         self.end(id, None, None, |_| end.take());
     }
 
-    /// Ends all operations of a request without a reply.
+    /// Completes all operations of the request `id` with `outcome`, when the request ends without
+    /// having received a reply.
     fn end_request(&mut self, id: RequestId, outcome: &Outcome) {
         self.end(id, None, None, |request| request.operations().front().map(|_| (0, outcome.clone())));
     }

@@ -2,8 +2,8 @@
 
 use crate::wire::Session;
 
-/// Generates the numbers that identify a client's requests which have no sequence number in a
-/// session. These are nonces, and serial numbers for session updates such as keep-alives.
+/// Generates identifiers for those requests of a client that have no session sequence number.
+/// Session updates, such as keep-alives, get serial numbers. The other requests get nonces.
 #[derive(Debug)]
 pub(super) struct Nonces {
     last: u64,

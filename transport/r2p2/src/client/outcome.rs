@@ -11,8 +11,9 @@ use crate::{Address, Instant};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
-/// Whether the application expects an operation to have side effects. It determines only the policy
-/// in the header: the service classifies a request by its body (protocol.md §6.3).
+/// Whether the application expects an operation to have side effects. This only sets the `policy`
+/// field of the request's header. The service itself decides from the request's body whether it is
+/// a read or a write (protocol.md §6.3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// The operation has no side effects.
@@ -30,7 +31,8 @@ impl Kind {
     }
 }
 
-/// Destination of a packet. The caller knows the addresses of the group.
+/// Destination of an outgoing packet. For a packet to all nodes, the code that does the I/O
+/// supplies the actual addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
     /// All nodes: through IP multicast, one copy for each node, or a gateway or router in front of
@@ -62,9 +64,9 @@ pub enum Outcome<R = Bytes> {
     /// Without sessions they may still execute it later. With a session, the client's next request
     /// makes them ignore late copies.
     Unknown,
-    /// The servers do not know the session. They did not execute the copy that they answered, but
-    /// may have executed an earlier copy before the session expired. Later operations use a new
-    /// session.
+    /// The session has expired or is unknown to the servers, so they rejected the operation. They
+    /// may still have executed an earlier transmission of it before the session expired. Later
+    /// operations use a new session.
     Expired,
     /// The cluster to which the operation was sent has been replaced, for example by a restore from
     /// a backup. The former cluster may have executed the operation, and the new one may or may not
@@ -84,7 +86,8 @@ pub enum Outcome<R = Bytes> {
 }
 
 impl Outcome {
-    /// Returns the outcome that a reply states, or `None` for NOT LEADER, which ends no operation.
+    /// Converts a reply's `status` and `body` into the outcome of the operation. Returns `None` for
+    /// the status NOT LEADER, because the operation is then still pending.
     #[inline]
     pub(super) fn of_reply(status: Option<ReplyStatus>, body: Bytes, request_max: usize) -> Option<Self> {
         Some(match status {
@@ -128,8 +131,8 @@ impl<R> Outcome<R> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum NotExecuted {
-    /// A server or gateway dropped its only copy. Happens only without sessions, because with a
-    /// session the client retries after a DROP.
+    /// The request was sent only once, and a server or gateway refused it with a DROP packet. This
+    /// happens only without a session, because a client with a session retries after a DROP.
     Dropped,
     /// The operation was given up or cancelled before it was sent.
     NeverSent,
@@ -147,7 +150,7 @@ pub enum NotExecuted {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[non_exhaustive]
 pub enum KeyRefusal {
-    /// The key is past its date of expiry.
+    /// The key with which this client authenticates itself has expired.
     #[error("the key of this client has expired; ask an operator for a new one")]
     Expired,
     /// An operator has revoked the key with which this client authenticates itself.

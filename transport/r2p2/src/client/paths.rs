@@ -39,7 +39,8 @@ pub(super) struct Paths {
     /// Number of requests sent since the client last probed which nodes its multicast reaches.
     /// Requests are counted only if the nodes are on other machines.
     requests: u32,
-    /// Earliest time of the next probe to the group.
+    /// Earliest time at which the client may send its next multicast probe, to find out which nodes
+    /// multicast reaches.
     probe_at: Instant,
     /// Time at which the client last sent a unicast probe to each node, to keep NATs and firewalls
     /// open.
@@ -100,8 +101,9 @@ impl Paths {
         }
     }
 
-    /// Counts a request to all nodes, and returns which probe packets the client must send with it.
-    /// Probes test which nodes multicast reaches, and keep NATs open for replies.
+    /// Records that the client is sending a request to all nodes, and returns which probe packets
+    /// it must send along with it. Probes test which nodes are reachable by multicast, and keep NAT
+    /// mappings open for replies.
     pub(super) fn take_due_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
         let to_each_node = config.remote && now >= self.open_at;
         if to_each_node {
@@ -122,9 +124,10 @@ impl Paths {
         DueProbes { to_each_node, to_group }
     }
 
-    /// Stops waiting for the replies to the last probe of which nodes multicast reaches, because a
-    /// full queue may have dropped them. Otherwise the client would send unicast copies of all
-    /// requests to the silent nodes, and fill that queue further.
+    /// Stops waiting for replies to the latest multicast probe, because a full queue may have
+    /// dropped them. The probe tests which nodes multicast reaches. Without this call, the client
+    /// would consider the silent nodes unreached and send them unicast copies of all requests. That
+    /// would fill the queue further.
     pub(super) fn exempt_probe(&mut self) {
         self.awaited.clear();
     }
@@ -167,8 +170,8 @@ impl Paths {
         true
     }
 
-    /// Notes that `node` has answered an operation. If probes have shown that multicast does not
-    /// reach it, logs a warning, because the node is evidently not down.
+    /// Records that `node` has answered an operation, and so is up. If probes have shown that
+    /// multicast does not reach it, logs a warning, unless one was already logged.
     pub(super) fn heard(&mut self, node: Address) {
         if self.is_confirmed && !self.is_reported && self.unreached.contains(&node) {
             self.is_reported = true;

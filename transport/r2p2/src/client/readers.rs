@@ -96,9 +96,9 @@ impl Readers {
         }
     }
 
-    /// Records that `node` did not answer an operation sent at `sent` in time. If it has answered
-    /// another operation since, it is only slow and still gets reads: otherwise the other nodes,
-    /// which may be as slow, would get more.
+    /// Records that an operation sent to `node` at the time `sent` has timed out. The client then
+    /// avoids that node for a while, unless it has answered another operation since. Such a node is
+    /// merely slow, and avoiding it would put more reads on other nodes that may be just as slow.
     pub(super) fn timed_out(&mut self, now: Instant, node: Address, sent: Instant) {
         let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) else { return };
         reader.observe(now.since(sent));

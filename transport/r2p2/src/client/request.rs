@@ -36,9 +36,10 @@ impl Operation {
         Self { ticket, seq: 0, submitted, deadline, body }
     }
 
-    /// Returns the time halfway between submission and deadline. After it, a waiting operation is
-    /// too old to be sent during an overload. Otherwise each operation would be sent just before
-    /// its deadline, and none would be answered in time.
+    /// Returns the time halfway between the operation's submission and its deadline. During an
+    /// overload, the client does not send an operation that is still queued after this time.
+    /// Without this rule, each operation would be sent just before its deadline, and none would be
+    /// answered in time.
     pub(super) const fn half_time(&self) -> Instant {
         Instant::from_nanos(self.submitted.as_nanos().midpoint(self.deadline.as_nanos()))
     }
@@ -52,8 +53,8 @@ pub(super) enum Role {
     /// A session update: a keep-alive, an acknowledgement of messages, or the end of the session.
     /// The application gets no completion for it. `number` distinguishes it from other updates.
     Update { client: u64, number: u32, acknowledged: u64, closes: bool },
-    /// Operations within the session `client`. `seq` is the sequence number of the first operation
-    /// that has not ended.
+    /// The request carries operations of the session with the id `client`. `seq` is the sequence
+    /// number of its first operation that is still pending.
     Session { client: u64, seq: u64 },
     /// An operation without a session. `handshake` is true while only the first of its packets has
     /// been sent, and the others wait for an ACK.
@@ -64,9 +65,9 @@ pub(super) enum Role {
 }
 
 impl Role {
-    /// Returns the purpose and identifiers that a request would have if it carried only
-    /// `operation`, one of this request's operations. For `Session`, the sequence number becomes
-    /// that of `operation`. Other variants are returned unchanged.
+    /// Returns the `Role` (purpose and identifiers) for sending `operation` in a request of its
+    /// own. `self` is the role of the request that currently carries it. For `Session`, the
+    /// sequence number becomes that of `operation`. Other variants are returned unchanged.
     pub(super) const fn of(self, operation: &Operation) -> Self {
         if let Self::Session { client, .. } = self { Self::Session { client, seq: operation.seq } } else { self }
     }
@@ -239,8 +240,9 @@ impl Request {
         self.operations
     }
 
-    /// Returns whether a later operation with `role` can be encoded in this request. It must have
-    /// the same session, and a sequence number within a 16-bit offset of the first operation's.
+    /// Returns whether a later operation can be added to this request, given the session and
+    /// sequence number in its `role`. The session must be the same. The sequence number may exceed
+    /// that of the request's first operation by at most `u16::MAX`.
     #[inline]
     pub(super) fn can_name(&self, role: Role) -> bool {
         matches!((self.role, role), (Role::Session { client: own, seq: first }, Role::Session { client, seq })
@@ -319,7 +321,8 @@ impl Request {
         self.copies.first_sent
     }
 
-    /// Returns the mean share of the congestion windows that one operation of the request occupies.
+    /// Returns the room that this request takes up in the client's congestion windows, divided by
+    /// its number of operations.
     pub(super) fn claim(&self) -> Option<Claim> {
         self.claim.map(|mut whole| whole.take_share(1, self.operations.len()))
     }
@@ -433,30 +436,32 @@ impl Request {
         self.copies.is_released
     }
 
-    /// Ends the deferral of this request's retransmission, which becomes due at `now`. Does nothing
-    /// if the client is backing off because a server has refused the request with a DROP. If
-    /// `is_timeout` is true, the retransmission counts as another timeout of the request.
+    /// Makes this request's deferred retransmission due at `now`. If `is_timeout` is true, the
+    /// retransmission counts as another timeout of the request. Does nothing if the client is
+    /// backing off because a server has refused the request with a DROP packet.
     pub(super) const fn release(&mut self, now: Instant, is_timeout: bool) {
         if !self.copies.is_backing_off {
             (self.copies.is_released, self.copies.retry_at) = (!is_timeout, now);
         }
     }
 
-    /// Returns the round-trip time that a reply at `now` shows. `None` if the reply may belong to
-    /// another transmission (Karn's algorithm), or for an admin request or a session update.
+    /// Returns the round-trip sample for a reply that arrives at `now`. Returns `None` if it is
+    /// unclear which transmission the reply answers (Karn's algorithm). Admin requests and session
+    /// updates, such as keep-alives, also give `None`.
     ///
-    /// Packets that an ACK has asked for do not count as another transmission. Otherwise, if each
-    /// long request lost a packet, the timeout would only ever double.
+    /// Resending packets that a server's ACK has listed as missing does not invalidate the sample.
+    /// Otherwise, if every long request lost a packet, there would be no samples and the timeout
+    /// would keep doubling.
     pub(super) fn round_trip(&self, now: Instant) -> Option<Duration> {
         let is_one_copy = self.copies.attempts == 1 || self.upload.is_some() && self.copies.timeouts == 0;
         let is_sample = is_one_copy && !self.copies.is_backing_off && !self.role.is_admin() && !self.role.is_update();
         is_sample.then(|| now.since(self.copies.first_sent))
     }
 
-    /// Emits the packets of one transmission of the request.
+    /// Emits the packets for one transmission of the request.
     ///
-    /// Of a multi-packet request without a session only the first packet is emitted. The others
-    /// follow in [`write_remainder`](Self::write_remainder).
+    /// If the request has several packets and no session, only its first packet is emitted.
+    /// [`write_remainder`](Self::write_remainder) emits the others later.
     #[inline]
     pub(super) fn write_copy(
         &mut self,

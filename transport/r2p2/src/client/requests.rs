@@ -49,9 +49,9 @@ pub(super) struct Requests {
     /// Number of requests with [`Role::Admin`].
     admin_in_flight: usize,
     rids: Rids,
-    /// The requests that were split off from a request with several operations, by rid (the request
-    /// id on the wire). Each keeps the rid of the original request, so `rids` lists another request
-    /// as that rid's owner.
+    /// The requests that were split off from a request with several operations, as pairs of rid
+    /// (the request id on the wire) and internal id. Each keeps the rid of the original request.
+    /// The index `rids` cannot find them, because it maps that rid to another request.
     detached: BTreeSet<(u16, RequestId)>,
     /// Timers of the requests, as ([`Slot::wake`], id).
     timers: BTreeSet<(Instant, RequestId)>,
@@ -89,7 +89,8 @@ impl Requests {
         }
     }
 
-    /// Returns the number of requests, including those about the session.
+    /// Returns the number of requests in the table, including those that only manage the session,
+    /// such as keep-alives.
     pub(super) fn len(&self) -> usize {
         self.slots.len() - self.vacant.len()
     }
@@ -135,8 +136,9 @@ impl Requests {
         self.slots.get_mut(id.slot()).filter(|slot| slot.id == id)?.request.as_mut()
     }
 
-    /// Returns a request that was sent with the wire id `rid` and in which `position` finds an
-    /// operation, together with that operation's position.
+    /// Looks for an operation among the requests that were sent with the wire id `rid`. The
+    /// callback `position` returns the operation's position in a request, or `None` if it is not
+    /// there. Returns the id of the matching request, and that position.
     #[inline]
     pub(super) fn find_rid(
         &self,

@@ -9,15 +9,15 @@ use super::readers::Readers;
 use super::request::{Path, Request, Role};
 use crate::{Address, Instant};
 
-/// Load, as reported in a node's reply, at or above which the client considers the nodes busy. A
-/// lone client causes no load.
+/// Queueing delay, as reported in a node's reply, at or above which the client considers the nodes
+/// busy. A single client alone causes no such delay.
 const LOAD_MIN: Duration = Duration::from_micros(32);
 /// Time for which the client considers the nodes busy after a reply has reported a load of at least
 /// `LOAD_MIN`.
 const LOADED_FOR: Duration = Duration::from_secs(1);
-/// Factor by which a node's reported queueing delay is multiplied and added to its response time,
-/// when the client chooses nodes for reads. Reads on all nodes wait for a busy leader, so response
-/// times alone do not distinguish it from its followers.
+/// Weight of a node's reported queueing delay when the client chooses nodes for reads. A node's
+/// cost is its response time plus this multiple of that delay. Response time alone cannot identify
+/// a busy leader, because reads on followers wait for the leader too.
 const LOAD_WEIGHT: u32 = 16;
 
 /// The destinations of one transmission of a request.
@@ -63,8 +63,8 @@ pub(super) struct Routing {
 }
 
 impl Routing {
-    /// Creates the state with which a new client chooses the destinations of its requests.
-    /// `first_reader` selects which of `nodes` gets its first reads that go to a single node.
+    /// Creates the state with which a new client chooses the destinations of its requests. Some
+    /// reads are sent to a single node; `first_reader` selects which of `nodes` gets them at first.
     pub(super) fn new(nodes: &[Address], first_reader: usize) -> Self {
         Self {
             sticky: None,
@@ -149,9 +149,9 @@ impl Routing {
         }
     }
 
-    /// Records that `request` was answered. If the reply came only after retransmissions to single
-    /// nodes, a gateway or router may be losing the packets for the group. The next requests then
-    /// also go to each node.
+    /// Records that `request` was answered. If the reply came only after the client had
+    /// retransmitted to individual nodes, a gateway or router may be dropping requests. The client
+    /// then sends its next requests directly to each node as well.
     pub(super) fn completed(&mut self, request: &Request, config: &ClientConfig) {
         if config.may_have_forwarder() && !request.went_to_each() {
             self.group_loss.answered(request.timeouts() >= config.unicast_after);
@@ -177,7 +177,8 @@ impl Routing {
         self.sticky = None;
     }
 
-    /// Replaces the nodes, and keeps the knowledge about those that stay.
+    /// Replaces the list of nodes to which the client sends requests. Keeps what the client has
+    /// learned about the nodes that remain in the list.
     pub(super) fn set_nodes(&mut self, nodes: &[Address]) {
         self.readers.set_nodes(nodes);
         self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));

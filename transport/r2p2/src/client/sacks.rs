@@ -10,29 +10,29 @@ use super::inbox::Inbox;
 use crate::Instant;
 use crate::wire::Sack;
 
-/// Time for which a gap in the messages that the service pushes to this client must last before a
-/// SACK (selective acknowledgement) reports it. Different nodes send the messages of one session,
-/// so most gaps close by themselves.
+/// How long the client waits before it reports a gap in the service's pushed messages with a SACK
+/// (selective acknowledgement). The messages of one session come from different nodes, so most gaps
+/// are only reordering and close by themselves.
 ///
-/// This time adds to each round trip that the leader measures when it retransmits messages. It is
-/// therefore below the target delay of the leader's congestion control.
+/// This wait inflates each round trip that the leader measures when it retransmits messages. It is
+/// therefore shorter than the target delay of the leader's congestion control.
 const REORDERING: Duration = Duration::from_millis(1);
 
-/// Time after which a SACK is retransmitted for the first time, if a gap remains and nothing
-/// happens.
+/// Time after which the client first retransmits a selective acknowledgement (SACK), if messages
+/// from the service that it reported as missing have still not arrived.
 const RETRANSMIT_AFTER_MIN: Duration = Duration::from_millis(5);
 
-/// Longest wait for the retransmission of a SACK (selective acknowledgement). Once the backoff
-/// exceeds it, the client stops retransmitting and waits for the leader's probe.
+/// Upper limit of the backoff between retransmissions of a SACK (selective acknowledgement). Beyond
+/// it, the client stops retransmitting and waits until the leader asks for a new SACK.
 const RETRANSMIT_AFTER_MAX: Duration = Duration::from_millis(160);
 
 /// Decides when a client sends and retransmits SACKs (selective acknowledgements), which list the
 /// messages of the service that its session lacks.
 #[derive(Debug, Default)]
 pub(super) struct Sacks {
-    /// The latest non-zero label that the client has received. The leader puts this tag into the
-    /// request id field of its retransmissions and probes. The client echoes it in its next
-    /// selective acknowledgement (SACK).
+    /// The latest non-zero label received from the leader, which the client echoes in its next
+    /// selective acknowledgement (SACK). A label is a number that identifies a round of the
+    /// leader's retransmissions or probes. It travels in the request id field of those packets.
     label: u16,
     /// Highest number of a service message that the client's selective acknowledgements (SACKs)
     /// cover so far. Any missing message up to this number has been missing for at least
@@ -41,8 +41,8 @@ pub(super) struct Sacks {
     /// Time at which the client decides whether to send the next SACK, and the highest number of a
     /// service message that this SACK will cover.
     planned: Option<(Instant, u64)>,
-    /// Whether to send the planned selective acknowledgement (SACK) even if no further message has
-    /// gone missing, because the leader needs the SACK anyway.
+    /// Whether the next scheduled selective acknowledgement (SACK) must be sent even if it has no
+    /// newly missing message to report. Set when the leader needs a SACK in any case.
     has_news: bool,
     /// Time at which to retransmit the last SACK, and the length of the backoff that ends at that
     /// time.
@@ -54,9 +54,9 @@ pub(super) struct Sacks {
 }
 
 impl Sacks {
-    /// Notes the label in a received packet's request id field, with which the leader identifies a
-    /// round of retransmissions. Schedules a selective acknowledgement that echoes the label if it
-    /// is new. The label 0 means none.
+    /// Records `label`, with which the leader identifies a round of retransmissions in the request
+    /// id field of its packets. If the label is new, schedules a selective acknowledgement that
+    /// echoes it. A value of 0 means that the packet has no label.
     pub(super) fn note_label(&mut self, now: Instant, label: u16, inbox: &Inbox) {
         if label != 0 && std::mem::replace(&mut self.label, label) != label {
             self.plan(now, true, inbox);

@@ -14,8 +14,8 @@ use crate::{Instant, wire};
 pub(super) enum Current {
     /// No session, and no request for one.
     Closed,
-    /// The request with this id is asking the servers for a session, for which the unsent
-    /// operations wait.
+    /// The client has asked the servers to open a session, in the request with this id. Unsent
+    /// operations wait until the session is open.
     Opening(RequestId),
     /// The session with this id is open.
     Open(u64),
@@ -45,9 +45,9 @@ struct Unfenced {
     /// Highest sequence number among the operations that the client has abandoned and that the
     /// servers may still execute.
     given_up: u64,
-    /// Sequence number of the first operation sent with the notice that all sequence numbers up to
-    /// `given_up` are finished. `None` until such an operation is sent. Once it or a later
-    /// operation is in the log, the servers ignore late copies of the abandoned operations.
+    /// Sequence number of the first operation whose header tells the servers that all operations up
+    /// to `given_up` are finished. `None` until such an operation is sent. Once that operation or a
+    /// later one is in the log, the servers ignore late copies of the abandoned operations.
     by: Option<u64>,
 }
 
@@ -195,7 +195,8 @@ impl Sessions {
         self.all.iter_mut().rfind(|session| session.client == client)
     }
 
-    /// Returns the latest time at which the servers certainly counted the open session as used.
+    /// Returns the latest time at which the servers are known to have seen activity in the current
+    /// session. `None` if no session is open.
     pub(super) fn used(&self) -> Option<Instant> {
         Some(self.get(self.id()?)?.used)
     }

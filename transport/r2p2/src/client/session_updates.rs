@@ -47,8 +47,8 @@ pub(super) struct SessionUpdates {
     /// The session update in flight, such as a keep-alive or an acknowledgement, and whether it
     /// ends the session.
     in_flight: Option<(RequestId, Fate)>,
-    /// Number of the last message from the service that this client has acknowledged, with the
-    /// servers confirming that acknowledgement.
+    /// Sequence number up to which the servers have confirmed this client's acknowledgements of
+    /// messages from the service.
     confirmed: u64,
     /// Whether the servers have asked about messages from the service that the application has
     /// already consumed. That shows that the servers lack this client's acknowledgement, which must
@@ -72,17 +72,19 @@ impl SessionUpdates {
         }
     }
 
-    /// Records the label on a packet of a message that the service has pushed to this client, even
-    /// if that message is still incomplete. The label identifies the leader's round of
-    /// retransmissions or its probe, and the client's next SACK echoes it.
+    /// Records `label`, so that the client's next selective acknowledgement (SACK) echoes it. The
+    /// leader uses labels to identify its rounds of retransmissions and its probes. They arrive on
+    /// the packets of messages that the service pushes to this client, and count even if the
+    /// message is still incomplete.
     pub(super) fn note_label(&mut self, now: Instant, label: u16) {
         self.sacks.note_label(now, label, &self.inbox);
     }
 
     /// Adds a message that the service has pushed (an EVENT) to the inbox of the open session.
-    /// `named` carries the message's sequence number. `label` is non-zero if the leader has tagged
-    /// the last packet to ask for a selective acknowledgement. Returns whether the message was new
-    /// and there was room for it.
+    /// Returns whether the message was new and there was room for it.
+    ///
+    /// `named` carries the message's sequence number. A non-zero `label` means that the leader asks
+    /// for a selective acknowledgement.
     pub(super) fn receive(&mut self, now: Instant, named: Session, label: u16, body: Option<Bytes>) -> bool {
         let is_new = self.inbox.accept(named.seq, named.first_unacked, body);
         self.sacks.plan(now, label != 0, &self.inbox);
@@ -99,7 +101,8 @@ impl SessionUpdates {
         self.sacks.plan(now, self.inbox.lacks_any(1, u64::MAX), &self.inbox);
     }
 
-    /// Returns when [`take_sack`](Self::take_sack) has to be called next.
+    /// Returns the time at which the next selective acknowledgement (SACK) is due, if any. The
+    /// caller must then call [`take_sack`](Self::take_sack).
     #[inline]
     pub(super) fn sack_at(&self) -> Option<Instant> {
         self.sacks.due_at()
@@ -142,7 +145,8 @@ impl SessionUpdates {
         self.in_flight.is_none() && (self.inbox.taken() > self.confirmed || self.is_asked_again)
     }
 
-    /// Returns whether the open session needs an acknowledgement or a keep-alive now.
+    /// Returns whether the client must now send a keep-alive for its session, or acknowledge
+    /// messages from the service.
     pub(super) fn is_due(&self, now: Instant, sessions: &Sessions) -> bool {
         self.owes_acknowledgement() || self.keep_alive_at(sessions).is_some_and(|at| at <= now)
     }
@@ -160,11 +164,13 @@ impl SessionUpdates {
         Some(sessions.used()? + (expiry - expiry / CLOCK_RATIO))
     }
 
-    /// Returns the longest time for which a session update may wait for its retransmission.
+    /// Returns the upper limit on the retransmission timeout of a session update, such as a
+    /// keep-alive.
     ///
-    /// The retransmission timeout follows the slowest recent replies, and may exceed the expiry
-    /// time of the session. One lost keep-alive would then end the session. So would a leader that
-    /// misses the multicast of clients, because followers forward only retransmissions to it.
+    /// The normal timeout follows the slowest recent replies, and may exceed the session's expiry
+    /// time. Without this limit, one lost keep-alive could end the session. The session could also
+    /// end if the clients' multicast does not reach the leader, because followers forward only
+    /// retransmissions to it.
     pub(super) fn wait_max(&self) -> Duration {
         self.expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
     }
@@ -189,8 +195,9 @@ impl SessionUpdates {
         }
     }
 
-    /// Records that the servers have confirmed an update of the open session, which acknowledged the
-    /// messages up to `acknowledged`.
+    /// Records that the servers have confirmed a session update, such as a keep-alive. With that
+    /// update, the client acknowledged the service's pushed messages up to the number
+    /// `acknowledged`.
     pub(super) fn confirm(&mut self, acknowledged: u64) {
         self.confirmed = self.confirmed.max(acknowledged);
         self.contact = Contact::default();
@@ -242,7 +249,8 @@ impl SessionUpdates {
         self.contact.hear();
     }
 
-    /// Returns when the next [`Event::ContactLost`] is due, unless the servers confirm the session.
+    /// Returns the time at which the client will next report [`Event::ContactLost`], unless the
+    /// servers confirm before then that its session is alive.
     pub(super) fn contact_lost_at(&self, sessions: &Sessions) -> Option<Instant> {
         let expiry = self.expiry?;
         self.contact.report_at(sessions.used()?, expiry)

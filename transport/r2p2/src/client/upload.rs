@@ -17,16 +17,18 @@ use std::collections::BTreeSet;
 
 use crate::Instant;
 
-/// Number of retransmission rounds, beyond one for each packet of a request, after which the client
-/// waits for a timeout between rounds. Some server then evidently loses the retransmissions too,
-/// and further rounds at full speed would only take bandwidth from others.
+/// Extra retransmission rounds that a multi-packet request gets at full speed. After one round per
+/// packet plus this many, the client waits for a timeout between rounds. By then some server is
+/// evidently losing the retransmissions too, and fast rounds would only take bandwidth from other
+/// traffic.
 const SPARE_ROUNDS: usize = 24;
 
-/// The retransmissions of a request that has a session and several packets.
+/// Tracks which packets of a multi-packet request are lost and must be retransmitted. It is used
+/// only for requests that belong to a session.
 #[derive(Debug)]
 pub(super) struct Upload {
     packets: Vec<Sent>,
-    /// The packets that are lost, and have not been sent again.
+    /// Indices of the request's packets that were lost and have not been retransmitted yet.
     wanted: BTreeSet<u16>,
     /// Send time and number of packets of the latest round of retransmissions, or of the first
     /// transmission.
@@ -44,9 +46,9 @@ pub(super) struct Upload {
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     at: Instant,
-    /// Whether this packet is retransmitted because a server has reported it as missing. The
-    /// retransmission also reaches servers that have already completed and forgotten the request.
-    /// So a server that has only such packets is not necessarily waiting for the rest.
+    /// Whether this packet is retransmitted because a server reported it missing. Such packets are
+    /// ignored when judging whether a server is waiting for the rest of the request. That is
+    /// because they also reach servers that have already completed and forgotten the request.
     is_repair: bool,
 }
 
@@ -58,7 +60,7 @@ enum Phase {
     InRound,
     /// The next round of retransmissions waits for the request's timer.
     Pausing,
-    /// No server has a part of the request. The client retransmits all packets when the timer
+    /// No server holds any packet of the request. The client retransmits all packets when the timer
     /// fires.
     Forgotten,
 }
@@ -117,8 +119,8 @@ impl Upload {
         self.packets.len() as u16
     }
 
-    /// Returns the send time and the number of packets of the latest round of retransmissions, or
-    /// of the first transmission.
+    /// Returns when the latest round of this request's packets was sent, and how many packets it
+    /// had. A round is either the first transmission or one batch of retransmissions.
     pub(super) const fn round(&self) -> (Instant, usize) {
         self.round
     }
@@ -135,9 +137,12 @@ impl Upload {
         self.rounds >= self.packets.len() + SPARE_ROUNDS
     }
 
-    /// Processes an ACK that lists the `missing` packets among those before `end`. `inquired` is
-    /// the send time of the inquiry that it answers, or `None` if it answers the request's last
-    /// packet.
+    /// Processes a server's ACK, which lists the `missing` packets of this request among those with
+    /// an index below `end`.
+    ///
+    /// After a timeout, the client asks the servers which packets they lack. If the ACK answers
+    /// such an inquiry, `inquired` is the time at which the inquiry was sent. It is `None` if the
+    /// ACK answers the request's last packet.
     pub(super) fn acknowledged(&mut self, inquired: Option<Instant>, missing: &BTreeSet<u16>, end: usize) -> Report {
         let at = inquired.or(self.packets.last().map(|last| last.at)).unwrap_or(Instant::ZERO);
         let inquired = inquired.filter(|at| *at > self.answered);
@@ -164,8 +169,9 @@ impl Upload {
         Report { inquired, lost: self.wanted.len() - before, next }
     }
 
-    /// Returns the numbers of the packets in `part`, which the caller sends `now`, and whether the
-    /// caller must then send an inquiry about missing packets.
+    /// Selects the packets of a multi-packet request that the caller must send `now`. `part` asks
+    /// for all packets, a limited number of the lost ones, or none. Returns the packet numbers, and
+    /// whether the caller must then ask the servers which packets are still missing.
     pub(super) fn take(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
         let room = match part {
             Part::Inquiry => return (Vec::new(), true),

@@ -23,8 +23,8 @@ impl Turns {
         self.passed += 1;
     }
 
-    /// Records that a long message was sent, so that short ones may overtake the next long one
-    /// again.
+    /// Records that a long message was sent. This resets the count of short messages that have
+    /// overtaken a long one, so that they may overtake again.
     pub const fn long_taken(&mut self) {
         self.passed = 0;
     }

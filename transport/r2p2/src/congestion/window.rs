@@ -36,7 +36,8 @@ pub struct InFlight {
     /// The amount of the congestion window that the message occupied while it was in flight, in the
     /// same unit as the window's size.
     pub cost: usize,
-    /// The room that all messages in flight took in the congestion window, including this message.
+    /// Total amount of the congestion window that was occupied by all messages in flight, including
+    /// this one.
     pub total: usize,
 }
 
@@ -64,8 +65,9 @@ pub struct Window {
     size: f64,
     /// Latest time at which the window had no room for a message.
     filled: Option<Instant>,
-    /// Time of the latest decrease for a queue or a refusal. The messages that were sent before it
-    /// do not reflect it yet.
+    /// Time at which the window last shrank because of queueing delay or a refused message.
+    /// Messages sent before this time do not reflect the smaller window, and so do not shrink it
+    /// again for these reasons.
     shrunk: Option<Instant>,
     /// For the latest round trip with losses: the time of its first loss, and half of the window
     /// size before that loss. Losses in that round trip shrink the window no further than this
@@ -153,11 +155,13 @@ impl Window {
         Duration::from_secs_f64(seconds.min(PAUSE_MAX.as_secs_f64()))
     }
 
-    /// Returns the most that one acknowledgement adds to the window. Thousands of senders with tiny
-    /// windows would multiply the load if each added a whole unit.
+    /// Returns the maximum amount by which one acknowledgement may grow the congestion window.
+    /// Without this cap, thousands of senders with tiny windows would each add a whole unit, and so
+    /// multiply the load.
     ///
-    /// The step falls with the number of messages in the window, to the power of 3/4. With a fixed
-    /// step all windows would grow by the same factor, and unequal shares would stay.
+    /// The cap is inversely proportional to n^(3/4), where n is the number of messages in the
+    /// window. With a fixed cap, all windows would grow by the same factor, and unequal shares of
+    /// the bandwidth would never even out.
     fn step_max(&self, cost: f64) -> f64 {
         let message = cost.max(self.unit);
         let messages = self.size / message;
@@ -165,8 +169,9 @@ impl Window {
         (message * self.unit).sqrt() / divisor
     }
 
-    /// Shrinks the window to its used part times `factor`. Messages that were in flight together
-    /// cause only one such decrease.
+    /// Shrinks the congestion window to `factor` times the amount of it that was in use. Does
+    /// nothing if the window has already shrunk since `message` was sent, so messages in flight
+    /// together cause only one decrease.
     fn shrink(&mut self, now: Instant, message: InFlight, factor: f64) {
         if self.shrunk <= Some(message.sent) {
             let used = self.size.min((message.total as f64).max(self.unit));

@@ -9,9 +9,9 @@ use crate::wire::{Answered, Feedback};
 /// has one or two streams, and each restart leaves old ones behind.
 pub const STREAMS_PER_SENDER: usize = 4;
 
-/// Default and maximum size of the window in which duplicates among a server's numbered reports of
-/// answered requests are recognised. The window ends at the highest number received. Reports with
-/// numbers below the window count as duplicates.
+/// Default and maximum size of the sliding window that detects duplicate reports. Servers report
+/// each answered request to a gateway or router, and number these reports. The window ends at the
+/// highest number received. Reports with numbers below the window count as duplicates.
 pub const WINDOW: u64 = 1024;
 const WORDS: usize = (WINDOW / 64) as usize;
 
@@ -33,7 +33,8 @@ pub struct Inbox {
 }
 
 crate::counters! {
-    /// Counters of an [`Inbox`]. Except for `feedback_unreadable`, they count answered requests.
+    /// Counters of an [`Inbox`], which receives the servers' reports of the requests that they have
+    /// answered. All counters except `feedback_unreadable` count reported requests.
     pub struct InboxCounters;
 
     /// Servers' reports of answered requests that were new, and were passed on to the gateway or
@@ -74,8 +75,9 @@ impl Inbox {
         Self::default()
     }
 
-    /// Creates an inbox that recognises duplicates among the last `window` item numbers. `window`
-    /// is a power of two from 64 to [`WINDOW`].
+    /// Creates an inbox for the servers' numbered reports of answered requests. It detects
+    /// duplicates among the last `window` sequence numbers. `window` is a power of two from 64 to
+    /// [`WINDOW`].
     pub fn with_window(window: u64) -> Self {
         let window = window.clamp(64, WINDOW).next_power_of_two();
         Self { window, streams: BTreeMap::new(), serial: 0, counters: InboxCounters::default() }

@@ -6,8 +6,10 @@ use super::slot::SLOT_COST;
 use crate::wire::{Header, Sack};
 
 /// Limits of a [`Reassembler`](super::Reassembler). When a limit is exceeded, the oldest incomplete
-/// message is dropped, because it is the most likely to have lost a packet. The smallest effective
-/// values are one slot, the bytes of an empty slot, and one nanosecond.
+/// message is dropped, because it is the most likely to have lost a packet.
+///
+/// Limits that are set too low are raised to a minimum. The minimums are one incomplete message,
+/// the bytes needed to track an empty message, and an age of one nanosecond.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReassemblyLimits {
     /// Length limit of a message body in bytes, for messages of one or more packets. Packets of
@@ -18,11 +20,11 @@ pub struct ReassemblyLimits {
     pub opening_max: usize,
     /// Limit on the incomplete messages of one address and port.
     pub slots_per_peer: usize,
-    /// Limit on all incomplete messages.
+    /// Maximum number of incomplete messages, from all senders together.
     pub slots_max: usize,
-    /// Limit on the bytes held for incomplete messages, including bookkeeping. A message may need
-    /// twice its length while it grows. With less than twice `message_max` this limit can therefore
-    /// be the stricter one.
+    /// Limit on the bytes held for incomplete messages, including bookkeeping. While a message's
+    /// buffer grows, it may need twice the message's length. So if this limit is below 2 ×
+    /// `message_max`, it can drop messages that `message_max` allows.
     pub bytes_max: usize,
     /// Time after which an incomplete message is dropped, counted from its first received packet.
     /// It should be long enough for a retransmission to fill the gaps.

@@ -27,9 +27,9 @@ pub use reject::{Reject, Rejects};
 pub(crate) use slot::Arrived;
 use slot::{Key, Piece, SLOT_COST, Slot};
 
-/// Time within which a second first packet of a message without a session counts as a duplicate
-/// made by the network. After this time the sender has retransmitted the message, or reused the
-/// request id for another message. Packets received before that are then discarded.
+/// Time limit for treating a repeat of a message's first packet as a network duplicate, if the
+/// message has no session. A later repeat means that the sender has retransmitted the message or
+/// reused its request id. The packets received so far are then discarded.
 pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
 
 /// Reassembles messages from their packets. An incomplete message is identified by its source,
@@ -242,7 +242,8 @@ impl Reassembler {
         self.slots.insert(*serial, slot);
     }
 
-    /// Checks a message of one packet, and returns a copy of its body.
+    /// Validates a single-packet message, which needs no reassembly, and returns a copy of its
+    /// body.
     pub(crate) fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
         self.check_whole(header, body).map(|()| short::copy(body))
     }

@@ -9,8 +9,9 @@ pub enum Reject {
     /// The packet is malformed.
     #[error(transparent)]
     Parse(#[from] ParseError),
-    /// The message is longer than `message_max`, as far as its packets show. This is reported once
-    /// per message, and again if the message is retransmitted after its slot was dropped.
+    /// The packets received so far show that the message is longer than `message_max`. This is
+    /// reported once per message, and again if the message is retransmitted after its reassembly
+    /// state was dropped.
     #[error("the message has at least {len} bytes, the limit is {limit}")]
     MessageTooLong {
         /// Lower bound on the length of the body in bytes.

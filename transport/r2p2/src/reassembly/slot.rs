@@ -7,7 +7,8 @@ use crate::message::MessageHead;
 use crate::wire::{Header, MessageType};
 use crate::{Address, Instant};
 
-/// Key of an incomplete message. The rid alone does not identify a message (protocol.md §3.2).
+/// Identifies a message whose packets are being reassembled. The 16-bit request id (`rid`) alone is
+/// not enough for that (protocol.md §3.2).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Key {
     pub(super) from: Address,
@@ -16,8 +17,8 @@ pub(super) struct Key {
     /// Session id and sequence number of the operation; `None` without a session.
     session: Option<(u64, u64)>,
     entry_index: Option<u64>,
-    /// Number of the key with which the sender has authenticated, or 0 without one. It is part of
-    /// the reassembly key, so that a client with another key cannot add packets to this message.
+    /// Id of the credential with which the sender has authenticated, or 0 if it has none. It helps
+    /// to identify the message, so that a client with another credential cannot add packets to it.
     pub(super) client_key: u32,
 }
 
@@ -40,7 +41,8 @@ impl Key {
 /// `bytes_max` in addition to the packets. It covers the message's slot and its entries in three
 /// trees.
 pub(super) const SLOT_COST: usize = 640;
-/// Bytes that count for each stored packet in addition to its body.
+/// Memory overhead in bytes that is charged for each packet waiting for reassembly, in addition to
+/// the length of its body.
 pub(super) const WAITING_COST: usize = 64;
 const _: () = assert!(size_of::<Slot>() + 3 * size_of::<Key>() <= SLOT_COST);
 
@@ -56,10 +58,11 @@ pub(super) struct Slot {
     /// Header fields, known once packet 0 has arrived.
     head: Option<MessageHead>,
     first_len: usize,
-    /// Number of packets, known once the first or the last packet has arrived. It can be 65 536,
-    /// which a first packet cannot state.
+    /// Number of packets in the message, known once its first or last packet has arrived. It can be
+    /// 65 536, which is too large for the count field in the first packet's header.
     total: Option<u32>,
-    /// Lower bound on the number of packets: every packet that is not the last has a successor.
+    /// Lower bound on the number of packets in the message. Each received packet that is not marked
+    /// as the last proves that at least one more follows it.
     total_least: u32,
     /// Body length that all packets of the message share, except the first and the last.
     later_len: Option<usize>,

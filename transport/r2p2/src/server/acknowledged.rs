@@ -18,8 +18,8 @@ type RpcId = (Address, u16);
 pub(super) struct Acknowledged {
     limit: usize,
     at: BTreeMap<RpcId, Instant>,
-    /// For each client host, the acknowledged RPC id (a key of `at`) whose request was most
-    /// recently received in full.
+    /// For each client host, the id of the most recent request that the server has both
+    /// acknowledged and received in full. Each of these ids is also a key of `at`.
     completed: BTreeMap<IpAddr, RpcId>,
     /// Acknowledged RPC ids with the times of their ACKs, oldest first. An id may occur several
     /// times; only the entry whose time matches that in `at` is valid.

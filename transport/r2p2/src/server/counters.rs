@@ -31,7 +31,8 @@ crate::counters! {
     acks_sent,
     /// Packets of a type that servers do not receive.
     packets_refused_unexpected_type,
-    /// Forwarded packets from addresses that may not forward.
+    /// Packets refused because they claim to be forwarded for a client, but do not come from a
+    /// permitted gateway or router.
     packets_refused_unknown_forwarder,
     /// Packets whose source cannot receive a reply: port 0, or an unspecified, multicast or
     /// broadcast address.

@@ -32,11 +32,11 @@ use acknowledged::Acknowledged;
 /// counted.
 pub const TOO_LONG_MAX: usize = 64;
 
-/// Server endpoint without I/O.
+/// Server endpoint without I/O. It turns datagrams into requests.
 ///
 /// # Contract
 ///
-/// *Mutate, then drain.* After calls of `handle_datagram`, `handle_timeout` or `acknowledge`, call
+/// After calls of `handle_datagram`, `handle_timeout` or `acknowledge`, call
 /// [`poll_event`](Self::poll_event) and then [`poll_transmit`](Self::poll_transmit) until both
 /// return `None`. Call `handle_timeout` at the time that [`next_timeout`](Self::next_timeout)
 /// returns. Send packets from the port that receives unicast requests (protocol.md §3.1). Time must
@@ -44,20 +44,21 @@ pub const TOO_LONG_MAX: usize = 64;
 ///
 /// # Multi-packet requests
 ///
-/// Clients send all packets of a request at once if it says `no_handshake`. Otherwise a client
-/// sends only the first packet, and the remaining ones to the server that answers with an ACK. The
-/// server acknowledges a first packet received by unicast at once. For one received through the
-/// group the caller decides ([`ServerEvent::Handshake`]), because only one server may acknowledge
-/// it.
+/// A client sends all packets of a request at once if the request has the flag `no_handshake`.
+/// Otherwise it sends only the first packet, and then sends the rest to the server that answers
+/// with an ACK. If the first packet arrives by unicast, the server acknowledges it at once. If it
+/// arrives at an address that several servers share, the caller decides
+/// ([`ServerEvent::Handshake`]), because only one server may acknowledge it.
 ///
-/// An RPC id is acknowledged once, and again only if its first packet is retransmitted after
-/// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX). A second ACK aborts a client of the C
-/// implementation, which never retransmits. A client that retransmits must get another ACK if the
-/// first one was lost. The id is free earlier when its request and a later one of the same host are
-/// complete.
+/// The server acknowledges each RPC id (client address and request id) only once. The reason is
+/// that a second ACK crashes clients of R2P2's C implementation, which never retransmit. Other
+/// clients need another ACK if the first one was lost. So the server repeats the ACK if the first
+/// packet is retransmitted after [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX). It forgets an
+/// id sooner if both its request and a later request from the same host are complete.
 ///
-/// The server names the missing packets of a request with a session in an ACK: when its last packet
-/// leaves it incomplete, and when its client sends an inquiry (protocol.md §3.2).
+/// For a request that belongs to a session, the server lists the missing packets in an ACK
+/// (protocol.md §3.2). It does so when the last packet arrives while others are missing, and when
+/// the client asks.
 ///
 /// The caller has to recognise duplicates of complete requests.
 #[derive(Debug)]
@@ -86,7 +87,7 @@ pub struct Server {
 pub enum Via {
     /// The packet was sent to this server's own address.
     Unicast,
-    /// An address that several servers receive.
+    /// The packet was sent to an address that several servers share, such as a multicast address.
     Group,
 }
 
@@ -103,14 +104,15 @@ pub enum ServerEvent {
         /// Identifies the request that the server at `from` reports as answered.
         feedback: Feedback,
     },
-    /// The first packet of a multi-packet request arrived through the group. Its client waits for
-    /// one server to [`acknowledge`](Server::acknowledge) it.
+    /// The first packet of a multi-packet request has arrived, addressed to the whole group of
+    /// servers. The client waits for one server to [`acknowledge`](Server::acknowledge) it before
+    /// sending the remaining packets.
     Handshake {
         /// Address of the client.
         from: Address,
         /// The client's number for the request.
         rid: u16,
-        /// Extensions of the first packet.
+        /// The R2P2 header extensions in the first packet of the request.
         extensions: Extensions,
     },
 }
@@ -121,9 +123,9 @@ pub struct IncomingRequest {
     /// Address for the reply: the client, which for a forwarded request differs from the packet's
     /// source.
     pub from: Address,
-    /// Whether the request arrived by unicast, or at the address of the whole server group. A
-    /// multi-packet request counts as having arrived like the packet that completed it. A request
-    /// with a session also counts as unicast if one of its packets has just arrived by unicast.
+    /// How the request arrived: by unicast, or at the address of the whole server group. For a
+    /// multi-packet request, the packet that completed it decides. As an exception, a request with
+    /// a session counts as unicast if any of its packets has just arrived by unicast.
     pub via: Via,
     /// Arrival time of the request's earliest packet.
     pub began: Instant,
@@ -131,7 +133,8 @@ pub struct IncomingRequest {
     pub message: Message,
 }
 
-/// A request that was ignored because of the cluster that it names.
+/// A request that the server ignored because it carries the id of another cluster, or lacks a
+/// required cluster id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Misdirected {
     /// Address of the client.
@@ -226,8 +229,9 @@ impl Server {
         self.events.pop_front()
     }
 
-    /// Returns the oldest request that was refused for its length. The caller decides whether this
-    /// server answers TOO LARGE. A caller that never polls these requests loses nothing else.
+    /// Removes and returns the oldest request that was refused for being too long. The caller
+    /// decides whether to answer it with TOO LARGE. Calling this method is optional: if it is never
+    /// called, these requests just get no answer.
     pub fn poll_too_long(&mut self) -> Option<TooLongRequest> {
         self.too_long.pop_front()
     }
@@ -261,8 +265,9 @@ impl Server {
         self.acknowledging = acknowledging;
     }
 
-    /// Sets the id of the cluster that this server belongs to. Requests that name another cluster
-    /// are ignored. With 0, the initial value, all requests are ignored that name one.
+    /// Sets the id of the cluster that this server belongs to. The server ignores requests that
+    /// carry a different cluster id. While the id is 0, its initial value, the server ignores every
+    /// request that carries a cluster id.
     pub const fn set_cluster(&mut self, cluster: u64) {
         self.cluster = cluster;
     }
@@ -288,7 +293,8 @@ impl Server {
         &self.counters
     }
 
-    /// Returns the incomplete requests.
+    /// Returns the reassembler, which holds the multi-packet requests that have not arrived
+    /// completely.
     pub const fn reassembler(&self) -> &Reassembler {
         &self.reassembler
     }

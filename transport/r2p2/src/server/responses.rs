@@ -17,17 +17,19 @@ pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// entries in two trees.
 const RESPONSE_COST: usize = 512;
 
-/// Sends responses, and answers the pulls with which clients request further packets of them.
+/// Sends responses to clients, and keeps multi-packet responses so that clients can pull (request)
+/// the remaining or lost packets.
 ///
 /// # Contract
 ///
-/// [`send`](Self::send) emits the first [`UNASKED_PACKETS`] of a response that has a session and an
-/// entry index. If it has several packets, it is kept for [`pull`](Self::pull). Other responses are
-/// emitted completely.
+/// If a response belongs to a session and has a log index, [`send`](Self::send) emits only its
+/// first [`UNASKED_PACKETS`] packets. If such a response has several packets, it is kept for
+/// [`pull`](Self::pull). All other responses are emitted in full.
 ///
-/// A response is dropped when a later one shows that its client has acknowledged it. Beyond
-/// [`RESPONSE_BYTES_MAX`] the least recently used one is dropped, preferably of a client key that
-/// holds at least the average number of bytes. Its client then retransmits the request.
+/// A kept response is dropped once a later response shows that the client has acknowledged it. When
+/// the total exceeds [`RESPONSE_BYTES_MAX`], the least recently used response is evicted, and its
+/// client retransmits the request. Eviction prefers the client credentials whose responses take at
+/// least an average share of the bytes.
 #[derive(Debug)]
 pub struct Responses {
     packet_max: usize,
@@ -159,9 +161,10 @@ impl Responses {
         self.kept.insert(name, Kept { head, body: body.into(), used: self.uses });
     }
 
-    /// Returns the stored response to evict: the least recently used one. It prefers the responses
-    /// of client credentials that use at least the average number of bytes. The search for those is
-    /// bounded, because it runs before each new response while the store is full.
+    /// Chooses the stored response to evict. Prefers the least recently used response of a heavy
+    /// user: a client credential whose responses take at least the average number of bytes. Falls
+    /// back to the least recently used response overall. The search for a heavy user is bounded,
+    /// because it runs before each new response while the store is full.
     fn dispensable(&self) -> Option<Name> {
         let greedy = self.by_use.values().take(64).find(|old| self.bytes.is_heavy(old.key));
         greedy.or_else(|| self.by_use.values().next()).copied()

@@ -56,9 +56,9 @@ impl SharedResponse {
         is_added
     }
 
-    /// Adds a reply that the caller knows to have the same receiver and header as the last one
-    /// pushed, except for `rid`, `seq` and `status`. Returns `false` if that reply has already been
-    /// sent, or if this one cannot join its packet.
+    /// Adds a reply to the packet that holds the previously pushed reply. The caller guarantees
+    /// that both have the same receiver and header, except for `rid`, `seq` and `status`. Returns
+    /// `false` if that packet has already been sent, or if the new reply cannot be added to it.
     #[inline]
     pub fn push_alike(&mut self, (rid, seq): (u16, u64), status: Option<ReplyStatus>, body: &[u8]) -> bool {
         self.first.is_some() && self.items.push((rid, seq), status, body, self.room())

@@ -20,10 +20,10 @@ use super::{Feedback, HEADER_LEN, Packet, ParseError};
 /// | 16 | flags: 0x01 registers, 0x02 leaves; others are refused |
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Answered {
-    /// Random id of the sender's numbering of answered requests. The sender draws a new one
-    /// whenever its `count` starts at 0.
+    /// Random id that tells apart different runs of the sender's `count` of answered requests. The
+    /// sender picks a new id whenever that count starts again at 0.
     pub epoch: u64,
-    /// Number of requests that the sender has answered since it drew `epoch`, including those that
+    /// Number of requests that the sender has answered in the current `epoch`, including those that
     /// this FEEDBACK packet reports.
     pub count: u64,
     /// The sender is a worker (a server behind a router), and registers to receive requests.
@@ -38,8 +38,9 @@ const REGISTERS: u8 = 0x01;
 const LEAVES: u8 = 0x02;
 
 impl Answered {
-    /// Header length in bytes of a FEEDBACK packet with the extension *answered*, which numbers the
-    /// requests that a server reports as answered.
+    /// Header length in bytes of a FEEDBACK packet, in which a server reports the requests that it
+    /// has answered. The length includes the header extension *answered*, which numbers those
+    /// requests.
     pub const HEADER_LEN: usize = HEADER_LEN + 2 + LEN;
 
     /// Returns the packet's header extension *answered*, which numbers a server's reports of
@@ -63,7 +64,8 @@ impl Answered {
     }
 }
 
-/// Returns a FEEDBACK packet with `items`, of which the last has the number `answered.count`.
+/// Returns a FEEDBACK packet in which a server reports the requests `items` as answered. The server
+/// numbers its answered requests consecutively, and the last item has the number `answered.count`.
 pub fn write_answered<'a>(answered: &Answered, items: impl ExactSizeIterator<Item = &'a Feedback>) -> Bytes {
     let Answered { epoch, count, registers, leaves } = *answered;
     let mut value = [0; LEN];

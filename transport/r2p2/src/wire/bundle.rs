@@ -25,12 +25,14 @@ pub const BUNDLE_MAX: u8 = 32;
 /// operations.
 pub const ITEM_LEN: usize = 7;
 
-/// The request of one operation in a bundle, or its reply.
+/// One operation's request or reply within a bundle, which is a packet that carries several
+/// operations of one client session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
     /// R2P2 request id of the request in which the operation was first sent.
     pub rid: u16,
-    /// The operation's sequence number minus that of the bundle's first item.
+    /// This operation's sequence number, relative to that of the first operation in the same
+    /// packet.
     pub offset: u16,
     /// The status that this operation's reply carries. `None` for a plain success, and if the item
     /// is a request.
@@ -50,8 +52,9 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Returns an iterator over the first `count` items of `body`, without validating the bundle.
-    /// Any bytes are safe: the iterator ends before the first incomplete item.
+    /// Returns an iterator over the first `count` items in `body`, which packs several operations
+    /// or replies into one packet. The body is not validated, but malformed input cannot cause a
+    /// panic: the iterator ends before the first incomplete item.
     #[inline]
     pub const fn new(body: &'a [u8], count: u8) -> Self {
         Self { body, at: 0, left: count }

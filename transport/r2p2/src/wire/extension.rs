@@ -34,13 +34,13 @@ use crate::Address;
 /// the body.
 #[derive(Default, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extensions {
-    /// The client's operation that this message belongs to.
+    /// The session id and sequence number of the client operation to which this message belongs.
     pub session: Option<Session>,
     /// The signals of congestion control. Only a message with a session has them.
     pub timing: Option<Timing>,
-    /// In a reply to a client with a session: the index of the log entry at which the request was
-    /// executed. Such a client sends the field only to [ask for packets of a
-    /// response](super::Pull), or to inquire about missing packets.
+    /// In a reply to a client with a session, this is the index of the log entry at which the
+    /// request was executed. Such a client sets the field itself only when it [asks for packets of
+    /// a response](super::Pull), or asks which of its own packets are missing.
     ///
     /// A client without a session puts a nonce here instead, which every reply echoes.
     pub entry_index: Option<u64>,
@@ -48,7 +48,8 @@ pub struct Extensions {
     pub status: Option<ReplyStatus>,
     /// Digest of the whole message (see [`digest`](super::digest)).
     pub digest: Option<Digest>,
-    /// The client sends the remaining packets without waiting for an ACK.
+    /// Whether the client sends all packets of a multi-packet request at once, instead of waiting
+    /// for an ACK of the first packet.
     pub no_handshake: bool,
     /// Set if a gateway or router forwarded the packet.
     pub forwarded: Option<Forwarded>,
@@ -97,9 +98,9 @@ impl ClientKey {
         (number >> 28) as u8
     }
 
-    /// Returns whether `number` identifies the client key that holders of the cluster's own key
-    /// file use. That key has the serial number [`Self::OWNER`] in every generation of key
-    /// rotation.
+    /// Returns whether `number` identifies the owner's key: the credential of clients that
+    /// authenticate with the cluster's own key file. That key keeps the serial number
+    /// [`Self::OWNER`] across key rotations.
     pub const fn is_of_owner(number: u32) -> bool {
         Self::number(0, number) == Self::OWNER
     }
@@ -137,18 +138,21 @@ pub struct Session {
 }
 
 impl Session {
-    /// Highest number of a session update, which has 31 bits.
+    /// Maximum sequence number of a session update, such as a keep-alive. These numbers have 31
+    /// bits.
     pub const UPDATE_NUMBER_MAX: u32 = u32::MAX >> 1;
 }
 
-/// The properties that a client chooses for its session. The request that opens the session has
-/// them in place of [`Session::first_unacked`], because no seq is in use yet.
+/// The properties that a client chooses for its session, such as the expiry time. The request that
+/// opens the session carries them in the field [`Session::first_unacked`]. That field is free then,
+/// because the session has no sequence numbers yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SessionTerms {
     /// Time without any request after which the session ends. Zero selects the servers' own expiry
     /// time.
     pub expiry: Duration,
-    /// Whether the service never sees the session, which then only deduplicates requests.
+    /// Whether the session is hidden from the replicated service. Such a session is used only to
+    /// deduplicate requests.
     pub is_anonymous: bool,
 }
 
@@ -184,7 +188,8 @@ pub struct Forwarded {
     pub hop: u8,
 }
 
-/// Status of a reply, unless the request simply succeeded.
+/// Status code of a reply that reports something other than plain success. An ordinary successful
+/// reply carries no status.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum ReplyStatus {
@@ -255,9 +260,9 @@ impl Extensions {
     /// Bytes that the extension *timing* takes in a header.
     pub(crate) const TIMING_LEN: usize = PREFIX_LEN + TIMING_LEN;
 
-    /// Returns the extensions of an ACK or a DROP for the request that has these extensions. They
-    /// identify that request, so that a replayed packet does not apply to another request with the
-    /// same request id (protocol.md §3.5).
+    /// Returns the header extensions for an ACK or DROP packet that answers a request with these
+    /// extensions. The result identifies that request, so a replayed ACK or DROP cannot affect
+    /// another request with the same request id (protocol.md §3.5).
     pub fn echo(&self) -> Self {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         // Without a key anyone can write a DROP, so the session would only add bytes.
@@ -473,8 +478,9 @@ fn forwarded_of([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
     Forwarded { client: Address::from_bytes(client), hop }
 }
 
-/// Decodes the extension *key*. Returns `None` for the key number 0: messages of nodes, gateways,
-/// routers and aggregators are encrypted too, but have no client key.
+/// Decodes the *key* header extension, which identifies the credential with which a client has
+/// authenticated. Returns `None` for key number 0. Nodes, gateways, routers and aggregators use
+/// that number, because they encrypt their messages but have no client credential.
 fn key_of([a, b, c, d, rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
     let number = u32::from_be_bytes([a, b, c, d]);
     (number != 0).then_some(ClientKey { number, rights })

@@ -61,7 +61,8 @@ pub(crate) struct Lacking {
 }
 
 impl Lacking {
-    /// Decodes an ACK. Any bytes are safe. `None` if it names no packet.
+    /// Decodes an ACK, in which a server lists the packets of a request that it lacks. Returns
+    /// `None` if the ACK lists no packet. Malformed input is safe to pass.
     pub(crate) fn parse(header: &Header, body: &[u8]) -> Option<Self> {
         let pulls = body.chunks(Pull::LEN).take(PULLS_MAX);
         let missing: BTreeSet<u16> = pulls.filter_map(Pull::parse).flat_map(Pull::packets).collect();

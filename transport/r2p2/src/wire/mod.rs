@@ -44,8 +44,9 @@ pub const MAGIC: u8 = 0xCC;
 /// Length of a header without extensions, in bytes.
 pub const HEADER_LEN: usize = 8;
 
-/// Most body bytes in one packet to or from the C implementation, which reads no longer packets:
-/// Ethernet's MTU of 1500 minus the IP, UDP and R2P2 headers.
+/// Maximum number of body bytes in a packet exchanged with the C implementation of R2P2, which
+/// cannot read longer packets. It is Ethernet's MTU of 1500 bytes minus the IP, UDP and R2P2
+/// headers.
 pub const PAYLOAD_MAX: usize = 1500 - 20 - 8 - HEADER_LEN;
 
 /// Longest UDP payload that is safe without path MTU probing, in bytes. It fits into the 1280 bytes

@@ -42,7 +42,8 @@ const KIND: u8 = 11;
 const NODE_LEN: usize = 2 * Address::LEN;
 
 impl Nodes {
-    /// Returns the nodes that a FEEDBACK names, or `None` if it has no such extension.
+    /// Parses the list of cluster nodes from a FEEDBACK packet, which a node sends to a gateway.
+    /// Returns `None` if the packet lacks the *nodes* header extension.
     ///
     /// # Errors
     ///

@@ -1,7 +1,8 @@
 //! The pull, with which a client asks for packets of a long response (protocol.md §3.2).
 
-/// Number of leading packets of a response with a session that a server sends without being asked.
-/// The client requests (pulls) the remaining packets, and any that were lost.
+/// Number of packets at the start of a long response that a server sends without being asked, if
+/// the client has a session. The client must request (pull) the remaining packets, and any that
+/// were lost.
 pub const UNASKED_PACKETS: u16 = 32;
 
 /// A set of packets of one long response that a client asks the server to send. It is the body of a
@@ -21,8 +22,9 @@ impl Pull {
     /// pull).
     pub const PACKETS_MAX: usize = u64::BITS as usize;
 
-    /// Returns the pull for as many of the ascending `packets` as one pull can name. `None` if
-    /// there is no packet.
+    /// Builds a request for missing packets of a response. `packets` yields their numbers in
+    /// ascending order, and the request covers as many of them as fit into its 64-bit bitmap.
+    /// Returns `None` if `packets` is empty.
     pub fn of(mut packets: impl Iterator<Item = u16>) -> Option<Self> {
         let first = packets.next()?;
         let bits = packets.map_while(|packet| 1_u64.checked_shl(packet.checked_sub(first)?.into()));

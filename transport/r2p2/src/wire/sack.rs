@@ -37,8 +37,8 @@ pub struct Sack {
 }
 
 impl Sack {
-    /// Length of a SACK without gaps, in bytes. It exceeds the length of an encrypted session
-    /// update, so that a gateway can tell the two apart.
+    /// Length in bytes of a SACK without gaps. It exceeds the length of an encrypted keep-alive or
+    /// other session update, so that a gateway can tell the two apart by length.
     pub const LEN_MIN: usize = 26;
     /// Length limit of a SACK in bytes. A SACK of this length fits into one packet on every path,
     /// and holds about 500 gaps.

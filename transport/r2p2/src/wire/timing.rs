@@ -64,8 +64,8 @@ impl Mark {
 /// use these signs only to inform their operators.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pressure {
-    /// Whether the client has recently seen a persistent queue in the network. It is bit 0 of the
-    /// request's congestion mark.
+    /// Whether the client has recently seen a persistent queue in the network. In a request, this
+    /// flag is bit 0 of the header's congestion field.
     pub in_network: bool,
     /// Whether the client's latest operation waited for a long time inside the client before it was
     /// sent. In a request, this flag is bit 1 of the header's congestion field.
@@ -89,21 +89,23 @@ impl From<Mark> for Pressure {
 const HELD_BITS: u32 = 26;
 const HELD_MAX: u32 = (1 << HELD_BITS) - 1;
 
-/// The timing of an operation, in the first packet of its request and of its response.
+/// Header extension with the signals of congestion control, such as the client's remaining timeout
+/// or the time spent in the server. It is in the first packet of a request and of its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// In a request: the time until the client gives up, in µs. In a response: the time for which
-    /// the server has [held](Self::held) the request, and in the highest 6 bits its [load](Self::load).
+    /// In a request, the time in µs until the client gives up. In a response, the low 26 bits give
+    /// the time that the request [spent in the server](Self::held). The high 6 bits then give the
+    /// server's [load](Self::load).
     pub micros: u32,
-    /// Congestion signal. In a request: the [`Pressure`] on the client, that is, whether its
-    /// operations wait in the network or in the client. In a response: the length of the standing
-    /// queue that the request has met in the servers, if any.
+    /// Congestion signal. In a request, it is the client's [`Pressure`]: whether its operations are
+    /// queueing in the network or in the client. In a response, it is the length of any persistent
+    /// queue that the request met in the servers.
     pub mark: Mark,
 }
 
 impl Timing {
-    /// Returns the timing of a request whose client will give up after the time `left`. More than
-    /// 71 minutes count as 71 minutes.
+    /// Creates the timing header extension for a request. `left` is the time until the client gives
+    /// up, and is capped at 71 minutes.
     #[inline]
     pub fn of_request(left: Duration, pressure: Pressure) -> Self {
         Self { micros: u32::try_from(left.as_micros()).unwrap_or(u32::MAX), mark: pressure.into() }
@@ -147,8 +149,9 @@ impl fmt::Display for Timing {
 /// Completes the [`Timing`] of a response with its departure time `now` and the server's `load`.
 /// Returns any other packet unchanged.
 ///
-/// A driver calls this once for each packet to a client, as late as possible. The code that writes
-/// a response reads no clock, and cannot know how long the execution and the batch have taken.
+/// The I/O layer calls this once for each packet to a client, as late as possible. The code that
+/// builds a response reads no clock, so it cannot know how long execution and batching have delayed
+/// the response.
 #[inline]
 pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
     let response = Packet::new_checked(&packet[..]).ok().filter(|view| view.kind() == MessageType::Response);

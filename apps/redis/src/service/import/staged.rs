@@ -25,9 +25,9 @@ pub(in crate::service) struct Staged {
     /// same problem. The later trial load of the file reports the error.
     #[serde(skip)]
     file: Option<Result<Arc<File>, String>>,
-    /// Result of loading this RDB file into a Redis server as a test: the number of keys, or an
-    /// error. It is cached because the test takes long, so the client retransmits the request for
-    /// it.
+    /// Cached result of loading this RDB file into a Redis server as a test: the number of keys, or
+    /// an error. The test is so slow that the client retransmits its request, and the cache avoids
+    /// running the test again.
     #[serde(skip)]
     verdict: OnceLock<Result<u64, String>>,
 }

@@ -35,8 +35,8 @@ impl Replicated {
         read::strings(&self.command).collect()
     }
 
-    /// A time that the source's clock had reached at this command, in microseconds since 1970, or
-    /// 0.
+    /// Returns a lower bound on the source Redis server's clock when it executed this command, in
+    /// microseconds since 1970. Returns 0 if the command reveals no time.
     pub(in crate::service) fn micros(&self) -> u64 {
         self.micros
     }

@@ -14,11 +14,11 @@ pub(super) struct Fences {
     /// The serial number and the session fields (client id and sequence numbers) of each operation
     /// in the scheduler's reorder buffer, oldest first.
     entries: VecDeque<(u64, Session)>,
-    /// Summary of `entries`, in hash buckets by client id, which spares most searches. Each bucket
-    /// holds two numbers about the scheduled operations of its clients. The first is the
-    /// scheduler's serial number of the newest operation. The second is the highest session
-    /// sequence number that these operations may cause to be refused. A request above that number
-    /// needs no search.
+    /// Hash buckets, indexed by client id, that make most searches of `entries` unnecessary. Each
+    /// bucket summarises its clients' scheduled operations in two numbers. The first is the
+    /// scheduler's serial number of the newest operation. The second is a session sequence number.
+    /// The scheduled operations cannot cause a request with a higher sequence number to be refused,
+    /// so such a request needs no search.
     buckets: Box<[(u64, u64); BUCKETS]>,
 }
 

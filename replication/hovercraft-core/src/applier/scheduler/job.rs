@@ -143,8 +143,9 @@ impl Job {
         }
     }
 
-    /// Gives the state partitions that a write has borrowed back to the service, and notes the next
-    /// timer of each. Returns false for a read, which has already dropped its partitions.
+    /// Hands back the partitions of the service's state that this job borrowed to execute a write,
+    /// and records each partition's next timer. Returns false if the job is a read, because a read
+    /// has already released its partitions.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
         let Some(loan) = self.task.loan.take() else { return false };
         service.take_back(loan);

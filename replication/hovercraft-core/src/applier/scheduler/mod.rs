@@ -46,8 +46,9 @@ pub const WINDOW_MAX: usize = 256;
 /// Maximum number of reads that run at the same time on their own copies of the service's state. A
 /// further read gets no copy, so conflicting writes must wait for it.
 pub const VIEWS_MAX: usize = 16;
-/// Maximum log time by which execution may run ahead of a read on a view (a copy of its
-/// partitions). Later entries wait for the read, because the view keeps old data in memory.
+/// How far execution may advance past a read that is still running on a copy of the service's
+/// state, measured by the log entries' timestamps. Later entries wait until the read ends, because
+/// the copy keeps old data in memory.
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of log entries that may be executed while an earlier read is still running on a
 /// copy of the service's state. Further entries wait until the read ends.
@@ -66,8 +67,9 @@ const SEVERAL_WORKERS: usize = 3;
 /// without hand-overs to worker threads. A *chain* is a sequence of requests that all conflict with
 /// the first one, and so cannot run in parallel with it.
 const CHAIN_MIN: usize = 32;
-/// Request cost from which the hand-over to a worker is negligible. From this cost on, even a
-/// sequence of conflicting requests runs on workers.
+/// Execution time per request at which the overhead of passing it to a worker thread becomes
+/// negligible. Requests that take at least this long run on workers even if they conflict and
+/// cannot run in parallel.
 const CHAIN_COST_MAX: Duration = Duration::from_millis(5);
 
 /// Returns how long the threads of a node with this number of `workers` poll for jobs and results
@@ -171,7 +173,8 @@ pub(super) struct Scheduler {
     is_held_up: bool,
 }
 
-/// The state that the scheduler borrows for one call.
+/// References to the service, the session table and other execution state, which the caller lends
+/// to the scheduler for one call.
 pub(super) struct Lender<'a> {
     pub(super) service: &'a mut dyn Partitions,
     pub(super) sessions: &'a mut SessionTable,
@@ -184,8 +187,8 @@ pub(super) struct Lender<'a> {
     pub(super) origin: Origin,
 }
 
-/// Work that has left the parallel scheduler's reorder buffer, and that the applier now completes
-/// in log order.
+/// A work item that has been removed from the head of the parallel scheduler's queue. Items may
+/// execute in any order, but are removed and completed in log order.
 pub(super) struct Retired {
     pub(super) ticket: Ticket,
     pub(super) cost: Duration,
@@ -204,8 +207,8 @@ pub(super) enum Started {
     /// The request is a read that has been answered, or that still runs on a copy of the state
     /// partitions that it needs.
     Read,
-    /// The write was executed ahead of earlier log entries, or has panicked. The job holds its
-    /// reply, and the timers and client messages that it has produced.
+    /// The request is a write that was executed ahead of earlier log entries, or that panicked. The
+    /// job holds the write's reply, and the timers and messages to clients that the write produced.
     Write(Box<Job>),
 }
 
@@ -267,7 +270,7 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Whether no scheduled requests are unfinished, so that none has changed the service's state
+    /// Whether all scheduled requests have finished. If so, the service's state contains no changes
     /// beyond the applied index.
     #[inline]
     pub(super) fn is_settled(&self) -> bool {
@@ -370,9 +373,8 @@ impl Scheduler {
         self.first + self.window.len() as u64 - 1
     }
 
-    /// Returns whether `request` is unaffected by the earlier entries that are still in the
-    /// scheduler. It is affected if one of them could make the client's session refuse it, for
-    /// example as a duplicate.
+    /// Returns `false` if an earlier log entry that is still in the scheduler could cause `request`
+    /// to be refused, for example as a duplicate. Returns `true` otherwise.
     fn leaves_alone(&self, request: Session) -> bool {
         !self.fences.exclude(request) || mutated!(CopiesOvertake)
     }
@@ -573,9 +575,11 @@ impl Scheduler {
     }
 
     /// Whether the oldest scheduled request should run on the calling thread instead of a worker
-    /// thread. This requires that all other scheduled requests wait for it, so that a worker would
-    /// only add delay. If the request is short and many others wait, also sets `is_draining`, which
-    /// makes the scheduler accept no new work until they finish.
+    /// thread. It does so only if all other scheduled requests are waiting for it, because a worker
+    /// would then only add delay.
+    ///
+    /// If the request is short and many others are waiting, this method also sets `is_draining`.
+    /// The scheduler then accepts no new work until they have finished.
     fn leads_chain(&mut self) -> bool {
         let Slot { claim, cost, .. } = self.window[0];
         let mut length = 0;

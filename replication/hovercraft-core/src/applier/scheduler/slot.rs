@@ -45,10 +45,10 @@ pub(super) enum State {
     /// A worker thread is executing the request, and holds the partitions of the service's state
     /// that it accesses.
     Running,
-    /// The request is a read that has been answered, or that still runs on its own copy of the
-    /// state partitions that it needs.
+    /// The request is a read. Either it has been answered, or it is still running on a private copy
+    /// of the data that it needs.
     Read,
-    /// The write is executed, or has panicked.
+    /// The request is a write whose execution has finished, either normally or with a panic.
     Written(Box<Job>),
 }
 

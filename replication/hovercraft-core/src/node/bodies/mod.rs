@@ -48,8 +48,8 @@ pub(super) struct Bodies {
 pub(super) enum Known {
     /// The request is new, and must be ordered.
     No,
-    /// The request is a duplicate: it already waits to be ordered, or it has no session and was
-    /// ordered recently.
+    /// The request is a duplicate. Either an earlier copy is already waiting for a log entry, or
+    /// the request has no session and was recently appended to the log.
     Copy,
     /// The request has a session, and the log has its entry at this index.
     Logged(LogIndex),
@@ -257,10 +257,12 @@ impl Bodies {
         }
     }
 
-    /// Resets the state after this node has installed a received snapshot. `sessionless` is the
-    /// snapshot's deduplication state for sessionless requests.
+    /// Resets the tracking of request bodies after this node has installed a snapshot from another
+    /// node. `sessionless` is the snapshot's deduplication state for requests without a session.
     ///
-    /// `replaced` are the uncommitted records of the old log that this process has appended itself.
+    /// `replaced` are the uncommitted records that this process had appended to the log that the
+    /// snapshot replaces. Their requests wait for a log entry again, unless `sessionless` shows
+    /// that the snapshot includes them.
     pub(super) fn restore(
         &mut self,
         now: Instant,

@@ -13,25 +13,26 @@ use r2p2::{Address, Digest};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 
-/// Number of recent requests to open a session that are remembered. A forgotten request costs a
-/// client behind a symmetric NAT one retransmission.
+/// Maximum number of recent session-opening requests whose source address this node remembers. If
+/// one is forgotten and its client is behind a symmetric NAT, that client must retransmit once.
 const OPENINGS_MAX: usize = 256;
 
 /// The source addresses from which this node received requests, where NAT makes them differ from
 /// the client addresses in the log.
 #[derive(Debug, Default)]
 pub(super) struct ReturnPaths {
-    /// By log index, for entries that this node has yet to answer: the request's identity hash, and
-    /// the address from which this node received it.
+    /// Maps the index of a log entry to the hash of its request and the source address from which
+    /// this node received that request. Holds only entries that this node has yet to answer.
     seen: BTreeMap<LogIndex, (Digest, Address)>,
     /// The latest requests to open a session, the oldest first.
     openings: VecDeque<RequestHead>,
 }
 
 impl ReturnPaths {
-    /// Remembers a client's request to open a session, so that this node can reply to the address
-    /// from which the request came. The hash that identifies such a request covers the source port.
-    /// Behind NAT, this node and the leader may therefore compute different hashes.
+    /// Remembers a client's request to open a session, so that this node can reply to the source
+    /// address that it saw. Behind NAT, the leader may see a different source port. The hash that
+    /// identifies such a request includes that port, so the hash in the log may differ from this
+    /// node's.
     pub(super) fn note_opening(&mut self, head: RequestHead) {
         if self.openings.len() == OPENINGS_MAX {
             self.openings.pop_front();
@@ -39,9 +40,9 @@ impl ReturnPaths {
         self.openings.push_back(head);
     }
 
-    /// Returns the identifying hash of a request to open a session, as this node received it from
-    /// the client. `ordered` is the same request as the leader received it and put it into the log.
-    /// Behind a NAT, the two copies may have different client addresses.
+    /// Looks up this node's own copy of `ordered`, a logged request that opens a session, and
+    /// returns the hash that identifies that copy. The copies can differ, because a NAT may show
+    /// the leader and this node different client addresses.
     pub(super) fn own_copy(&self, ordered: &RequestHead) -> Option<Digest> {
         let name = |head: &RequestHead| (head.session, head.rid, head.key, head.client.ip());
         self.openings.iter().rfind(|head| name(head) == name(ordered)).map(|head| head.identity)

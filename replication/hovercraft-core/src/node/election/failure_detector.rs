@@ -21,19 +21,21 @@ use std::time::Duration;
 
 use crate::config::Timing;
 
-/// Lower bound on the usual timeout for a leader's silence, in ticks: six heartbeats.
+/// Lower bound, in ticks, on the normal timeout after which a follower suspects that a silent
+/// leader has failed. It equals six heartbeat intervals.
 const TICKS_MIN: u32 = 12;
 /// Maximum number of ticks without a heartbeat or an Append until a leader is suspected.
 pub(super) const TICKS_MAX: u32 = 80;
 /// The usual timeout for a leader's silence is this multiple of the longest recent silence.
 const FACTOR: u32 = 4;
-/// Lower bound in ticks on a follower's short timeout for a silent leader, which applies while a
-/// request waits for its log entry. It outlasts three heartbeats and, with the default tick, a
-/// sudden queueing delay of 30 ms on a link.
+/// Minimum number of ticks for which the leader must be silent before a follower suspects it. This
+/// bounds the shortened timeout that a follower uses while a client request waits for a log entry.
+/// It is longer than three heartbeat intervals and, with the default tick, than a sudden 30 ms
+/// queueing delay on a link.
 const SHORT_TICKS_MIN: u32 = 7;
-/// Factor in the shorter timeout after which a follower suspects a silent leader while a request
-/// waits for its log entry. That timeout is this multiple of the longest time for which an Append
-/// or heartbeat was recently overdue.
+/// Multiplier for a follower's short leader timeout, which applies while a client request is
+/// waiting to be appended to the log. The timeout is this factor times the longest recent delay of
+/// an overdue Append or heartbeat.
 const SHORT_FACTOR: u32 = 3;
 /// Maximum number of a follower's ticks between two punctual heartbeats. The ticks of two nodes
 /// drift against each other.
@@ -59,12 +61,14 @@ pub(super) struct FailureDetector {
     /// Ticks since the first client request that arrived after the leader's last packet; `None` if
     /// no request has arrived since.
     awaited: Option<u32>,
-    /// Number of further ticks in which the short failure timeout is disabled, because this node
-    /// has missed a tick.
+    /// Number of remaining ticks during which the follower does not use the shorter of its two
+    /// timeouts for a silent leader. It is set when this node has missed one of its own clock
+    /// ticks.
     shaky: u32,
-    /// For each of two periods: the longest time without a packet from the leader, and the longest
-    /// such time while a message was overdue. Element 0 covers the last `age` ticks, and element 1
-    /// the `MEMORY` ticks before them.
+    /// The leader's longest silences (times without any packet from it) in two consecutive periods.
+    /// Each element holds the longest silence overall, and the longest while a message from the
+    /// leader was overdue. Element 0 covers the last `age` ticks, and element 1 the `MEMORY` ticks
+    /// before them.
     longest: [Longest; 2],
     /// Ticks since the present period of `MEMORY` ticks began.
     age: u32,
@@ -86,7 +90,8 @@ impl FailureDetector {
         Self { tick, silent: 0, unconfirmed: 0, awaited: None, shaky: 0, longest: [first, Longest::default()], age: 0 }
     }
 
-    /// Notes that a new leader is heard. The silence before its election does not count.
+    /// Restarts the measurement of the leader's silence, because this node has heard from a new
+    /// leader. The time before that leader's election does not count as silence.
     pub(super) fn begin(&mut self) {
         (self.silent, self.unconfirmed, self.awaited) = (0, 0, None);
     }
@@ -114,10 +119,13 @@ impl FailureDetector {
         }
     }
 
-    /// Records that this node, as the leader, stalled for the duration `stalled`, for example
-    /// during a long read. The node then tolerates such a silence from a successor, which may stall
-    /// equally long. No other node has measured the stall if this node was replaced meanwhile. A
-    /// stall beyond the maximum timeout counts as a failure, and is not recorded.
+    /// Records that this node stalled for the duration `stalled` while it was the leader, for
+    /// example during a long read. A later leader may stall just as long, so this node will
+    /// tolerate that much silence before suspecting it.
+    ///
+    /// The node records its own stall because, if it was replaced meanwhile, no other node has
+    /// measured it. A stall longer than the maximum timeout counts as a failure, and is not
+    /// recorded.
     pub(super) fn stalled_as_leader(&mut self, stalled: Duration) {
         if stalled < self.tick * TICKS_MAX {
             let Longest { silence, stall } = &mut self.longest[0];
@@ -140,8 +148,9 @@ impl FailureDetector {
         self.silent
     }
 
-    /// Whether the leader has sent no heartbeat or Append for `TICKS_MAX` ticks. Its other packets
-    /// then no longer prevent a suspicion.
+    /// Whether this follower has received no heartbeat or Append from the leader for `TICKS_MAX`
+    /// ticks. From then on, other packets from the leader no longer stop the follower from
+    /// suspecting that the leader has failed.
     pub(super) fn is_exhausted(&self) -> bool {
         self.unconfirmed >= TICKS_MAX || self.silent >= TICKS_MAX
     }
@@ -161,8 +170,9 @@ impl FailureDetector {
         self.silent >= longest.saturating_mul(FACTOR).max(TICKS_MIN) || self.is_exhausted()
     }
 
-    /// Returns the short timeout, which applies while a request waits to be ordered, if the
-    /// leader's silence will exceed it by the next tick. `None` otherwise.
+    /// Checks whether the leader is about to exceed the short timeout, which limits its silence
+    /// while a request waits for a log entry. Returns that timeout if it will be exceeded by the
+    /// next tick, and `None` otherwise.
     pub(super) fn reached_short_limit(&self) -> Option<Duration> {
         let longest = self.longest[0].stall.max(self.longest[1].stall);
         let limit = longest.saturating_mul(SHORT_FACTOR).max(self.tick * SHORT_TICKS_MIN);

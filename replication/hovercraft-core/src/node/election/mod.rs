@@ -55,12 +55,13 @@ impl SuspicionReason {
 pub(super) enum Rivalry {
     /// Raft answers the vote request as usual, without special treatment of a rival candidate.
     Answer,
-    /// The other node has a longer log, or an equal log and a lower id. So this node stops
-    /// collecting pre-votes before it answers.
+    /// This node yields to the rival candidate: it stops collecting pre-votes for itself, and then
+    /// answers the rival's request. This applies if the rival has a longer log, or an equal log and
+    /// a lower id.
     GiveWay,
     /// Do not reply to the rival candidate, which will yield when this node's own pre-vote request
-    /// arrives. This applies if this node has only just sent that request and has the longer log.
-    /// With equal logs, the lower id wins.
+    /// reaches it. This applies if this node has only just sent that request, and has either a
+    /// longer log, or an equal log and a lower id.
     Withhold,
 }
 
@@ -73,18 +74,20 @@ pub(super) struct Election {
     failure_detector: FailureDetector,
     /// When the last packet of the leader came.
     heard_at: Instant,
-    /// When the leader will have been silent for the shorter timeout that applies while a client
-    /// request waits for a log entry. It is set once this node has counted enough Raft ticks. Ticks
-    /// alone would end the wait up to one tick early.
+    /// Exact deadline at which this follower suspects a silent leader, under the shortened timeout
+    /// used while a client request waits for a log entry. It is set once enough Raft ticks have
+    /// passed. Counting ticks alone could fire the timeout up to one tick early.
     overdue_at: Option<Instant>,
     /// On the leader: the followers that have sent packets other than acknowledgements since a
     /// quorum was last heard.
     alive: BTreeSet<MemberId>,
     /// When and why this node last suspected that its leader had failed.
     suspected: Option<(Instant, SuspicionReason)>,
-    /// Whether the suspected leader has not been heard again.
+    /// Whether this node suspects that the leader has failed. Cleared when it hears from a leader
+    /// again.
     is_suspected: bool,
-    /// When this node campaigns, unless it hears a leader or another candidate before.
+    /// Time at which this node starts an election, unless it first hears from a leader or another
+    /// candidate.
     campaign_at: Option<Instant>,
     /// Requests for pre-votes that came while this node still followed a leader.
     early: BTreeMap<MemberId, (Instant, Term, Vote)>,
@@ -201,20 +204,21 @@ impl Election {
         is_too_long && may_suspect
     }
 
-    /// Returns whether the leader has been silent for too long while a client request waits for a
-    /// log entry. A shorter timeout than usual applies in that case. Returning true clears the
-    /// deadline, so it is reported only once.
+    /// Returns whether the leader has missed the shortened timeout that applies while a client
+    /// request is waiting for a log entry. Returning true clears the deadline, so each miss is
+    /// reported only once.
     pub(super) fn take_overdue(&mut self, now: Instant) -> bool {
         self.overdue_at.take_if(|at| now >= *at).is_some()
     }
 
-    /// Counts how long this leader has not heard a quorum, at every tick. `has_acknowledged` says
-    /// which voters have acknowledged since a quorum last did. Returns whether the silence is too
-    /// long.
+    /// Returns whether this leader has gone too long without hearing from a quorum. It is called at
+    /// every tick, and counts the ticks of silence. `has_acknowledged` says whether a voter has
+    /// sent an acknowledgement since a full quorum last did.
     ///
-    /// The leader counts its own ticks, as followers do, and tolerates as much as they would. On an
-    /// overloaded machine, a node often does not run for longer than an election timeout. A leader
-    /// that went by the clock would then stop its heartbeats, although followers would answer them.
+    /// Like a follower, the leader measures the silence in its own ticks, and it tolerates the same
+    /// number. On an overloaded machine, a node is often descheduled for longer than an election
+    /// timeout. If the leader measured elapsed time, it would then stop its heartbeats, although
+    /// the followers would still answer them.
     pub(super) fn is_quorum_silent(
         &mut self,
         has_acknowledged: impl Fn(MemberId) -> bool,
@@ -333,9 +337,9 @@ impl Election {
         }
     }
 
-    /// Whether a vote reply is addressed to this very process. Any other reply is recorded in a
-    /// counter and must be ignored: an earlier process with this identity may have led the same
-    /// term with that vote (§7.5).
+    /// Returns whether a vote reply is addressed to this node's current process, and not to one
+    /// from before a restart. Any other reply is counted and must be ignored. An earlier process of
+    /// this node may already have used that vote to lead the same term (§7.5).
     pub(super) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
         let is_mine = (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process());
         out.counters_mut().peer_messages_ignored_process_ended += u64::from(!is_mine);

@@ -16,8 +16,9 @@ const FIRST_WINDOWS: u32 = 16;
 /// Number of leader transfers after which the pause between them stops doubling.
 const COUNT_MAX: u8 = 7;
 
-/// Backoff state: the recent transfers of leaders that did not receive the clients' requests, as
-/// far as this node knows them.
+/// State of the exponential backoff between leader transfers. A leader hands over its leadership
+/// when the clients' requests do not reach it. This struct tracks the recent transfers of that kind
+/// that this node knows of.
 #[derive(Debug, Default)]
 pub(crate) struct TransferPause {
     /// Number of recent leader transfers, at most [`COUNT_MAX`].
@@ -49,9 +50,10 @@ impl TransferPause {
         *self = Self { count: count.max(self.recent(now, window)).min(COUNT_MAX), last: now };
     }
 
-    /// Returns the number of leader transfers that still count for the backoff. They are forgotten
-    /// only after twice the longest pause, so that clients cannot cause more transfers by waiting
-    /// for the reset.
+    /// Returns the number of recent leader transfers, which determines the exponential backoff
+    /// before the next one. The count resets to 0 only after twice the maximum backoff has passed
+    /// without a transfer. So clients cannot provoke more frequent transfers by waiting for the
+    /// reset.
     fn recent(&self, now: Instant, window: Duration) -> u8 {
         if now.since(self.last) < pause(COUNT_MAX, window).saturating_mul(2) { self.count } else { 0 }
     }

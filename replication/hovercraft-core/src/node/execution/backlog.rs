@@ -18,16 +18,18 @@ use crate::config::NodeConfig;
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 
-/// Number of requests that the applier (which executes entries) needs in order to stay busy, plus
-/// two for each worker. Fewer requests do not count as a queue, however long each takes.
+/// Number of waiting requests that are needed just to keep the execution of the log busy. Two more
+/// are added for each worker thread. A smaller backlog does not count as congestion, however long
+/// each request takes.
 const BUSY: u64 = 8;
-/// Number of additional queued requests that the applier (which executes log entries) needs to stay
-/// busy while table lookups wait for the disk. It looks up the keys of many requests at once, so
-/// the usual queue of 8 would halve its throughput.
+/// Number of additional queued requests that do not count as congestion while the service's key
+/// lookups are waiting for the disk. The node then looks up the keys of many requests at once, so
+/// the usual allowance of 8 would halve its throughput.
 const BUSY_WHILE_COLD: u64 = 256;
 
-/// The node counts, per client key (credential), the operations that have met a standing queue.
-/// When their total reaches this number, all counts are halved, so that old traffic counts less.
+/// Threshold for ageing the node's counts of operations that had to wait in a persistent queue.
+/// There is one count for each client credential. When their sum reaches this number, all counts
+/// are halved, so that old traffic weighs less.
 const SHARES_OVER: u32 = 512;
 
 /// Number of requests that may always be handed over for execution at a time, however slow the
@@ -37,12 +39,13 @@ const CAPACITY_MIN: u64 = 4;
 /// Number of requests over which the applier's execution time per request is averaged.
 const PACE_OVER: u64 = 32;
 
-/// One batch raises the estimated execution time per request to at most four times its value plus
-/// this many nanoseconds. The limit keeps one pause of the process from looking like a slow
-/// service.
+/// Limits how fast the estimated execution time per request can rise, in nanoseconds. After one
+/// batch, the new estimate is at most `4 * old estimate + PACE_STEP`. The limit keeps a single
+/// pause of the process from looking like a slow service.
 const PACE_STEP: u64 = 50_000;
 
-/// The work that the applier has not finished, and whether the node has a standing queue.
+/// Tracks the requests that were handed over for execution and have not finished. Detects whether
+/// they form a persistent queue, in which case clients should slow down.
 #[derive(Debug)]
 pub(crate) struct Backlog {
     /// Batches of requests that were handed over for execution and are not finished yet, oldest
@@ -61,7 +64,7 @@ pub(crate) struct Backlog {
     /// When the applier last finished a batch of requests, and the total number of requests up to
     /// the end of that batch.
     executed: (Instant, u64),
-    /// Time that the applier needs for one request, in nanoseconds. It is too low while the applier
+    /// Estimated time to execute one request, in nanoseconds. It is an underestimate when execution
     /// is often idle.
     pace: u64,
     queue: StandingQueue,
@@ -104,7 +107,7 @@ impl Backlog {
         }
     }
 
-    /// Notes whether the reads of the applier's tables wait for the disk.
+    /// Records whether recent reads of the service's key-value tables had to wait for the disk.
     pub(crate) fn set_cold(&mut self, is_cold: bool) {
         self.is_cold = is_cold;
     }
@@ -115,9 +118,10 @@ impl Backlog {
         self.requests += requests;
     }
 
-    /// Ends a round: one batch of work for the applier, followed by `reads` direct reads (reads
-    /// without a log entry). `answered` is the last entry after which this node must send a reply.
-    /// Rounds without one are not timed, because the applier may defer them.
+    /// Records that one batch of log entries was handed over for execution, followed by `reads`
+    /// reads that have no log entry. `answered` is the last entry in the batch for which this node
+    /// must send a reply. If it is `None`, the batch's waiting time is not measured, because its
+    /// execution may be deferred.
     #[inline]
     pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>, reads: u64) {
         let until = self.requests;

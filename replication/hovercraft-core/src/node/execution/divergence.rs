@@ -59,8 +59,9 @@ pub(crate) struct Divergence {
     requested: LogIndex,
     /// The lowest index whose state hashes are still to be compared.
     open_from: LogIndex,
-    /// When to resend the newest state hash, and the highest index that the applier had been given
-    /// when the hash was last sent.
+    /// State of the periodic retransmission of this replica's newest state hash. The first value is
+    /// the time of the next retransmission. The second is the last log index that had been handed
+    /// over for execution at the previous one.
     round: (Instant, LogIndex),
     /// The last index at which a quorum had the same state hash as this replica.
     confirmed: LogIndex,
@@ -70,8 +71,9 @@ pub(crate) struct Divergence {
     /// Set if this node has lost the service's on-disk tables. It is the earliest time at which the
     /// node logs again that no member can supply a copy.
     lost: Option<Instant>,
-    /// Whether the diverged state is kept instead of repaired. The quorum that disagrees runs
-    /// another program, so this state may be the right one.
+    /// Whether this replica keeps its state although it differs from that of a quorum, instead of
+    /// repairing it. That quorum runs a different program, so this replica's state may be the
+    /// correct one.
     is_repair_held: bool,
     /// Whether a quorum of replicas has confirmed a hash of this replica's state since this process
     /// started.
@@ -82,8 +84,8 @@ pub(crate) struct Divergence {
     /// The index at which the replicas' state hashes differ, once no quorum has agreed for
     /// [`DISPUTE_TIMEOUT`].
     disputed_at: Option<LogIndex>,
-    /// Whether the leader's state counts as right while no quorum agrees on a state hash. Cleared
-    /// when a quorum agrees again.
+    /// Whether this replica accepts the leader's state as correct, while the replicas' state hashes
+    /// differ and none has a quorum. Cleared when a quorum agrees on a hash again.
     defers: bool,
     /// The last detected difference between this replica's state and that of other replicas. It is
     /// kept after the state is repaired.
@@ -114,8 +116,9 @@ impl Divergence {
         self.lost.and(self.diverged_at)
     }
 
-    /// Returns the log index at which this replica's state hash differed from a quorum's; see
-    /// [`Self::diverged_at`]. `None` if the state is intact, or if it is lost rather than wrong.
+    /// Returns the log index at which this replica's state hash differed from that of a quorum; see
+    /// [`Self::diverged_at`]. Returns `None` if the replica's state is correct, and also if the
+    /// replica has lost its state.
     pub(crate) fn differs_at(&self) -> Option<LogIndex> {
         self.diverged_at.filter(|_| self.lost.is_none())
     }
@@ -148,8 +151,8 @@ impl Divergence {
         self.difference.as_ref()
     }
 
-    /// Whether the replicas' state hashes differ without a quorum for any of them, and the leader's
-    /// state is therefore taken as correct. This replica may then be repaired only from the
+    /// Whether the leader's state is taken as correct because the replicas have diverged and no
+    /// quorum agrees on a state hash. In that case, this replica may be repaired only from the
     /// leader's state.
     pub(crate) fn defers(&self) -> bool {
         self.defers
@@ -280,9 +283,11 @@ impl Divergence {
     }
 
     /// Compares the replicas' state hashes. If this replica's hash differs from that of a quorum,
-    /// stops all use of its state. Only a snapshot at or after the index `untouched` may then
-    /// replace that state. Returns a hash to persist, against which the log replay after the next
-    /// restart is checked.
+    /// the replica stops using its state. Only a snapshot at or after the index `untouched` may
+    /// then replace that state.
+    ///
+    /// Returns this replica's hash and the outcome of the comparison, if the caller should persist
+    /// them. After the next restart, the node checks its replay of the log against that hash.
     pub(super) fn judge(&mut self, untouched: LogIndex, cx: &mut Context<'_>) -> Option<(StateHash, Outcome)> {
         let (me, members) = (self.config.me, cx.raft.membership());
         if self.is_repair_held {
@@ -351,8 +356,8 @@ impl Divergence {
         }
     }
 
-    /// Makes the leader's state count as right while no quorum agrees on a state hash, because an
-    /// operator has decided so.
+    /// Records an operator's decision to treat the leader's state as correct as long as no quorum
+    /// of replicas agrees on a state hash.
     pub(super) fn defer(&mut self) {
         self.defers = true;
     }
@@ -387,10 +392,12 @@ impl Divergence {
         self.confirmed = self.confirmed.max(index);
     }
 
-    /// Marks this replica's state as different from a quorum's at `index`, but does not replace it,
-    /// because it may be the correct state. Called when the log replay after a restart reproduces a
-    /// state that was kept for this reason before. Snapshots below the index `untouched` are no
+    /// Records that this replica's state differs from a quorum's at `index`, but must not be
+    /// replaced, because it may be the correct one. Snapshots below the index `untouched` are no
     /// longer trusted.
+    ///
+    /// Called after a restart, if the node was already preserving such a state and replaying the
+    /// log has reproduced it.
     pub(super) fn note_held(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
         let difference = Difference::before_restart(self.confirmed.max(self.installed) + 1);
         tracing::error!(
@@ -417,12 +424,13 @@ impl Divergence {
         self.quarantine(changed.index(), untouched, out);
     }
 
-    /// Stops the node if its state is suspect and none of the other `members` can supply a good
-    /// one. The state is suspect if replaying the log after a restart gave other state hashes than
-    /// before.
+    /// Stops the node if its state may be wrong and none of the other `members` can supply a
+    /// correct one. The state may be wrong if replaying the log after a restart gave different
+    /// state hashes than before.
     ///
-    /// A member counts as a source once it has sent a state hash, which it does only with a
-    /// verified state. If `members` is not empty, the node first waits for a timeout.
+    /// A member counts as able to supply its state once it has sent a state hash, because it sends
+    /// hashes only of a verified state. Unless `members` is empty, the node waits for a timeout
+    /// before it stops.
     pub(super) fn stop_without_source(&self, now: Instant, members: &[MemberId], out: &mut Outbox) {
         if let Some((changed, at)) = self.changed
             && (now >= at || members.is_empty())
@@ -475,8 +483,8 @@ impl Divergence {
         now >= self.repair_at
     }
 
-    /// Records that a snapshot now replaces the diverged state, which starts the pause before the
-    /// next repair.
+    /// Records that this replica has begun to replace its diverged state with a snapshot. The next
+    /// such repair may start only after `REPAIR_PAUSE`.
     pub(super) fn begin_repair(&mut self, now: Instant) {
         self.repair_at = now + REPAIR_PAUSE;
     }

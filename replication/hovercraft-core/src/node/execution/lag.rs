@@ -30,8 +30,9 @@ impl Lag {
         }
     }
 
-    /// Returns the latest time as of which this node is up to date, given its applied index. `None`
-    /// if it has not caught up since its start.
+    /// Returns how fresh this node's state is: the latest time at which it noted a leader's commit
+    /// index that `applied` has since reached. `None` if the node has not caught up since it
+    /// started.
     pub(super) fn reached(&self, applied: LogIndex) -> Option<Instant> {
         let awaited = self.awaited.filter(|(index, _)| *index <= applied);
         awaited.map(|(_, at)| at).or(self.reached)

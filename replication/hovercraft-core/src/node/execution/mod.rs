@@ -61,9 +61,9 @@ pub(super) struct Execution {
     reached: LogIndex,
     /// The log position at which the service has panicked on this node, if it has.
     halt: Option<Halt>,
-    /// Set when the service's state is restored after a panic. Holds the index of the log entry
-    /// that caused the panic, and the parts of that entry that an operator had by then chosen to
-    /// skip.
+    /// The index of the log entry on which the service panicked, and the operator's choice of which
+    /// parts of that entry to skip. Both are recorded when the service's state is restored after
+    /// the panic.
     revived: Option<(LogIndex, Skip)>,
     /// By log index, the operations and callbacks of that entry that the applier (which executes
     /// entries) was told to skip. Skipping gets a group past an entry on which the service panics.
@@ -93,8 +93,8 @@ pub(super) struct Execution {
 
 /// Methods that track how far the applier has executed the committed entries.
 impl Execution {
-    /// Creates the execution state for an applier with an empty service. `log` is the log restored
-    /// from disk, if any.
+    /// Creates the tracker of how far the committed log has been executed, for a service that has
+    /// executed nothing yet. `log` is the log restored from disk, if any.
     pub(super) fn new(config: &Arc<NodeConfig>, log: Option<&Log>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -151,8 +151,8 @@ impl Execution {
         now + self.backlog.time_needed(self.operations_until(self.dispatched)) < deadline
     }
 
-    /// Whether a duplicate of this read already waits for the applier. Used only in mode
-    /// `unreplicated`.
+    /// Whether a duplicate of the read request `head` is already waiting to be executed. Used only
+    /// in mode `unreplicated`.
     pub(super) fn has_read(&self, head: &RequestHead) -> bool {
         self.reads_alone.contains(head)
     }
@@ -187,8 +187,8 @@ impl Execution {
         self.applied.max(self.installing.or(self.tables_lost_at()).unwrap_or(0))
     }
 
-    /// If the service's on-disk tables are lost: the log index at which they were last saved.
-    /// `None` once a snapshot has replaced them.
+    /// Returns the log index at which the service's on-disk tables were last saved, if those tables
+    /// have since been lost. Returns `None` if they are not lost, or a snapshot has replaced them.
     pub(super) fn tables_lost_at(&self) -> Option<LogIndex> {
         self.divergence.lost_at()
     }
@@ -215,8 +215,8 @@ impl Execution {
         self.replay.next().is_none()
     }
 
-    /// Whether a quorum had executed the entry at `index` before this node restarted, and the
-    /// node's replay of its log has not passed that entry yet.
+    /// Whether this node, while replaying its log after a restart, has yet to re-execute the entry
+    /// at `index`. True only for entries that a quorum had already executed before the restart.
     pub(super) fn was_executed_before(&self, index: LogIndex) -> bool {
         self.replay.covers(index)
     }
@@ -256,8 +256,9 @@ impl Execution {
         self.installing.take_if(|installing| *installing <= index);
     }
 
-    /// Records where the service has panicked, or with `None` that its state was restored since.
-    /// Returns whether this changes the recorded value.
+    /// Records whether execution has halted because the service panicked. `Some` says where it
+    /// panicked; `None` means that its state has since been restored. Returns whether the recorded
+    /// value has changed.
     pub(super) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
         let is_new = !out.is_stopped() && halt != self.halt;
         if is_new {
@@ -267,25 +268,28 @@ impl Execution {
         is_new
     }
 
-    /// Notes the leader's commit index, which this node has to execute to be up to date.
+    /// Records the leader's commit index. This node is up to date once it has executed the log up
+    /// to that index.
     ///
-    /// Only an entry of the current term proves that a leader knows all that is committed. After a
-    /// restart of all nodes, for example, its commit index begins far below the stored entries.
+    /// The index is ignored until an entry of the current term is committed, because before that it
+    /// may be too low. After a restart of all nodes, for example, it starts far below the last
+    /// stored entry.
     pub(super) fn note_commit_of_leader(&mut self, now: Instant, commit: LogIndex, raft: &Consensus) {
         if raft.commit_is_current() {
             self.lag.note(now, commit.max(raft.commit()), self.applied);
         }
     }
 
-    /// The latest time as of which this node is up to date: it has executed everything that was
-    /// committed then. `None` if there is none, or while the state is unverified after a restart.
+    /// Returns the latest time T such that this node has executed every entry that was committed at
+    /// T. Returns `None` if there is no such time, or if the node has not yet verified its state
+    /// after a restart.
     pub(super) fn up_to_date_at(&self) -> Option<Instant> {
         self.lag.reached(self.applied).filter(|_| self.is_verified())
     }
 
-    /// Records that a new leader has overwritten the log from the index `first` on. A node does not
-    /// reply for entries that it has restored from disk at startup. The new entries are not among
-    /// those, so the node sends the replies that are assigned to it.
+    /// Records that a new leader has overwritten the log from index `first` onward. A node sends no
+    /// client replies for entries that it loaded from disk at startup. This call ends that range
+    /// before `first`, so that replies to the new entries are not suppressed.
     pub(super) fn replace_from(&mut self, first: LogIndex) {
         assert!(first > self.dispatched, "a committed entry is never replaced");
         self.restored = self.restored.min(first - 1);
@@ -434,10 +438,12 @@ impl Execution {
         out.apply(Work::Apply(committed));
     }
 
-    /// Whether log entries can be handed over for execution. They cannot after the service has
-    /// panicked on an entry, until the cluster has decided to skip that entry. This call then first
-    /// has the service's state restored, from one of the `kept` snapshots or from the start of the
-    /// log.
+    /// Returns whether log entries may be executed now. After the service has panicked on an entry,
+    /// returns `false` until the cluster has decided to skip that entry.
+    ///
+    /// Once that is decided, this call schedules a reset of the service and returns `true`.
+    /// Execution then restarts from one of the `kept` snapshots or from the start of the log. If
+    /// neither is possible, it stops the node and returns `false`.
     fn may_execute(&mut self, kept: impl Iterator<Item = SnapshotInfo>, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let log = raft.log();
@@ -468,9 +474,10 @@ impl Execution {
         true
     }
 
-    /// Whether this node has executed none of the entries that the settings at `index` newly mark
-    /// as skipped. If it has executed one, the node stops, because its state differs from that of
-    /// the other replicas.
+    /// Whether the settings entry at `index` can be applied, given the log entries that it tells
+    /// all replicas to skip. Returns false if this node has not skipped one of them. If the node
+    /// has already executed that entry, it also stops, because its state differs from the other
+    /// replicas'.
     fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let before = log.settings_at(index - 1);
         let was_skipped = |at: &LogIndex| before.skip(*at).and(self.skipped.get(at).copied().unwrap_or_default());
@@ -490,8 +497,9 @@ impl Execution {
         stop_unless(self.config.service.check(in_force), out)
     }
 
-    /// Whether this program supports the service version that the cluster changes to with the log
-    /// entry at `index`, and that change itself. If not, tells the node through `out` to stop.
+    /// Whether this program can execute the log entry at `index`, which changes the cluster's
+    /// service version. It must support both the new version and the upgrade to it. If it does not,
+    /// this method tells the node through `out` to stop.
     fn can_change_at(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let from = log.settings_at(index - 1).service_version();
         stop_unless(self.config.service.check_change(from, &log.settings_at(index).service), out)
@@ -514,14 +522,15 @@ impl Execution {
         out.apply(Work::Epoch(epoch));
     }
 
-    /// Whether this program is compatible with all versions of the service in a restored `log`,
-    /// committed or not. If not, the node stops.
+    /// Returns whether this executable is compatible with every service version that the restored
+    /// `log` names, even in uncommitted entries. If it is not, this call stops the node.
     pub(super) fn can_execute_all(&self, log: &Log, out: &mut Outbox) -> bool {
         stop_unless(self.config.service.check_log(&log.services()), out)
     }
 
-    /// Records that a received snapshot at `index` replaces the log. Returns the index up to which
-    /// the replaced log had been loaded from disk when this process started.
+    /// Records that a received snapshot at `index` replaces the log. Returns the highest index of
+    /// the entries that were loaded from disk at startup and had not been overwritten before this
+    /// call.
     pub(super) fn replace_log(&mut self, index: LogIndex) -> LogIndex {
         let restored = self.restored;
         self.restored = restored.min(index);
@@ -554,19 +563,20 @@ impl Execution {
         self.divergence.report_lost(now, is_in_vain);
     }
 
-    /// Begins to verify the replay of `log` against the state hashes that were `stored` before the
-    /// restart.
+    /// Registers the state hashes that were `stored` before a restart, so that replaying `log` can
+    /// be checked against them.
     pub(super) fn expect_hashes(&mut self, mut stored: ConfirmedHashes, log: &Log, out: &mut Outbox) {
         stored.remove_from(log.last() + 1);
         self.replay.expect(stored, out);
     }
 
-    /// Compares a state hash of this replica with the hash stored before the restart, if the state
-    /// is still unverified.
+    /// Checks that replaying the log after a restart reproduces the earlier state, by comparing
+    /// `digest` with the state hash stored before the restart. Does nothing once the state is
+    /// verified.
     ///
-    /// If an operator accepts a difference, returns the index that a new snapshot must reach in
-    /// order to replace the stored hashes. Otherwise the next start would find the difference
-    /// again.
+    /// Returns `Some` only if the hashes differ and an operator has accepted the difference. The
+    /// value is the log index that a new snapshot must cover to replace the stored hashes. Without
+    /// that snapshot, the next start would find the same difference.
     pub(super) fn check_replay(
         &mut self,
         now: Instant,
@@ -615,8 +625,9 @@ impl Execution {
         counts
     }
 
-    /// Records the state hash of another member. Returns whether the hash is usable, in which case
-    /// the caller should run [`Self::judge_state`].
+    /// Records another member's hash of the replicated state. Returns `false` if that member has no
+    /// hash yet (its index is 0). After `true`, the caller should compare the hashes with
+    /// [`Self::judge_state`].
     pub(super) fn note_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
         self.divergence.add_other(from, state)
     }
@@ -635,9 +646,9 @@ impl Execution {
         self.divergence.judge(self.untouched(newest_snapshot), cx)
     }
 
-    /// The lowest index of a snapshot that can replace the present state. A restart loads the
-    /// newest snapshot, so the replacement must be newer than every snapshot that this node has
-    /// taken.
+    /// Returns the lowest log index that a snapshot must have to replace this node's current state.
+    /// The result is above `newest_snapshot`, the index of this node's newest snapshot, because a
+    /// restart always loads the newest one.
     fn untouched(&self, newest_snapshot: LogIndex) -> LogIndex {
         self.dispatched.max(self.applied).max(newest_snapshot + 1)
     }
@@ -661,9 +672,9 @@ impl Execution {
         self.divergence.is_repair_held() || is_replaying && self.replay.expects_other_program()
     }
 
-    /// Accepts the leader's state as correct, on an operator's command. This settles a disagreement
-    /// between replicas in which no state hash has a quorum. If this node has diverged but was
-    /// keeping its state, a snapshot may now replace that state.
+    /// Accepts the leader's replicated state as correct, on an operator's command. This settles the
+    /// case in which the replicas' state hashes differ and none has a quorum. If this node has
+    /// diverged and its repair was on hold, a snapshot may now replace its state.
     pub(super) fn defer_to_leader(&mut self) {
         self.divergence.release_repair();
         if self.divergence.disputed_at().is_some() {

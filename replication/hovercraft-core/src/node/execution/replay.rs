@@ -40,8 +40,8 @@ pub(super) enum Comparison {
     /// quorum had disagreed with that hash. The node had kept its state anyway, because the quorum
     /// ran a different program.
     Held,
-    /// The hashes differ, and an operator has accepted that. The stored hashes up to this index are
-    /// obsolete.
+    /// Replaying the log has produced a different state hash than before the restart, and an
+    /// operator has accepted the difference. The stored hashes up to this log index are obsolete.
     Accepted(LogIndex),
     /// The state hash after replaying the log differs from the one that a quorum confirmed before
     /// the restart. The replayed state stays unverified.
@@ -68,9 +68,9 @@ impl Replay {
         self.expected.iter().next().map(|(hash, _)| hash.index)
     }
 
-    /// Whether the log replay after a restart has yet to reach a stored state hash that involves
-    /// another build of the executable. That is a hash that another build has computed, or that a
-    /// quorum running another build has contradicted.
+    /// Whether any stored state hash that the log replay has yet to check involves a different
+    /// build of this program. Either that build computed the hash, or a quorum running that build
+    /// disagreed with the hash.
     pub(super) fn expects_other_program(&self) -> bool {
         self.expected.iter().any(|(hash, outcome)| hash.program != self.config.program() || outcome == Outcome::Held)
     }

@@ -56,8 +56,9 @@ pub(super) fn try_change(parts: &mut Parts, decide: impl FnOnce(Changes<'_>) -> 
     _ = decide(parts.changes()).and_then(|change| carry_out(parts, change));
 }
 
-/// As the leader, proposes the entries that no client has asked for: the first settings, the next
-/// step of a membership change, and tick entries (which advance log time).
+/// On the leader, proposes the log entries that do not come from clients. These are the cluster's
+/// initial settings, the next step of a membership change, and entries that advance the replicated
+/// clock.
 pub(super) fn propose_own_changes(parts: &mut Parts) {
     if let Some(change) = parts.changes().founding_settings(&parts.time) {
         _ = carry_out(parts, change);
@@ -80,7 +81,8 @@ pub(super) fn propose_own_changes(parts: &mut Parts) {
     }
 }
 
-/// As the leader, compares the agreed time of day with the members' clocks.
+/// Compares the cluster's replicated wall-clock time with the members' clocks, and prepares a
+/// correction if needed. Does nothing unless this node is the leader.
 pub(super) fn check_time_of_day(parts: &mut Parts) {
     let Some(leader) = &parts.leader else { return };
     if let Some(next) = parts.time.check_time_of_day(leader, parts.execution.applied(), context!(parts)) {
@@ -88,8 +90,8 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
     }
 }
 
-/// Asks this node to take a snapshot, unless its newest one covers all entries handed over for
-/// execution, or reaches the index `enough`. Returns whether one will be taken.
+/// Asks this node to take a snapshot, and returns whether it will. No snapshot is taken if the
+/// newest one already covers the index `enough`, or all entries handed over for execution.
 pub(crate) fn want_snapshot(parts: &mut Parts, enough: LogIndex) -> bool {
     let is_new = parts.snapshots.want(parts.execution.dispatched().min(enough));
     parts.unsettle();

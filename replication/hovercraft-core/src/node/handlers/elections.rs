@@ -6,8 +6,9 @@ use crate::message::Vote;
 use crate::node::election::{Rivalry, SuspicionReason};
 use crate::node::parts::Parts;
 
-/// Handles the report that the process of `member` has exited. A leader takes over that member's
-/// pending replies; a follower of that member suspects it.
+/// Handles the report that the process of `member` has exited. If this node is the leader, it takes
+/// over the replies that `member` still owed to clients. If `member` was this node's leader, this
+/// node suspects that the leader has failed.
 pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     let raft = parts.replica.raft();
     if let Some(leader) = &mut parts.leader {
@@ -19,8 +20,9 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
     }
 }
 
-/// Stops following the leader, answers the pre-votes that were refused because of it, and schedules
-/// this node's campaign.
+/// Handles the suspicion that the leader has failed. The node stops following it and schedules its
+/// own election campaign. It also reconsiders the pre-vote requests that it had rejected while it
+/// still trusted that leader.
 pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
     for (from, term, vote) in parts.election.suspect(parts.now, reason, &mut parts.replica, &mut parts.out) {
         handle_vote(parts, from, term, &vote);
@@ -39,8 +41,8 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
     parts.election.note_vote(parts.now, from, term, vote, parts.replica.raft());
 }
 
-/// Campaigns if this node's scheduled time has come, and retransmits vote requests that may have
-/// been lost.
+/// Starts an election if the time scheduled for this node's campaign has come. Also retransmits
+/// vote requests that may have been lost.
 pub(super) fn campaign_in_turn(parts: &mut Parts) {
     if parts.election.take_turn(parts.now, parts.replica.raft()) && parts.peers.may_campaign(parts.now) {
         parts.step(Consensus::campaign);

@@ -105,7 +105,8 @@ pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Messag
     }
 }
 
-/// Handles a message of the aggregator about `term`.
+/// Handles a message from the aggregator, the process that merges the followers' acknowledgements.
+/// `term` is the Raft term that the message refers to.
 pub(crate) fn handle_aggregator(parts: &mut Parts, term: Term, message: Message) {
     match (message, &mut parts.leader) {
         (Message::AggCommit(commit), _) => return replication::handle_agg_commit(parts, term, &commit),

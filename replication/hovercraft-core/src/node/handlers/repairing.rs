@@ -11,8 +11,8 @@ use crate::node::parts::Parts;
 use crate::node::repair::Repair;
 use crate::snapshot::{Sealed, SnapshotStoreEvent};
 
-/// Drops all client requests, because the node is repairing its storage. Requests of operators
-/// still go to the driver.
+/// Drops all client requests, because the node is repairing its storage. Administrative requests
+/// are still passed on to the code that runs the node.
 pub(crate) fn take_requests(parts: &mut Parts) {
     while parts.intake.poll(&parts.bodies, context!(parts)).is_some() {}
 }

@@ -82,9 +82,9 @@ pub(super) fn take_request(parts: &mut Parts, request: ClientRequest) {
     enqueue(parts, queued, false);
 }
 
-/// On the leader, queues a newly received request for ordering. On a follower, retries the Appends
-/// that were waiting for its body. `is_by_forward_ids` says that the leader learned of the request
-/// from a follower.
+/// Handles a newly received request. The leader queues it for a log entry. A follower retries the
+/// Appends that were waiting for the request's body. `is_by_forward_ids` is true if the leader
+/// learned of the request from a follower.
 pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, is_by_forward_ids: bool) {
     let Some(queued) = queued else { return };
     if let Some(leader) = &mut parts.leader {
@@ -405,8 +405,8 @@ pub(crate) fn awaits_applied(parts: &Parts) -> bool {
     is_behind || waits_for_room(parts) || parts.leader.is_none() && parts.follower.would_report(parts.execution.owed())
 }
 
-/// Handles the report that the applier has executed all entries up to `index`, and has sent the
-/// replies `at` that time.
+/// Records that this node has executed all log entries up to `index`. `at` is the time at which it
+/// sent the replies to the clients.
 pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
     parts.is_unsettled |= awaits_applied(parts);
     let (now, answered) = (parts.now, parts.execution.handle_applied(at, index));
@@ -419,7 +419,8 @@ pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
     parts.replica.compact(index, held.into_iter().chain(parts.snapshots.budget().held()).min());
 }
 
-/// Whether the disk or the log of a follower takes no further entries.
+/// Whether this follower must reject further log entries, because its disk is full or its log has
+/// reached its size limit.
 #[inline]
 fn is_full(follower: &Follower, snapshots: &Snapshots, raft: &Consensus, execution: &Execution) -> bool {
     snapshots.budget().is_full() || execution.tables_lost_at().is_none() && follower.is_full(raft, execution)

@@ -6,8 +6,8 @@ use crate::node::deadline::Deadline;
 use crate::node::intake::{ClientRequest, Incoming};
 use crate::node::parts::Parts;
 
-/// Processes all client messages that have arrived completely: hands requests and session updates
-/// over for execution, and acknowledges handshakes.
+/// Processes the messages that have arrived from clients. Passes complete requests and session
+/// updates (such as keep-alives) on for execution, and acknowledges handshakes.
 pub(crate) fn take_requests(parts: &mut Parts) {
     while let Some(incoming) = parts.intake.poll(&parts.bodies, context!(parts)) {
         match incoming {

@@ -15,8 +15,9 @@ use crate::log::entry::RequestHead;
 use crate::membership::Membership;
 use crate::node::output::Outbox;
 
-/// Interval between a node's reports to gateways and routers, about the membership or about itself
-/// as a worker. A router considers a worker dead after four intervals without a report.
+/// Interval at which a node announces itself to the proxies in front of it. It reports the
+/// cluster's members to gateways, and registers as a backend server with routers. A router
+/// considers a server dead after four intervals without a report.
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
 
 /// The gateways and routers that forward clients' requests to this node. It also tracks the reports

@@ -40,7 +40,7 @@ pub(super) struct Intake {
     server: Server,
     /// Tells reads from writes; see [`crate::service::Machine::classifier`].
     classify: fn(u32, &[u8]) -> Class,
-    /// Version of the service in the latest settings of the log.
+    /// Version of the replicated service, according to the latest cluster settings in the log.
     version: u32,
     /// Maximum length of a request in bytes, by the latest settings in the log.
     request_max: usize,
@@ -157,8 +157,8 @@ impl Intake {
         }
     }
 
-    /// Takes a datagram that has waited in its socket since it `arrived`. [`Self::poll`] returns the
-    /// request that it completes.
+    /// Handles a datagram from a client. `arrived` is the time at which it reached the socket. If
+    /// the datagram completes a request, [`Self::poll`] returns that request.
     pub(super) fn handle_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
         self.arrived = arrived;
         self.queued = if via == Via::Group {
@@ -391,14 +391,15 @@ impl Intake {
     }
 }
 
-/// Requests that need a log entry, their duplicates, and refusals.
+/// Methods that accept client requests which need a log entry, handle duplicates of them, and
+/// refuse requests.
 impl Intake {
-    /// Adds a request to the unordered set (the requests without a log entry), unless it is a
-    /// duplicate.
+    /// Adds a request to the set of requests that wait for a log entry, unless it is a duplicate.
     ///
-    /// Only the leader reacts to a duplicate of a request that is in the log (§7.8), and only once
-    /// it has `applied` the entry. Until then the original reply is still to come. A duplicate
-    /// whose client has given up gets no reply (§9).
+    /// If the original request is already in the log, only the leader reacts to the duplicate
+    /// (§7.8). It does so only if the entry's index is at most `applied`, because until then the
+    /// original reply is still to come. A duplicate gets no reply if its client has already given
+    /// up (§9).
     #[inline]
     pub(super) fn take(
         &mut self,
@@ -444,19 +445,20 @@ impl Intake {
         queued
     }
 
-    /// Returns the log index of a request that was unicast to this follower, if that index is at
-    /// most `applied`. Returns `None` on a leader, and for a request without a session.
+    /// Looks up a request that a client has unicast to this follower, and returns its log index if
+    /// the follower has already applied it. Returns `None` on a leader, and for a request without a
+    /// session.
     ///
-    /// A client retransmits to single nodes only after two timeouts. The leader may not be
-    /// receiving client requests, and would then never react. So the follower answers such a
-    /// retransmission itself.
+    /// A client retransmits by unicast only after two timeouts. By then the leader may be
+    /// unreachable for clients and would never answer, so the follower answers the retransmission
+    /// itself.
     pub(super) fn applied_as_follower(head: &RequestHead, raft: &Consensus, applied: LogIndex) -> Option<LogIndex> {
         let may_answer = head.session.is_some() && !raft.is_leader();
         may_answer.then(|| raft.log().find(&head.identity))?.filter(|index| *index <= applied)
     }
 
-    /// Answers the retransmission of a request whose entry this node has applied. Returns true if
-    /// it is a read, which must be executed again instead.
+    /// Handles a retransmitted request whose log entry this node has already applied. Returns
+    /// `true` if the request is a read: it then gets no reply here, and must be executed again.
     pub(super) fn answer_again(
         &mut self,
         ClientRequest { head, body, .. }: &ClientRequest,
@@ -504,11 +506,12 @@ impl Intake {
         execution.dispatch_alone(now, arrival, self.entry_for(head, &body, self.config.me.node(), now), body, out);
     }
 
-    /// Refuses a request with a DROP message, which means "not accepted now".
+    /// Refuses a client's request with a DROP message, which means "not accepted now".
     ///
-    /// In a replicated group, a client without a session gets no DROP, and waits for its timeout.
-    /// If it has sent the request only once, it would take a DROP to mean "certainly not executed".
-    /// But a follower may have the request, and the next leader may still append it to the log.
+    /// In a replicated group, no DROP is sent to a client without a session, so that client times
+    /// out instead. If it had sent the request only once, it would conclude from a DROP that the
+    /// request is never executed. That could be wrong: a follower may have the request, and the
+    /// next leader may still append it to the log.
     pub(super) fn refuse(&mut self, head: &RequestHead, out: &mut Outbox) {
         self.forwarders.finished(head);
         if head.session.is_some() || self.config.mode == Mode::Unreplicated {
@@ -516,8 +519,9 @@ impl Intake {
         }
     }
 
-    /// Refuses a request that is too long. A client with a session is told the limit. A sessionless
-    /// one gets a DROP, which is safe because every node refuses the request.
+    /// Refuses a request that is too long. A client with a session is told the limit. A client
+    /// without a session gets a DROP packet, which means that the request was not executed. That is
+    /// safe to say, because every node refuses the request.
     fn refuse_too_long(&mut self, head: &RequestHead, cx: &mut Context<'_>) {
         self.forwarders.finished(head);
         if head.session.is_none() {

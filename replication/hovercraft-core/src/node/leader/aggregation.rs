@@ -46,17 +46,20 @@ const LENIENT_FOR: Duration = Duration::from_secs(1);
 /// from it, before it suspects that multicast is broken.
 const FRUITLESS_MAX: u32 = 3;
 
-/// Number of times in a row that the leader may stop waiting for the aggregator's commit message
-/// because a later Append bypasses the aggregator. The aggregator is the process that merges the
-/// followers' acknowledgements. At this limit the leader sets it up again. Otherwise, under many
-/// reads, the leader would never notice that the aggregator has failed.
+/// Limit on how many times in a row the leader may stop waiting for the aggregator, the process
+/// that merges the followers' acknowledgements. The leader stops waiting for its commit message
+/// when a later Append is acknowledged directly to the leader. At this limit, the leader sets up
+/// the aggregator again. Without the limit, a leader that serves many reads would never notice that
+/// the aggregator has failed.
 const EXEMPT_MAX: u32 = 4;
 
-/// Time after which the leader tries multicast to the aggregator again. A failed attempt delays one
-/// Append.
+/// Time for which the aggregator, which merges the followers' acknowledgements, is told to use
+/// unicast after multicast has failed. The leader then tries multicast again. A failed attempt
+/// delays one Append.
 const UNICAST_FOR: Duration = Duration::from_secs(5);
 
-/// State of the aggregator, as a leader knows it in its term.
+/// The leader's knowledge, during one term, of the aggregator: the process that merges the
+/// followers' acknowledgements.
 #[derive(Debug)]
 pub(crate) struct Aggregation {
     config: Arc<NodeConfig>,
@@ -68,13 +71,14 @@ pub(crate) struct Aggregation {
     /// Membership epoch (the count of membership changes) in the last Arm message, with which the
     /// leader sets up the aggregator.
     epoch: u64,
-    /// Number of members whose boot id (random id of a process or its store) the leader knew when
-    /// it last sent the aggregator its setup message, Arm.
+    /// Number of members that the leader had heard from when it last sent the aggregator its setup
+    /// message (Arm). If the number changes, the leader sets up the aggregator again.
     heard: usize,
     /// Time to wait before the next attempt to set up (arm) the aggregator.
     backoff: Duration,
-    /// Last index and send time of the oldest Append that is acknowledged through the aggregator,
-    /// and that no AggCommit has covered yet.
+    /// The oldest Append for which the leader still awaits an AggCommit, the aggregator's summary
+    /// of the followers' acknowledgements. Holds the index of the Append's last entry, and its send
+    /// time.
     awaited: Option<(LogIndex, Instant)>,
     lateness: Lateness,
     /// Minimum time for which the leader waits for an AggCommit, the aggregator's summary of the
@@ -99,18 +103,20 @@ pub(crate) struct Aggregation {
     /// Whether the leader, when it last set up the aggregator, asked it to reach the members by
     /// unicast instead of multicast.
     unicast: bool,
-    /// Number of consecutive times that the aggregator was set up (armed) with multicast and
-    /// announced no commit index.
+    /// Number of consecutive failed attempts to use the aggregator (the process that merges
+    /// acknowledgements) over multicast. An attempt fails if the leader sets the aggregator up, but
+    /// gets no commit index from it.
     fruitless: u32,
     /// Time until which the leader asks the aggregator (which merges the followers'
     /// acknowledgements) to use unicast, because multicast to or from it seems broken.
     unicast_until: Option<Instant>,
-    /// Until when the group counts as busy. During that time even single entries are acknowledged
-    /// through the aggregator.
+    /// Time until which the group counts as busy. Until then, followers send even the
+    /// acknowledgements of single entries to the aggregator, the process that merges them for the
+    /// leader.
     busy_until: Instant,
-    /// Number of times that the leader gave up waiting for the aggregator's summary of
-    /// acknowledgements (AggCommit), because an Append bypassed the aggregator. Each AggCommit
-    /// resets it to 0.
+    /// Number of times that the leader stopped waiting for an AggCommit, the aggregator's summary
+    /// of the followers' acknowledgements. It stops waiting when followers acknowledge a later
+    /// Append directly to the leader. Each AggCommit resets the count to 0.
     exempt: u32,
 }
 
@@ -122,8 +128,9 @@ enum Lateness {
     /// The aggregator's commit notice (AggCommit) is overdue. It may still be waiting in a socket,
     /// because this node's thread has not run.
     Due,
-    /// The aggregator's commit announcement (AggCommit) was still missing after its deadline, even
-    /// after the leader had read its sockets.
+    /// The message in which the aggregator merges the followers' acknowledgements (AggCommit) has
+    /// missed its deadline. The leader has read its sockets since then, and has still not received
+    /// it.
     Missed,
 }
 
@@ -143,8 +150,9 @@ enum State {
 
 /// Arming: setting up the aggregator for this leader's term and membership.
 impl Aggregation {
-    /// Creates the state after an election, in which the leader sets up (arms) the aggregator at
-    /// once. `first` is the index of the first entry of its term.
+    /// Creates the state in which a newly elected leader tracks the aggregator, the process that
+    /// merges the followers' acknowledgements. A request to activate the aggregator is due at once.
+    /// `first` is the index of the first entry of the leader's term.
     pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, first: LogIndex) -> Self {
         let (timing, min) = (&config.timing, config.timing.aggregate_min);
         Self {
@@ -239,9 +247,10 @@ impl Aggregation {
         false
     }
 
-    /// Time of the leader's next timer for the aggregator, the process that merges the followers'
-    /// acknowledgements. Then the leader must send the next setup request (Arm), or the
-    /// aggregator's awaited commit announcement is overdue.
+    /// Returns when the leader's next timer for the aggregator expires. The aggregator is the
+    /// process that merges the followers' acknowledgements. The timers cover the leader's next
+    /// setup request (Arm), an overdue commit announcement from the aggregator, and the end of a
+    /// fallback to unicast.
     pub(crate) fn next_due(&self, raft: &Consensus) -> Option<Instant> {
         match self.state {
             _ if !may_arm(raft) => None,
@@ -285,7 +294,8 @@ impl Aggregation {
         cx.counters().aggregator_arms_confirmed += 1;
     }
 
-    /// Continues without the aggregator, at least until `ask_at`.
+    /// Makes the leader stop using the aggregator, the process that merges the followers'
+    /// acknowledgements. The leader tries to set it up again at `ask_at` at the earliest.
     fn disarm(&mut self, ask_at: Instant) {
         self.state = State::Off { ask_at };
         self.awaited = None;
@@ -318,12 +328,13 @@ impl Aggregation {
 /// acknowledgements for the leader. They also handle the AggCommit messages in which the aggregator
 /// announces the commit index.
 impl Aggregation {
-    /// Decides where followers acknowledge the Append of the new entries up to `last`, and returns
-    /// the id that tells them. With 0 they acknowledge to the leader, and otherwise to the
-    /// aggregator, a process that merges acknowledgements. `is_direct` forces 0.
+    /// Decides whether followers acknowledge the new entries up to `last` to the leader or to the
+    /// aggregator, a process that merges acknowledgements. Returns the id to put in the Append: 0
+    /// selects the leader, and any other value the aggregator. The result is always 0 if
+    /// `is_direct` is set.
     ///
-    /// The aggregator adds a hop, so an idle group does without it. A group is idle if, for the
-    /// time `Timing::fresh`, each entry was committed before the next was sent.
+    /// The aggregator adds a hop, so an idle group bypasses it. A group is idle if each entry
+    /// during the last `Timing::fresh` was committed before the next was sent.
     pub(crate) fn arm_for(&mut self, last: LogIndex, is_direct: bool, now: Instant, raft: &Consensus) -> u64 {
         let Some(arm) = self.arm() else { return 0 };
         if raft.commit() + 1 < last {
@@ -342,16 +353,17 @@ impl Aggregation {
         arm
     }
 
-    /// Records that new entries up to `last` were sent for acknowledgement through the aggregator,
-    /// together with this leader's `persisted` index.
+    /// Records that the leader has sent the entries up to `last`, along with its own `persisted`
+    /// index. The followers will acknowledge these entries to the aggregator, the process that
+    /// merges acknowledgements.
     fn sent(&mut self, now: Instant, last: LogIndex, persisted: LogIndex) {
         self.sent = last;
         self.persisted_told = persisted;
         self.awaited.get_or_insert((last, now));
     }
 
-    /// The highest commit index that the aggregator has announced to all nodes since it was last
-    /// set up (armed).
+    /// The highest commit index that the aggregator has announced to all nodes since the leader
+    /// last set it up. The aggregator is a process that merges the followers' acknowledgements.
     pub(crate) fn announced(&self) -> LogIndex {
         self.announced
     }
@@ -416,12 +428,13 @@ impl Aggregation {
         self.raise_figures(member.id, member.matched, member.applied)
     }
 
-    /// Records the commit index that the aggregator announces in `commit`, after Raft has processed
-    /// the acknowledgements in that message. Does nothing unless the cluster uses authentication
-    /// keys.
+    /// Records the commit index announced in `commit` by the aggregator, the process that merges
+    /// the followers' acknowledgements. Call this after Raft has processed the acknowledgements in
+    /// that message. Does nothing unless the cluster uses authentication keys.
     ///
-    /// The index is capped at Raft's own commit index. An aggregator that announces more than the
-    /// acknowledgements prove therefore appears to be late, and the leader stops using it.
+    /// The recorded index is capped at Raft's own commit index, so an announcement counts only as
+    /// far as the acknowledgements prove it. If the rest stays unproven, the leader treats the
+    /// announcement as overdue and stops using the aggregator.
     pub(crate) fn counted(&mut self, now: Instant, commit: &AggCommit, raft: &Consensus) {
         if self.config.has_keys() {
             self.announce(now, commit.commit.min(raft.commit()));

@@ -14,8 +14,8 @@ use crate::flow::{FLOW_BYTES_MAX, Flow, Queueing};
 use crate::id::LogIndex;
 use crate::message::Append;
 
-/// Minimum time before the Appends in flight count as lost. One long body occupies a narrow link for
-/// several milliseconds.
+/// Minimum timeout after which the Appends in flight to a lagging follower count as lost. It allows
+/// for a large request body, which can occupy a slow link for several milliseconds.
 const WAIT_MIN: Duration = Duration::from_millis(10);
 
 /// Timeout for catch-up Appends before any round trip is measured. A spurious timeout would stop
@@ -43,7 +43,8 @@ pub(super) struct CatchUp {
     round_trip: Option<Duration>,
     /// When an Append last met a standing queue, or was reported lost by the follower.
     congested_at: Option<Instant>,
-    /// When each gap in the follower's log was last retransmitted, by the last index of the gap.
+    /// For each gap in the follower's log, the time at which the leader last retransmitted the
+    /// missing entries. The key is the gap's last index.
     repairs: BTreeMap<LogIndex, Instant>,
     /// Latest time at which the leader retransmitted entries for a gap in the follower's log, among
     /// the retransmissions that the follower has acknowledged.
@@ -61,9 +62,9 @@ struct Sent {
     /// Whether this Append's entries were sent before, so that the follower's report of their
     /// arrival may refer to the earlier copy.
     is_retransmitted: bool,
-    /// Whether the follower will report the arrival of this catch-up Append. It does not report
-    /// Appends that look like the regular one, which the leader sends to all up-to-date followers
-    /// together.
+    /// Whether the lagging follower will report that this Append has arrived. It sends no report if
+    /// the Append looks like an ordinary one, which the leader sends to all up-to-date followers at
+    /// once.
     is_reported: bool,
 }
 
@@ -128,8 +129,9 @@ impl CatchUp {
         self.flying.front().map(|sent| sent.prev)
     }
 
-    /// Notes that an Append is in flight. It must follow the one before. `is_reported` says that
-    /// the follower will report its arrival.
+    /// Records that `append` was sent to the lagging follower. It must continue where the previous
+    /// Append ended. `is_reported` says whether the follower will tell the leader when this Append
+    /// arrives.
     pub(super) fn sent(&mut self, now: Instant, append: &Append, is_reported: bool) {
         let (prev, last, len) = (append.prev, append.last(), append.encoded_len());
         self.flying.push_back(Sent { prev, last, len, at: now, is_retransmitted: prev < self.highest, is_reported });
@@ -182,11 +184,12 @@ impl CatchUp {
         self.flow.forget(self.flying.drain(..at).map(|sent| sent.len).sum());
     }
 
-    /// Returns whether to retransmit the missing entries up to the index `last` that a follower has
-    /// reported, and if so records the retransmission. The follower repeats its report, so the
-    /// result is false for the time `wait` after the previous retransmission or a
-    /// [restart](Self::note_restart) of sending. A retransmission counts as lost at once if a later
-    /// one was acknowledged, as in RACK (RFC 8985).
+    /// Decides whether to retransmit the entries up to index `last` that a follower has reported
+    /// missing. If so, records the retransmission and returns `true`.
+    ///
+    /// The follower repeats its report, so this returns `false` until `wait` has passed since the
+    /// previous retransmission or a [restart](Self::note_restart) of sending. As in RACK (RFC
+    /// 8985), a retransmission counts as lost at once if a later one was acknowledged.
     pub(super) fn begin_repair(&mut self, now: Instant, last: LogIndex, wait: Duration) -> bool {
         let repaired_at = self.repairs.get(&last).copied().filter(|at| *at >= self.acknowledged_repair);
         let is_due = repaired_at.max(self.restarted_at).is_none_or(|at| now.since(at) >= wait);

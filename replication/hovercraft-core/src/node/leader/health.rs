@@ -42,8 +42,8 @@ pub(super) struct Health {
     /// Rate limit for the warning that a leader transfer is postponed. This leader does not receive
     /// the clients' multicast, but the required pause between transfers has not ended.
     postponed: Recurring,
-    /// The last follower that has forwarded the id of a request or retransmission that this leader
-    /// missed.
+    /// The follower that most recently told this leader about a client request or retransmission
+    /// that the leader had not received.
     id_sender: Option<MemberId>,
     /// The applied index, and the time since which committed entries after it have waited for
     /// execution.
@@ -65,15 +65,16 @@ pub(super) struct Health {
     /// Time at which the current interval ends, over which `disk_waits` collects each follower's
     /// longest reported disk latency.
     disk_waits_end: Instant,
-    /// Limits the log messages about leader transfers that a hanging or slow disk or service
-    /// causes.
+    /// Rate limiter for the warning that this leader transfers leadership because its disk or
+    /// service hangs or is slow.
     stood_still: Recurring,
 }
 
 /// The reason why a leader has fallen behind its followers in executing the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standstill {
-    /// Committed entries wait for the disk or the service, and none is executed.
+    /// Execution is stuck: committed entries are waiting for the leader's disk or service, and none
+    /// of them gets executed.
     Hang,
     /// The disk makes progress, but much more slowly than those of a quorum.
     SlowDisk,
@@ -92,11 +93,11 @@ struct Losses {
     /// Total packet count of the client requests that the leader missed, and added to the log only
     /// because followers reported them. It covers the current measuring interval.
     packets_by_forward_ids: u64,
-    /// Number of client packets addressed to all nodes that this node had received when the current
-    /// measurement period began. A period begins when the leader misses a request.
+    /// Total number of multicast client packets that this node had received at the start of the
+    /// current measurement period. A period starts when the leader misses a request.
     packets_before: u64,
-    /// Time until which the leader blames overload, and not broken multicast, for requests that it
-    /// has missed and that followers report to it.
+    /// Until this time, the leader attributes missed client requests to overload rather than to
+    /// broken multicast. It learns of such requests from the followers that did receive them.
     exempt_until: Instant,
 }
 
@@ -120,8 +121,9 @@ impl Losses {
 }
 
 impl Health {
-    /// Counts an ordered request. `forwarded` is its head if the leader learned of it only from a
-    /// follower (by a ForwardIds message).
+    /// Counts a client request that the leader has appended to the log. If the leader learned of
+    /// the request only from a follower (in a ForwardIds message), `forwarded` is the request's
+    /// header.
     pub(super) fn ordered(&mut self, forwarded: Option<&RequestHead>) {
         self.ordered += 1;
         if let Some(head) = forwarded {
@@ -130,8 +132,9 @@ impl Health {
         }
     }
 
-    /// Records that a follower has received a client request that this leader has missed. `packets`
-    /// is the running count of packets that the leader has received from the clients' multicast.
+    /// Records that `follower` has reported a client request that this leader did not receive.
+    /// `packets` is the total number of multicast packets that the leader has received from clients
+    /// so far.
     pub(super) fn note_forward_ids(&mut self, follower: MemberId, packets: u64) {
         self.id_sender = Some(follower);
         if self.losses.missed == 0 {
@@ -140,8 +143,9 @@ impl Health {
         self.losses.missed += 1;
     }
 
-    /// Returns a follower to transfer leadership to, if this leader learns of most requests only
-    /// from followers. Returns `None` during the pause after the last such transfer.
+    /// Detects that this leader misses most client requests and learns of them only from followers.
+    /// If so, returns a follower to which it should transfer leadership. Returns `None` otherwise,
+    /// and during the cooldown after the previous transfer.
     pub(super) fn watch_for_deafness(
         &mut self,
         config: &NodeConfig,
@@ -240,12 +244,13 @@ impl Health {
         self.stood_still.occurs(now)
     }
 
-    /// Ends a period of counting the client requests that reached followers but not this leader. If
-    /// the leader has missed most requests, returns the follower that should lead instead.
+    /// Checks whether this leader is missing client requests that its followers receive, and starts
+    /// a new counting period. If it missed most requests of the past period, returns the follower
+    /// that should lead instead.
     ///
-    /// Returns `None` if `is_exempt`, which means that overload explains the misses. `has_keys`
-    /// means that clients are authenticated. Misses that a single client could have caused on
-    /// purpose then do not count.
+    /// `is_exempt` says that overload explains the missed requests; the result is then `None`.
+    /// `has_keys` says that clients are authenticated. In that case, the check ignores misses that
+    /// a single client could have caused on purpose.
     fn deaf(&mut self, now: Instant, has_keys: bool, is_exempt: bool) -> Option<MemberId> {
         let by_forward_ids: u64 = self.by_forward_ids.values().sum();
         let is_deaf_without =
@@ -263,8 +268,9 @@ impl Health {
         id_sender.filter(|_| is_deaf)
     }
 
-    /// Counts the requests that reached followers but not this leader, and that a single client
-    /// could have withheld on purpose. Such misses do not prove a multicast failure.
+    /// Returns how many of the requests that reached followers but not this leader could be the
+    /// work of one malicious client. Such a client could send requests only to the followers, so
+    /// these misses do not prove a multicast failure.
     ///
     /// The count covers all unauthenticated requests, plus those of the client credential with the
     /// most misses. The cluster owner's credential is left out, because the owner could transfer
@@ -291,7 +297,8 @@ impl Health {
         self.lagged
     }
 
-    /// Whether committed entries have waited here for `timeout` while none was executed.
+    /// Whether this node has applied no entry for `timeout`, although committed entries were
+    /// waiting.
     fn is_stuck(&mut self, now: Instant, applied: LogIndex, commit: LogIndex, timeout: Duration) -> bool {
         match self.executed {
             Some((before, since)) if before == applied && commit > applied => now.since(since) >= timeout,

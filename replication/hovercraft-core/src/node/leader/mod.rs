@@ -57,8 +57,8 @@ use crate::requests::repliers::QUEUE_MIN;
 /// gives a new leader time to hear from its followers.
 const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 
-/// Time for which a leader whose state has diverged or is lost waits for a follower with a better
-/// state, before it lets another member try.
+/// How long a leader whose service state is diverged or lost waits for a follower that has applied
+/// more entries. After this time, it may transfer leadership even to a follower that has not.
 const UNSOUND_LEADS_FOR: Duration = Duration::from_secs(2);
 
 /// State of a leader in its term.
@@ -75,8 +75,8 @@ pub(super) struct Leader {
     replicator: Replicator,
     aggregation: Aggregation,
     health: Health,
-    /// The requests, by log index, whose replies were assigned to a node that has failed. This
-    /// leader answers them instead.
+    /// Requests that a failed node was supposed to answer, by log index. This leader sends their
+    /// replies instead.
     inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
     /// What this node's executable could upgrade the cluster to: a version of the service, with its
     /// hash, and a version of the message and file format.
@@ -87,7 +87,8 @@ pub(super) struct Leader {
 
 /// Methods for beginning the leader's term and tracking the group's members during it.
 impl Leader {
-    /// Begins to lead at the log time `log_time`. The first entry of the new term is already in the
+    /// Creates the state of a newly elected leader. `log_time` is the current value of the clock
+    /// with which leaders timestamp log entries. The first entry of the new term is already in the
     /// log.
     pub(super) fn new(
         now: Instant,
@@ -124,7 +125,8 @@ impl Leader {
         &self.replicator
     }
 
-    /// The followers and their progress, to note events that concern only replication.
+    /// Returns the leader's record of each follower's replication progress, so that the caller can
+    /// record events that affect only replication.
     pub(super) fn replicator_mut(&mut self) -> &mut Replicator {
         &mut self.replicator
     }
@@ -266,9 +268,9 @@ impl Leader {
         }
     }
 
-    /// Chooses the node that replies to clients for the next log entry, an entry with only a
-    /// timestamp and session updates such as keep-alives. `None` if every node already has the
-    /// maximum number of entries to reply to.
+    /// Chooses the node that will answer clients for the next log entry. That entry holds no
+    /// request, only a timestamp and session updates such as keep-alives. Returns `None` if every
+    /// node already owes the maximum number of replies.
     pub(super) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
         let at = Position { last: raft.log().last(), applied, time: self.time(now) };
         self.orderer.announce(now, orderer::Need::TICK_ENTRY, at, &self.replicator)
@@ -285,8 +287,9 @@ impl Leader {
         self.replicator.set_halted(is_halted);
     }
 
-    /// Handles a follower's report of requests that have not been ordered. The leader fetches those
-    /// that it does not know: they were lost on their way to this node alone.
+    /// Handles a follower's list of client requests that it has received but that still have no log
+    /// entry. The leader fetches the ones that it lacks, which were lost on their way to the
+    /// leader.
     pub(super) fn handle_forward_ids(
         &mut self,
         from: MemberId,
@@ -336,13 +339,13 @@ impl Leader {
         has_applied && now.since(record.at) >= self.config.timing.order_age_max
     }
 
-    /// Makes this leader send the client replies that were assigned to the failed member `gone`,
-    /// which may not have sent them.
+    /// Takes over the client replies that the failed member `gone` was assigned to send, and may
+    /// not have sent.
     ///
-    /// Only the newest entries assigned to `gone` are considered, because a node's number of
-    /// outstanding replies is limited. A reply is skipped if a later request of the same client has
-    /// acknowledged it. Entries from before a disaster recovery have a cluster id other than
-    /// `cluster`, and get no reply (protocol.md §3.7).
+    /// Only its newest entries are considered, because a node can owe only a limited number of
+    /// replies. A reply is skipped if the client has acknowledged it in a later request. Entries
+    /// written before a disaster recovery are skipped too; their cluster id differs from `cluster`
+    /// (protocol.md §3.7).
     pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log, cluster: ClusterId) {
         if !self.config.mode.is_spread() {
             return;
@@ -371,9 +374,10 @@ impl Leader {
         }
     }
 
-    /// Removes and returns a request that a failed member should have answered, and whose log index
-    /// is at most `applied`. The leader answers it like a retransmission, which the client would
-    /// send later anyway. A client that already has its reply ignores the duplicate.
+    /// Removes and returns a request whose reply the leader has taken over from a failed member.
+    /// Only requests with a log index up to `applied` are returned. The leader answers as if the
+    /// client had retransmitted the request, which it would do later anyway. A client that already
+    /// has its reply ignores the duplicate.
     pub(super) fn take_inherited(&mut self, applied: LogIndex, out: &mut Outbox) -> Option<(RequestHead, Bytes)> {
         loop {
             let (head, body) = self.inherited.first_entry().filter(|first| *first.key() <= applied)?.remove();
@@ -426,9 +430,9 @@ impl Leader {
         self.orderer.repliers_mut().set_first(first);
     }
 
-    /// Decides at every tick whether to slow clients down, so that a lagging follower can catch up.
-    /// `is_pressed` also calls for slowing down. It means that the data that a member retains for a
-    /// snapshot transfer is filling its disk.
+    /// Decides at every tick whether to throttle clients, so that a lagging follower can catch up.
+    /// `is_pressed` is a second reason to throttle: some member's disk is filling up with data that
+    /// it must retain during a snapshot transfer.
     pub(super) fn watch_catching_up(&mut self, now: Instant, is_pressed: bool, raft: &Consensus) {
         self.orderer.throttle_mut().press(now, is_pressed);
         self.orderer.throttle_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
@@ -467,9 +471,10 @@ impl Leader {
         }
     }
 
-    /// Handles a follower's report that it has everything up to an entry, and returns the
-    /// acknowledgement that this amounts to. The follower may have the entry from a snapshot of a
-    /// later term, so the report counts only if the leader's own log has the same entry.
+    /// Handles a follower's report that its snapshot or log covers all entries up to a given one.
+    /// Returns an equivalent acknowledgement of an Append, but only if the leader's own log
+    /// contains that entry. The check is needed because the follower's snapshot may come from a
+    /// later term.
     pub(super) fn handle_installed(
         &mut self,
         from: MemberId,
@@ -502,9 +507,9 @@ impl Leader {
     }
 
     /// Records a member's match index and applied index (`figures`), as reported by the aggregator,
-    /// the process that merges the followers' acknowledgements. `arm` identifies the leader's setup
-    /// of the aggregator to which the report belongs. Returns whether Raft must count the indexes
-    /// as an acknowledgement.
+    /// the process that merges the followers' acknowledgements. The leader assigns a new id each
+    /// time it configures the aggregator; `arm` is the id in the report. Returns whether the caller
+    /// must pass the indexes to Raft as an acknowledgement.
     pub(super) fn note_figures(&mut self, arm: u64, figures: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
         if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, peers, cx) {
             return false;
@@ -519,10 +524,10 @@ impl Leader {
 
 /// Methods for upgrading the version of the service that the cluster runs.
 impl Leader {
-    /// Returns the pending upgrade of the service, judged by the versions that the members'
-    /// programs support. `None` if no member is known to support a newer version than the cluster
-    /// runs. If `agrees` is false, this leader counts as a member that is not ready for the
-    /// upgrade.
+    /// Returns the pending upgrade to a newer service version, based on the versions that the
+    /// members' executables support. Returns `None` if no member is known to support a newer
+    /// version than the cluster runs. `agrees` is whether this leader itself agrees to upgrade; if
+    /// not, it counts as not ready.
     pub(super) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
         let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
         let fingerprint = if agrees { self.program.fingerprint } else { 0 };
@@ -557,8 +562,9 @@ impl Leader {
         self.health.watch_for_deafness(&self.config, election, cx)
     }
 
-    /// Returns a follower to transfer leadership to, if the disk or the service of this leader
-    /// hangs and that follower has executed more.
+    /// Checks whether this leader's disk or service hangs, or its disk is much slower than those of
+    /// its followers. If so, returns a follower that should take over leadership. That follower
+    /// must have applied the log beyond `applied`, the leader's applied index.
     pub(super) fn watch_for_standstill(&mut self, applied: LogIndex, cx: &mut Context<'_>) -> Option<MemberId> {
         let (now, raft) = (cx.now, cx.raft);
         let followers = raft.membership().voters().filter_map(|id| self.replicator.follower(id));
@@ -584,15 +590,18 @@ impl Leader {
         Some(to)
     }
 
-    /// Chooses the successor of a leader whose state has diverged or is lost: the follower that has
-    /// executed most. `own` is this leader's applied index, or 0 if its state is lost.
+    /// Chooses a successor for this leader, whose service state has diverged or is lost. Returns
+    /// the follower with the highest applied index, or `None` if no transfer should start now.
+    /// `own` is this leader's applied index, or 0 if its state is lost.
     ///
-    /// A leader that has diverged in its own term hands over at once. A leader that was elected
-    /// without a usable state waits until a follower has executed more than it has. Otherwise nodes
-    /// that have all diverged would elect each other in every tick. It waits at most
-    /// [`UNSOUND_LEADS_FOR`], because the followers may have halted, and only a halted leader lets
-    /// an operator skip their entry. With a lost state it goes on waiting, unless a follower needs
-    /// entries that its journal lacks.
+    /// A leader that diverged during its own term hands over at once. A leader that was elected
+    /// without a usable state waits until a follower has applied more than `own`. Otherwise, if all
+    /// nodes had diverged, they would pass leadership around on every tick.
+    ///
+    /// The wait ends after [`UNSOUND_LEADS_FOR`], because the followers may be stuck at an entry on
+    /// which the service panics. An operator can skip that entry only if the leader is stuck at it
+    /// too. A leader whose state is lost keeps waiting even then, unless a follower needs entries
+    /// that the leader's journal lacks.
     pub(super) fn abdicate(&self, now: Instant, own: LogIndex, raft: &Consensus) -> Option<MemberId> {
         let (to, applied) = self.replicator.most_applied(now, raft)?;
         let was_sound = raft.log().term_at(own) == Some(raft.term());

@@ -52,7 +52,7 @@ pub(super) struct Position {
     pub(super) last: LogIndex,
     /// Index of the last entry that the leader has applied.
     pub(super) applied: LogIndex,
-    /// The current log time, which the leader writes into the new entries.
+    /// The timestamp that the leader writes into the new log entries.
     pub(super) time: Instant,
 }
 
@@ -168,12 +168,12 @@ impl Orderer {
     }
 
     /// Drops requests from the front of the leader's queue if they must not get a log entry
-    /// ([`Unorderable`]). Also drops those that are no longer among the stored requests that wait
-    /// for an entry.
+    /// ([`Unorderable`]). Also drops those whose bodies are no longer stored as waiting for an
+    /// entry.
     ///
     /// A client that still waits gets a refusal. If the client has given up, no refusal is sent,
-    /// and the request leaves the queue but stays stored. Otherwise a follower's delayed report of
-    /// that request (ForwardIds) could queue it again without its deadline.
+    /// and the request leaves the queue but stays stored. If it were discarded, a follower's
+    /// delayed report of the request (ForwardIds) could queue it again without its deadline.
     pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
@@ -305,9 +305,9 @@ impl Orderer {
         self.pending.pop().is_some_and(|(identity, _)| self.by_forward_ids.remove(&identity))
     }
 
-    /// Forgets the entries from the index `first` on, because Raft has refused to append them. They
-    /// no longer count against their replying nodes, or against the limit on the bytes of unapplied
-    /// requests.
+    /// Undoes the accounting for the entries from index `first` on, because Raft has refused to
+    /// append them. They no longer count as load on the nodes chosen to answer them, or towards the
+    /// byte limit on unapplied requests.
     pub(crate) fn retract(&mut self, first: LogIndex) {
         self.repliers.retract(first);
         self.window.retract(first);
@@ -336,8 +336,8 @@ impl Orderer {
     }
 }
 
-/// The sizes of the bodies that the leader has ordered and not applied yet. `window_bytes_max`
-/// limits their sum.
+/// Tracks the sizes of the request bodies that the leader has appended to its log but not yet
+/// applied. The setting `window_bytes_max` limits their sum.
 #[derive(Debug, Default)]
 struct ByteWindow {
     /// Log index and body length in bytes of each request that the leader has proposed and not

@@ -2,16 +2,17 @@
 
 use crate::message::AppendAck;
 
-/// Number of unanswered multicast heartbeats after which a follower also gets heartbeats by
-/// unicast. Those must begin before it suspects its leader, which under load takes three
-/// heartbeats.
+/// Number of unanswered multicast heartbeats after which the leader also sends heartbeats to a
+/// follower by unicast. The unicast heartbeats must start before the follower suspects that the
+/// leader has failed. Under load, that happens after three missed heartbeats.
 const DOUBTED: u32 = 1;
 /// Threshold of consecutive unanswered multicast heartbeats. Beyond it, the leader considers the
 /// follower unreachable by multicast.
 const LOST: u32 = 5;
-/// Number of consecutive heartbeats that a follower must answer only as unicast copies before the
-/// leader concludes that unicast reaches it better than multicast. A congested link drops
-/// heartbeats and their copies alike, and more copies would only add to its load.
+/// Threshold for concluding that unicast reaches a follower better than multicast. For this many
+/// heartbeats in a row, the follower must answer the unicast copy but not the multicast original.
+/// The threshold rules out congestion, which drops both kinds alike, and which more copies would
+/// only make worse.
 const PROVED: u32 = 3;
 /// Number of consecutive replies to unicast copies of heartbeats after which the operator is warned
 /// that multicast does not reach the follower.

@@ -113,8 +113,9 @@ impl Replicator {
         })
     }
 
-    /// Whether a follower was heard recently, and is at most one batch of entries behind `last`. It
-    /// must also receive the Appends that go to all followers, instead of catching up separately.
+    /// Returns whether the follower `member` has caught up with the log index `last`. It must have
+    /// been heard from recently, and be at most one batch of entries behind. It must also be
+    /// receiving the Appends shared by all followers, rather than separate ones for catching up.
     pub(crate) fn has_caught_up(&self, now: Instant, member: MemberId, last: LogIndex) -> bool {
         let follower = self.keeping_up(now).find(|follower| follower.member == member);
         follower.is_some_and(|follower| follower.matched + self.config.limits.batch_entries_max as u64 >= last)
@@ -310,7 +311,8 @@ impl Replicator {
         }
     }
 
-    /// Counts how long this leader has not heard a quorum, at every tick.
+    /// Updates the count of how long this leader has gone without hearing from a quorum. Called at
+    /// every tick of Raft's clock.
     pub(crate) fn count_silence(&mut self, now: Instant, election: &mut Election, replica: &mut Replica) {
         let is_heard = |id| self.follower(id).and_then(|follower| follower.heard).is_some_and(|at| at > self.quorum_at);
         let has_acknowledged = |id| id == self.config.me || is_heard(id);
@@ -453,14 +455,14 @@ impl Replicator {
         cx.send(to.node(), &Message::Behind(Behind { min }));
     }
 
-    /// Returns the lowest log index that a snapshot must cover so that a follower can continue from
-    /// it. If this is 0, even a follower with an empty log needs no snapshot. `held` is the index
-    /// after which log entries are retained for this follower.
+    /// Returns the lowest log index that a snapshot must cover for a follower to catch up from it.
+    /// 0 means that even a follower with an empty log needs no snapshot. The leader retains the
+    /// entries after `held` for this follower.
     ///
-    /// The snapshot must not precede the last upgrade of the service, because the follower's
-    /// program may no longer support the previous version. An upgrade counts only if this node has
-    /// executed it and the service has not panicked. After a failed migration or a panic, no node
-    /// can take such a snapshot.
+    /// The snapshot must also include the last upgrade of the service, because the follower's
+    /// program may no longer support the previous version. This applies only if this node has
+    /// executed the upgrade and the service has not panicked. After a failed upgrade or a panic, no
+    /// node could take such a snapshot.
     fn snapshot_min(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
         let changed = if self.is_halted { 0 } else { log.settings_at(self.applied).version_since };
@@ -505,14 +507,15 @@ impl Replicator {
         }
     }
 
-    /// Sends everything that is new: one shared Append to all followers that are in step (caught
-    /// up), a commit notice, and a heartbeat with the log time `time`. The other followers get as
-    /// many entries as their windows allow.
+    /// Sends the followers any new entries, the commit index, and a heartbeat with `time`, the
+    /// leader's timestamp for log entries. Followers that are caught up share one Append. Each
+    /// other follower gets as many entries as its send window allows.
     ///
-    /// The Append with the last entry carries the `answers` to read index requests.
+    /// The Append that contains the last entry also carries the `answers` to read index requests.
     ///
-    /// The commit notice is sent only if `is_awaited(told, commit)` says that a node waits for the
-    /// entries between these indexes.
+    /// A separate message with the commit index is sent only if `is_awaited(told, commit)` returns
+    /// true. That means that a node waits for entries between the last announced commit index and
+    /// the current one.
     pub(crate) fn replicate(
         &mut self,
         time: Instant,
@@ -556,8 +559,9 @@ impl Replicator {
         self.send_heartbeat(time, cx);
     }
 
-    /// Sends the commit index to the followers in a message of its own, if a node waits for it.
-    /// `told` says that an Append has just carried the commit index.
+    /// Sends the commit index to the followers in a separate message, if any node is waiting for
+    /// it. Sends nothing if `told` is true, which means that an Append has just carried the commit
+    /// index.
     fn announce_commit(
         &mut self,
         told: bool,
@@ -856,9 +860,9 @@ impl Replicator {
         appends
     }
 
-    /// Whether the leader includes the request body when it retransmits this log entry. That is so
-    /// for short bodies in mode `raft`. Otherwise at most the first Append of the entry carries the
-    /// body.
+    /// Whether the leader includes the request body when it retransmits this log entry. It does so
+    /// only for short bodies, and only in the replication mode `raft`. Any other body is sent with
+    /// the entry's first transmission, if at all.
     fn is_retransmitted_with(&self, record: &LogRecord) -> bool {
         self.config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
     }
@@ -930,7 +934,7 @@ fn send_append_to(node: NodeId, append: Append, cx: &mut Context<'_>) {
     cx.send(node, &Message::Append(append));
 }
 
-/// An Append without entries, which tells a follower that its log matches up to `prev`.
+/// Builds an Append message without entries, whose previous log index is `prev`.
 fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
     let prev_term = raft.log().term_at(prev).unwrap_or(0);
     Append {
@@ -972,8 +976,8 @@ pub(crate) struct Progress {
     /// Highest index of an entry whose request body the follower must fetch separately. The body is
     /// too long to go in an Append, and the follower has probably missed the client's multicast.
     fetched: LogIndex,
-    /// Whether the follower has been sent all earlier entries, and so gets new ones in the Append
-    /// that the leader shares among such followers.
+    /// Whether the leader has sent this follower all entries so far. All such followers receive new
+    /// entries in one shared Append, instead of in an Append of their own.
     in_step: bool,
     /// When to retransmit the entries that the follower has not acknowledged.
     retransmit_at: Option<Instant>,
@@ -984,7 +988,8 @@ pub(crate) struct Progress {
     /// The index whose acknowledgement is being timed, when it was sent, and whether it was
     /// retransmitted.
     timed: Option<(LogIndex, Instant, bool)>,
-    /// Time for which entries wait for the follower's service, as it last reported.
+    /// Mean time for which log entries wait to be executed on this follower, as the follower last
+    /// reported.
     service_wait: Duration,
     catch_up: CatchUp,
     /// Whether the follower needs entries that the log no longer has.
@@ -999,8 +1004,8 @@ pub(crate) struct Progress {
     /// The versions that the follower's executable could upgrade to, as it last reported: a version
     /// of the service, and a version of the message and file format.
     program: Option<Offer>,
-    /// The index at which Raft wants to probe the follower's log. The probe leaves with the next
-    /// batch.
+    /// Log index at which Raft wants to check whether the follower's log matches the leader's. The
+    /// Append for this probe is sent with the leader's next batch of messages.
     probe_due: Option<LogIndex>,
 }
 
@@ -1020,8 +1025,8 @@ impl Progress {
         self.clock
     }
 
-    /// Returns the status report about this follower. `owed` is the number of entries that it still
-    /// has to reply to.
+    /// Returns the status report about this follower. `owed` is the number of log entries for which
+    /// the follower must still send the reply to the client.
     pub(super) fn status(&self, now: Instant, owed: usize) -> PeerStatus {
         PeerStatus {
             node: u32::from(self.member.node().0),

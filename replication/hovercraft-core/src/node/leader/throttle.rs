@@ -23,14 +23,14 @@ use crate::id::{LogIndex, MemberId};
 
 /// Time over which the progress of a follower is compared with that of the log.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Factor by which the leader reduces the clients' request rate so that a lagging follower can
-/// catch up. If the clients had saturated the follower's link, its lag then shrinks by a third of a
-/// second per second.
+/// Factor by which the leader divides the clients' request rate so that a lagging follower can
+/// catch up. If the clients were saturating the follower's link before, the follower then makes up
+/// one second of lag every three seconds.
 const SLOWDOWN: u32 = 3;
-/// Sets a floor on the clients' rate limit while the leader throttles them so that a follower can
-/// catch up. The floor is the follower's receive rate divided by this factor. The factor is twice
-/// the ratio of the two rates that [`SLOWDOWN`] yields, so that one good measurement period does
-/// not raise the limit.
+/// Maximum factor by which a lagging follower may receive log data faster than the throttled
+/// clients may send it. Beyond this factor, the leader raises the clients' rate limit. Throttling
+/// by [`SLOWDOWN`] yields only half this factor, so one good measurement period does not raise the
+/// limit.
 const LEAD_MAX: u32 = 4;
 /// Number of successive periods in which the follower gains too little, after which the leader
 /// stops throttling clients for it.
@@ -41,9 +41,9 @@ const REST_MIN: Duration = Duration::from_secs(10);
 /// Maximum pause before clients are throttled again, after throttling has failed to let a follower
 /// catch up.
 const REST_MAX: Duration = Duration::from_secs(600);
-/// Upper limit on the simulated queueing delay with which the leader slows clients down for a
-/// lagging follower. Without the limit, clients would get congestion marks long after they have
-/// slowed down.
+/// Upper limit on the artificial queueing delay that the leader reports to clients, to slow them
+/// down while a follower catches up. Without the limit, clients would still get congestion signals
+/// long after they have slowed down.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 /// Largest factor by which the clients' rate is reduced for a node that is running out of disk
 /// space.
@@ -78,8 +78,9 @@ pub(super) struct CatchUpThrottle {
     /// While a node is running out of disk space: the rate to which clients are throttled, and the
     /// minimum of that rate, in bytes per second.
     pressure: Option<(u64, u64)>,
-    /// Time at which the throttle's virtual link will have transmitted all requests so far. That
-    /// link only simulates a rate limit; its queueing delay makes clients slow down.
+    /// Time at which a simulated rate-limited link would finish transmitting all requests so far.
+    /// The queueing delay on that link is signalled to clients as congestion, which slows them
+    /// down.
     free_at: Instant,
     /// End and length of a pause in the throttling of clients. The leader pauses when slowing the
     /// clients down has not helped a lagging follower to catch up.
@@ -92,8 +93,8 @@ pub(super) struct CatchUpThrottle {
 struct Help {
     member: MemberId,
     bytes_per_second: u64,
-    /// Number of consecutive periods in which the follower has gained too little on the leader's
-    /// log.
+    /// Number of consecutive measurement periods in which the lagging follower has caught up too
+    /// slowly, although clients were throttled.
     failures: u32,
 }
 

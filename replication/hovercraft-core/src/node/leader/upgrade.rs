@@ -18,8 +18,8 @@ pub(crate) struct Offer {
     pub(crate) version: u32,
     pub(crate) format: Format,
     /// Hash of the name, version and schemas of the member's service ([`Descriptor::fingerprint`]).
-    /// It is 0 while the member agrees to no upgrade, for example while it verifies the replay of
-    /// its log.
+    /// It is 0 while the member does not agree to any upgrade, for example while it is still
+    /// checking the state replayed from its log.
     pub(crate) fingerprint: u64,
 }
 
@@ -95,8 +95,8 @@ impl Upgrade {
         self.lacking.contains_key(&node)
     }
 
-    /// Returns this upgrade with the operator's hold lifted. It also no longer waits for the nodes
-    /// in `without`, if they are silent.
+    /// Returns this pending upgrade as it would be if no operator were holding it back. The result
+    /// also does not wait for any node in `without` that is silent.
     pub(crate) fn released(mut self, without: &[NodeId]) -> Self {
         self.lacking.retain(|node, program| program.is_some() || !without.contains(node));
         Self { is_held: false, ..self }

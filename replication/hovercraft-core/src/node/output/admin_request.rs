@@ -49,8 +49,8 @@ impl AdminRequest {
         }
     }
 
-    /// Writes the reply `body` as packets of at most `packet_max` bytes. It names the `epoch` of the
-    /// node's membership.
+    /// Splits the reply `body` into packets of at most `packet_max` bytes, and passes them to
+    /// `send`. The reply's header carries `epoch`, the version number of the node's membership.
     pub(crate) fn respond(&self, epoch: u64, body: &[u8], packet_max: usize, send: &mut dyn FnMut(Bytes)) {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         let (epoch, entry_index) = (Some(epoch), self.nonce);

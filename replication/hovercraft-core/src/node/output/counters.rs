@@ -44,13 +44,14 @@ r2p2::counters! {
     /// Sessionless requests from authenticated clients that were refused because the configuration
     /// does not allow sessionless clients.
     requests_forbidden,
-    /// Requests under a revoked key.
+    /// Requests refused because the client's credential has been revoked.
     requests_refused_revoked,
     /// Updates of sessions received by the leader: keep-alives, acknowledgements, and ends.
     session_updates_received,
     /// SACKs received by the leader, in which clients name the messages that they lack.
     sacks_received,
-    /// Updates of sessions and SACKs ignored because this node does not lead.
+    /// Session updates (such as keep-alives) and selective acknowledgements from clients that this
+    /// node ignored because it is not the leader.
     session_updates_ignored_not_leader,
     /// Session updates, such as keep-alives, that were refused because too many were waiting for a
     /// log entry.
@@ -70,19 +71,21 @@ r2p2::counters! {
     /// Requests that got a congestion mark, because they met a standing queue. The mark makes their
     /// clients slow down.
     requests_marked,
-    /// Requests whose client sees a standing queue in the network, and slows down.
+    /// Requests in which the client reports that it is slowing down because of a standing queue in
+    /// the network.
     requests_over_full_link,
     /// Requests whose client reports that it delays operations for a long time, because its
     /// congestion windows are full.
     requests_held_by_client,
     /// Requests ignored in mode `raft`, because only the leader takes them.
     requests_ignored_not_leader,
-    /// First packets of multi-packet requests without a session that this node did not acknowledge.
-    /// They went to the whole group, and another node must ask for the remaining packets.
+    /// Times that this node did not acknowledge the first packet of a multi-packet request from a
+    /// client without a session. All nodes receive that packet, and it is another node's job to ask
+    /// for the rest.
     handshakes_unacknowledged,
     /// Commands of operators that this version does not understand.
     admin_requests_invalid,
-    /// Commands of clients whose key has no right to operate the cluster.
+    /// Admin commands that were refused because the client's credential lacks operator rights.
     admin_requests_forbidden,
     /// Received requests that were dropped because they did not get a log entry in time.
     unordered_requests_expired,
@@ -98,7 +101,7 @@ r2p2::counters! {
     ordering_stalls,
     /// Proposals that Raft dropped during a leader transfer.
     proposals_dropped,
-    /// Batches of requests proposed.
+    /// Batches of client requests that this node has appended to the log as the leader.
     batches_proposed,
     /// Client operations for which the leader has chosen this node to send the reply.
     replies_assigned,
@@ -112,7 +115,8 @@ r2p2::counters! {
     appends_received,
     /// Appends rejected because they did not match the log.
     appends_rejected,
-    /// Appends held back until an earlier one or a body arrives.
+    /// Appends that this follower buffered because an earlier Append or a request body had not
+    /// arrived yet.
     appends_deferred,
     /// Appends dropped because the follower's buffer was full. It holds the Appends that wait for
     /// an earlier Append or for a request body.
@@ -153,8 +157,9 @@ r2p2::counters! {
     /// AggCommits (the followers' acknowledgements, merged by the aggregator) that were ignored
     /// because they belong to another term.
     agg_commits_ignored_other_term,
-    /// AggCommits (acknowledgements merged by the aggregator) that the leader has ignored, because
-    /// they belong to another setup of the aggregator or to another membership version.
+    /// AggCommits (acknowledgements merged by the aggregator) that the leader has ignored as
+    /// outdated or mismatched. They belong to a different activation of the aggregator, or to a
+    /// different version of the membership.
     agg_commits_ignored_other_arm,
     /// Commit announcements of the aggregator (AggCommits) that this follower has ignored, because
     /// they are for another version of the membership than its log has.
@@ -162,11 +167,14 @@ r2p2::counters! {
     /// Log indexes that the aggregator reported for a member (in an AggCommit), and that were
     /// ignored because they are beyond the end of the leader's log.
     agg_commit_indexes_ignored_beyond_log,
-    /// Log indexes from the aggregator (which merges the followers' acknowledgements) that were
-    /// ignored because the members' authentication tags did not prove them. A few are expected,
-    /// because the aggregator's message can overtake the Append that proves them.
+    /// Match indexes reported by the aggregator (which merges the followers' acknowledgements) that
+    /// this node ignored because it could not verify the member's authentication tag. A few are
+    /// normal, because the aggregator's message can overtake the Append that is needed to verify
+    /// them.
     agg_commit_indexes_ignored_unproved,
-    /// Times that a leader told the aggregator its persisted index without an Append.
+    /// Number of times that this node, as the leader, sent its persisted log index in a separate
+    /// message instead of in an Append. The message goes to the aggregator, which merges the
+    /// followers' acknowledgements.
     persisted_indexes_sent,
     /// Heartbeats sent.
     heartbeats_sent,
@@ -187,7 +195,8 @@ r2p2::counters! {
     /// Request bodies received from other nodes that this node had not asked for, or that did not
     /// match the request's hash.
     bodies_unexpected,
-    /// Missing bodies that were not asked for, because too many were missing.
+    /// Missing request bodies that this node did not fetch from other nodes, because too many were
+    /// already missing.
     fetches_skipped,
     /// Client packets addressed to all nodes that carried either a new request for the log, or a
     /// part of a multi-packet request.
@@ -233,17 +242,19 @@ r2p2::counters! {
     snapshots_damaged,
     /// Times that a part of the journal could not be read. The node replaces it by a snapshot.
     journal_damaged,
-    /// Entries that the disk had lost at the start, and that other members have replaced.
+    /// Log entries that were found lost from this node's disk at startup, and were fetched again
+    /// from other members.
     entries_repaired,
     /// Requests to other members for log entries or a snapshot that this node's disk has lost.
     repair_fetches,
-    /// Replies ignored when this node asked other members for entries or a snapshot that its disk
-    /// had lost. They came late or twice, or did not fit.
+    /// Ignored replies to this node's requests for log entries or a snapshot that its disk had
+    /// lost. The replies were late, were duplicates, or did not match what the node needed.
     repair_replies_ignored,
     /// Reads of a range of log entries from the on-disk journal, after a restart or for a follower
     /// that catches up.
     journal_reads,
-    /// Complete checks of the newest snapshot and the journal.
+    /// Completed scrub passes. Each pass reads the newest snapshot and the write-ahead log to find
+    /// damage on the disk.
     scrub_passes,
     /// Snapshots received, complete and checked.
     snapshots_received,
@@ -286,16 +297,16 @@ r2p2::counters! {
     leader_suspected_transfer,
     /// Times that a suspected leader was heard again in the same term.
     leader_suspicions_withdrawn,
-    /// Reported ends of processes that this node does not know, or that another process has already
-    /// replaced.
+    /// Reports that another member's process has exited, ignored because the process is unknown to
+    /// this node or has already been replaced.
     process_exits_outdated,
     /// Messages ignored because the process that had sent them, or had asked for them, has ended.
     peer_messages_ignored_process_ended,
     /// Vote requests that this node left unanswered, because it was collecting pre-votes itself and
     /// had precedence over the other candidate.
     votes_withheld,
-    /// Vote requests and votes ignored just after this node started, because not all members had
-    /// confirmed yet that its stored data has not been rolled back.
+    /// Vote requests and votes that this node ignored just after it started. It was still waiting
+    /// for all members to confirm that its stored data had not been rolled back.
     votes_unconfirmed,
     /// Replies to clients that this leader has sent in place of a failed node that was assigned to
     /// send them.
@@ -306,8 +317,8 @@ r2p2::counters! {
     elections_won,
     /// Leader transfers begun because client multicast did not reach this node.
     leadership_transferred_multicast_lost,
-    /// Times that this leader postponed a leader transfer, although the clients' multicast seemed
-    /// not to reach it. It waited because it had only just taken over from another leader.
+    /// Times that this leader seemed to miss the clients' multicast requests, but postponed
+    /// transferring leadership. It waited because it had only just taken over from another leader.
     leadership_transfers_postponed,
     /// Leader transfers begun because the disk or the service of this node hung.
     leadership_transferred_hang,
@@ -330,14 +341,15 @@ r2p2::counters! {
     peer_messages_ignored_unknown_sender,
     /// Internal messages not sent because the address of the receiver is not known.
     peer_messages_without_address,
-    /// Copies by unicast of messages to the group, for followers that multicast does not reach.
+    /// Unicast copies of multicast messages, sent to followers that multicast does not reach.
     multicast_copies_sent,
     /// Memberships proposed by this leader.
     memberships_proposed,
     /// Times that an operator made this node continue as the only member of its cluster, after the
     /// other members were lost.
     recoveries,
-    /// Times that the service has panicked on an entry, so that this node executes nothing more.
+    /// Number of times that this node stopped executing the log because the service panicked on an
+    /// entry.
     halts,
     /// Times that the state of this replica has differed from that of a majority.
     states_diverged,

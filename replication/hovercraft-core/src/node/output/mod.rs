@@ -38,7 +38,8 @@ pub enum Output {
     },
     /// Persist a batch, after all earlier batches.
     Persist(Persist),
-    /// Execute a piece of work, after all earlier ones.
+    /// Run this work item on the replicated state machine, after the work of all earlier `Apply`
+    /// outputs.
     Apply(Work),
     /// Let the snapshot store do a piece of work, after all earlier ones; see
     /// [`SnapshotStoreWork`].
@@ -46,7 +47,8 @@ pub enum Output {
     /// The membership of the group has changed. If the network does not make copies of a datagram
     /// for [`Destination::Group`], the driver sends one to each of these members.
     Members(Membership),
-    /// Answer a request about the node or its group, by handing it to `serve_admin` of the node.
+    /// An administrative request about the node or its cluster has arrived. The caller must pass it
+    /// to the node's `serve_admin` method to have it answered.
     Admin(AdminRequest),
     /// Stop this node, and report the reason.
     Stop(StopReason),
@@ -88,7 +90,8 @@ pub enum Destination {
 /// Reason why a node must stop.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StopReason {
-    /// A peer remembers another process with this node's identity (protocol.md §7.5).
+    /// A peer has already heard from a process with this node's member id but different stored
+    /// data. This can happen if the node was restored twice (protocol.md §7.5).
     #[error(
         "node {by} has already heard {me:?} with other data, as after a second restore of this node. This data lacks \
          the votes and acknowledgements of the first (protocol.md §7.5). If the first data directory still exists, \
@@ -96,14 +99,15 @@ pub enum StopReason {
          receives a copy of everything. Keep the present data until you know that nothing is missing"
     )]
     OtherProcess {
-        /// The member that knows this node with a different data directory. That happens, for
-        /// example, if this node is restored from a backup a second time.
+        /// The member that has already heard from this node when it had different data. That
+        /// happens, for example, if this node is restored from a backup a second time.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,
     },
-    /// The node's data directory has returned to an earlier state, and the other members have a
-    /// leader.
+    /// The node's data directory has been rolled back, so the node has forgotten votes and
+    /// acknowledgements. The other members have a leader, so the node can rejoin as a new member
+    /// after a restart.
     #[error(
         "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks \
          that one: it is a stale store, or a power failure has taken its end. So the node has forgotten votes and \
@@ -111,13 +115,16 @@ pub enum StopReason {
          new member"
     )]
     StaleStore {
-        /// The peer that remembers a later journal batch of this node than its data contains.
+        /// The peer that detected the loss. It remembers that this node had persisted a write batch
+        /// which is now missing from this node's storage.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,
-        /// Number of the last journal batch in this node's data when the process started.
+        /// Sequence number of the last batch of writes that this node's write-ahead log contained
+        /// at startup.
         loaded: u64,
-        /// Number of the last journal batch that this node had stored, according to the peer.
+        /// Sequence number of the last batch of writes that this node had stored in its write-ahead
+        /// log, as the peer `by` remembers it.
         stored: u64,
     },
     /// The group has admitted this node again as a later incarnation (a new generation of its
@@ -148,8 +155,8 @@ pub enum StopReason {
     /// (protocol.md §7.11).
     #[error(transparent)]
     Incompatible(Incompatibility),
-    /// The group skips an entry on which the service has panicked here, but this node can no longer
-    /// restore the state before that entry.
+    /// The service has panicked on a log entry on this node, and the cluster is now skipping that
+    /// entry. This node cannot roll back, because it has no snapshot from before the entry.
     #[error(
         "the group skips entry {index}, on which the service has panicked, but this node has no snapshot from before \
          it. Start the node again: with durability `os` or `sync` it executes its log without the entry, and with \
@@ -189,8 +196,8 @@ impl StopReason {
         }
     }
 
-    /// Whether the node needs data that its disk has damaged. Its next start repairs that
-    /// (protocol.md §7.5), so its driver starts it again.
+    /// Whether the node stopped because data that it needs is damaged on disk. The node repairs
+    /// such damage at startup (protocol.md §7.5), so the code that runs the node restarts it.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Storage(StorageError::Damaged(_)))
     }

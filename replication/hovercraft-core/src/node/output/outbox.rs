@@ -49,8 +49,8 @@ pub(crate) struct Outbox {
     /// Whether all work for the applier is dropped, because the replica's state has diverged or is
     /// lost.
     withholds_work: bool,
-    /// Whether replies that need no new log entry are suppressed, because this replica's state is
-    /// not verified yet. The work that would produce them is dropped.
+    /// Whether this node drops work that only sends packets to a client and has no log entry, such
+    /// as retransmitting a reply. It does so while its replicated state is not yet verified.
     withholds_replies: bool,
 }
 
@@ -165,8 +165,9 @@ impl Outbox {
         }
     }
 
-    /// Sets whether work for the applier is dropped, because its state has diverged. Clients then
-    /// get their replies from another node, after a retransmission.
+    /// Sets whether committed entries and other work for the state machine are dropped instead of
+    /// executed. This is used when this replica's state has diverged from the others. Clients then
+    /// retransmit, and get their replies from another node.
     pub(crate) fn withhold_work(&mut self, withholds: bool) {
         self.withholds_work = withholds;
     }
@@ -204,7 +205,8 @@ impl Outbox {
         self.write(to, term, message, self.packet_max);
     }
 
-    /// Sends a message without a term as one datagram, however long it is.
+    /// Sends `message` as a single datagram, without splitting it, however long it is. The Raft
+    /// term in its header is 0.
     pub(crate) fn send_whole(&mut self, to: Destination, message: &Message) {
         self.write(to, 0, message, usize::MAX);
     }

@@ -21,8 +21,9 @@ use crate::storage::Stored;
 /// Maximum number of foreign clusters about which a node logs a warning.
 const NEIGHBOURS_MAX: usize = 16;
 
-/// Pseudo member id under which a node persists the cluster id. This reuses the stored list of each
-/// member's random storage id (boot id), because the cluster id too must never be forgotten.
+/// Placeholder member id under which a node persists the cluster id. The node already persists a
+/// random id for each member's storage (its boot id), and never forgets it. The cluster id must
+/// never be forgotten either, so it is stored in the same list.
 const CLUSTER: MemberId = MemberId::from_raft(0);
 
 /// The id of the cluster to which this node belongs, and the filter for messages of other clusters.
@@ -38,8 +39,8 @@ pub(super) struct Belonging {
 }
 
 impl Belonging {
-    /// Creates the state with the cluster id stored before a restart, or else with the id from the
-    /// configuration or the log.
+    /// Determines which cluster this starting node belongs to. Uses the cluster id stored before a
+    /// restart if there is one, and otherwise the id from the configuration or the log.
     pub(super) fn new(config: &Arc<NodeConfig>, stored: &Stored, replica: &mut Replica, out: &mut Outbox) -> Self {
         let stored = stored.boot_ids.iter().rev().find(|(member, _)| *member == CLUSTER).map(|(_, id)| ClusterId(*id));
         // The identity of a node names the cluster or its origin. A restored node has the origin in its

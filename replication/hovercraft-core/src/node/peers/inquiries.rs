@@ -21,8 +21,8 @@ pub(super) struct Inquiries {
     /// this node knows. This node will ask it for the current membership, and then clears the
     /// field.
     refuser: Option<(NodeId, Address)>,
-    /// Earliest time at which this node may again ask for the membership at a node that has refused
-    /// this process and is not a known member.
+    /// Earliest time for the next membership query to a node that rejects this node's messages and
+    /// is not a known member.
     ask_refuser_at: Instant,
     /// Number of messages from unknown senders that this node may still answer in the current tick
     /// of Raft's clock. It is a rate limit.
@@ -50,15 +50,15 @@ impl Inquiries {
         Some(sources[self.searches % sources.len()])
     }
 
-    /// Records that `node`, which is not a known member, has refused this process's messages. This
-    /// node later asks for the current membership at that node's address `at`.
+    /// Records that `node`, which is not in the membership known here, has rejected this node's
+    /// messages. A later query for the current membership is sent to `at`, the address of `node`.
     pub(super) fn refused_by(&mut self, node: NodeId, at: Address) {
         self.refuser = Some((node, at));
     }
 
-    /// Returns a node that is not a known member and has refused this process's messages, so that
-    /// it is asked for the current membership. Returns at most one in each `interval`, because that
-    /// node may refuse the query too.
+    /// Returns the node to ask next for the current membership: one that has rejected this node's
+    /// messages, but is not a known member. Returns a node at most once per `interval`, because it
+    /// may reject the query too.
     pub(super) fn take_refuser(&mut self, now: Instant, interval: Duration) -> Option<(NodeId, Address)> {
         let refuser = self.refuser.take().filter(|_| now >= self.ask_refuser_at)?;
         self.ask_refuser_at = now + interval;

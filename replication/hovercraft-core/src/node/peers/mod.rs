@@ -65,9 +65,11 @@ pub(super) struct Peers {
     /// Maximum length of a client request, last copied from the cluster's settings to configure the
     /// reassembler `packets`. It is 0 until the settings are known.
     request_max: usize,
-    /// Limits the warnings about messages from addresses that no member has.
+    /// Rate limiter for the warning about messages whose source address belongs to no cluster
+    /// member.
     strangers: Recurring,
-    /// Limits the warnings about datagrams that are no messages of a node.
+    /// Rate limiter for the warning about datagrams that cannot be parsed as messages from another
+    /// node.
     malformed: Recurring,
     inquiries: Inquiries,
     peer_hellos: PeerHellos,
@@ -92,11 +94,13 @@ struct Malformed;
 /// followers' acknowledgements.
 #[derive(Debug)]
 pub(super) enum Received {
-    /// The datagram was refused, or needs nothing further.
+    /// The caller has nothing to do: the datagram was rejected, or has already been handled
+    /// completely.
     Nothing,
     /// This node's own multicast, looped back, or that of an earlier process with its identity.
     Own,
-    /// A part of a message, from the address of a member.
+    /// The datagram came from a member's address, and is one packet of a message that is still
+    /// incomplete.
     Part,
     /// The datagram may have told this node of a new membership or address, so its list of members
     /// and addresses may need an update.
@@ -104,7 +108,8 @@ pub(super) enum Received {
     /// Another member has confirmed that it accepts this node's current process as a member of the
     /// group.
     PeerHelloAck,
-    /// A message of the aggregator, with the term in its envelope.
+    /// A message from the aggregator, the process that merges the followers' acknowledgements, and
+    /// the Raft term in the message's header.
     Aggregator(Term, Message),
     /// A message of an accepted member: the sender, its term, and the message.
     Member(MemberId, Term, Message),
@@ -174,9 +179,9 @@ impl Peers {
         self.roster.boot_id(member)
     }
 
-    /// Whether a report that a process of `member` has exited is current. That is so if `boot_id`,
-    /// the random id of that process or its stored data, matches the id that this node knows for
-    /// `member`. Otherwise the report is counted as outdated.
+    /// Returns whether a report that a process has exited concerns the current process of `member`.
+    /// `boot_id` is the random id of the exited process or of its stored data. It must match the id
+    /// that this node knows for `member`; otherwise the report is counted as outdated.
     pub(super) fn accepts_exit(&self, member: MemberId, boot_id: u64, out: &mut Outbox) -> bool {
         let is_known = self.boot_id(member) == Some(boot_id);
         out.counters_mut().process_exits_outdated += u64::from(!is_known);
@@ -304,8 +309,9 @@ impl Peers {
         self.belonging.report_misdirected(misdirected);
     }
 
-    /// Returns the usage and the limits of three queues: partly received messages, their bytes, and
-    /// the remembered boot ids of members.
+    /// Returns the current size and the limit of three bounded resources. They are the number of
+    /// partly received messages, their total bytes, and the number of remembered boot ids (random
+    /// ids of the members' data stores).
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = self.packets.limits();
         [
@@ -331,8 +337,9 @@ impl Peers {
 
 /// Handling of the datagrams that arrive from other nodes.
 impl Peers {
-    /// Handles a datagram from another node or the aggregator. Everything that is not accepted is
-    /// counted by its reason, and reported if it persists.
+    /// Handles a datagram from another node or from the aggregator, the process that merges
+    /// acknowledgements. Each rejected datagram increments the counter for its reason. Persistent
+    /// rejections are also logged.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -548,8 +555,8 @@ impl Peers {
     /// Whether this node may handle `message`, which comes from another member.
     ///
     /// After a restart, a node ignores vote requests and vote replies until all members have
-    /// accepted its new process, or until an election timeout has passed. So its vote is never
-    /// delayed by more than an election timeout.
+    /// confirmed that its stored data is not stale. It waits for that confirmation for at most one
+    /// election timeout, so its vote is never delayed by more than that.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
         if matches!(message, Message::Vote(_) | Message::VoteReply(_)) && !self.has_confirmed_data(now) {
             out.counters_mut().votes_unconfirmed += 1;
@@ -558,13 +565,13 @@ impl Peers {
         self.stale_stores.may_handle(message, out)
     }
 
-    /// Tells the sender of `message` that this node does not accept it as a member, and the
+    /// Tells the sender of `message` that this node does not accept it as a member, and gives the
     /// `reason`. The refusal includes `stored`, the number of the last write-ahead log batch that
-    /// this member is known to have persisted.
+    /// the sender is known to have persisted.
     ///
-    /// Queries for members or their addresses are still answered, as for any unknown sender. The
-    /// sender may need those answers, because it trusts a refusal only from a known member at that
-    /// member's address.
+    /// This node still answers the sender's queries for members or their addresses, as it would for
+    /// any unknown node. The sender may need those answers, because it trusts a refusal only if it
+    /// comes from a known member's address.
     fn refuse(
         &self,
         from: Address,
@@ -640,7 +647,8 @@ impl Peers {
         cx.out.send_to(Destination::Peer { node: envelope.from.node(), at: from }, 0, &reply);
     }
 
-    /// Handles a member's refusal of this process. Most reasons stop the node.
+    /// Handles a notice that the member `from` rejects this process's messages, for example because
+    /// this node was removed. For most reasons, this node stops.
     fn handle_refusal(&mut self, from: MemberId, refused: Refused, cx: &mut Context<'_>) {
         if refused.boot_id != self.config.boot_id && !mutated!(AnyRefusalObeyed) {
             // The refusal is for another process with the same identity.
@@ -690,8 +698,9 @@ impl Peers {
 
 /// PeerHellos (with which a process introduces itself to the members), and other periodic work.
 impl Peers {
-    /// Sends the introductions (PeerHellos), membership queries and address checks that are due.
-    /// Called at every tick. `is_silent` says whether a leader has stopped hearing from a follower.
+    /// Sends the periodic messages to other nodes that are due: introductions of this process
+    /// (PeerHello), membership queries and address checks. Called at every Raft tick. On a leader,
+    /// `is_silent` says whether a given follower has stopped responding.
     pub(super) fn tick(
         &mut self,
         now: Instant,
@@ -748,10 +757,12 @@ impl Peers {
         Message::MembersQuery(MembersQuery { starts: self.peer_hellos.starts().clone() })
     }
 
-    /// Periodically introduces this process to the members that have not accepted it, so that both
-    /// remember each other. Followers exchange no other messages. Without this, a member that
-    /// restarts without its state would be accepted by the followers that never heard its first
-    /// process (protocol.md §7.5).
+    /// Periodically sends a PeerHello, which introduces this process, to each member that has not
+    /// accepted it yet. Both sides then remember each other.
+    ///
+    /// Followers exchange no other messages, so without this a follower might never learn of
+    /// another follower's process. If that member then restarted without its state, the follower
+    /// would not notice and would accept it (protocol.md §7.5).
     fn send_peer_hellos(&mut self, cx: &mut Context<'_>) {
         // A stale store votes when its wait ends, so a few lost datagrams must not hide it until
         // then.
@@ -801,17 +812,18 @@ impl Peers {
     }
 
     /// Whether the current leader has accepted this process as the member that it claims to be.
-    /// Also false if any member has refused this node because its stored data is outdated.
+    /// Returns false if any member has rejected this node because its stored data is outdated.
     ///
-    /// Only an accepted node's copy of an entry may count towards a quorum that the leader does not
-    /// check itself. Such quorums are counted by a follower that commits on its own, and by the
-    /// aggregator, which merges acknowledgements.
+    /// Some quorums are counted outside the leader: by a follower that commits on its own, or by
+    /// the aggregator, which merges acknowledgements. This node may count towards such a quorum
+    /// only if the leader has accepted it.
     pub(super) fn is_accepted_by_leader(&self, raft: &Consensus) -> bool {
         self.stale_stores.proof().is_none() && raft.leader().is_some_and(|id| self.peer_hellos.is_accepted_by(id))
     }
 
-    /// Whether the other members have accepted the stored data with which this process started, or
-    /// have had an election timeout to refuse it as stale. True if it started without data.
+    /// Whether the data that this process loaded from disk at its start counts as confirmed. It
+    /// does once the other members have accepted it, or have not rejected it as stale within an
+    /// election timeout. True if the process started without data.
     fn has_confirmed_data(&self, now: Instant) -> bool {
         !self.stale_stores.has_loaded_data()
             || self.peer_hellos.is_settled(now, self.roster.peers(), self.config.timing.election_min())
@@ -829,8 +841,8 @@ impl Peers {
         self.stale_stores.may_campaign(now)
     }
 
-    /// Returns how much each other member is known to have stored, as far as that has changed since
-    /// the last call. The caller persists it.
+    /// Returns the storage progress (how much a member is known to have stored) of the other
+    /// members for which it has changed since the last call. The caller persists it.
     pub(super) fn take_storage_news(&mut self) -> Vec<PeerStorage> {
         self.roster.take_news()
     }
@@ -873,8 +885,8 @@ impl Peers {
         self.moves.next_membership(now, may_change, &self.roster, raft)
     }
 
-    /// Sets the longest UDP payload that this machine can send, including `seal_len` bytes that the
-    /// driver adds.
+    /// Sets `limit`, the size in bytes of the longest UDP payload that this machine can send. It
+    /// includes the `seal_len` bytes that encryption and authentication add to each packet.
     pub(super) fn set_packet_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
         self.path_mtu.set_limit(limit, seal_len, out);
     }
@@ -888,10 +900,13 @@ impl Peers {
 /// Tags that authenticate the acknowledgements which pass through the aggregator (protocol.md §8).
 /// Only nodes can compute them, so a compromised aggregator cannot invent a majority.
 impl Peers {
-    /// Returns the tag that authenticates an acknowledgement of the log index `matched` by the
-    /// member `id`. The tag also covers this node's term and membership, and `arm`, which
-    /// identifies the leader's activation of the acknowledgement aggregator. `None` if the cluster
-    /// has no cryptographic keys, or if this node has never heard from the member.
+    /// Returns the authentication tag for member `id`'s acknowledgement of the log up to `matched`.
+    /// The tag lets nodes detect forgeries by the aggregator, the process that merges
+    /// acknowledgements. It also covers this node's term and membership, and `arm`, the id of the
+    /// aggregator's current setup.
+    ///
+    /// Returns `None` if the cluster has no cryptographic keys, or if this node has never heard
+    /// from the member.
     pub(super) fn ack_tag(&self, id: MemberId, arm: u64, matched: LogIndex, raft: &Consensus) -> Option<u64> {
         if !self.config.has_keys() {
             return None;
@@ -907,10 +922,10 @@ impl Peers {
         !self.config.has_keys()
     }
 
-    /// Whether a member has really acknowledged the match index that the aggregator reports for it
-    /// in `figures`, as proved by the authentication tag. The tag must be valid for `arm`, the id
-    /// of the leader's current use of the aggregator. Always true if the cluster has no encryption
-    /// keys.
+    /// Verifies the authentication tag in `figures`, to check that a member really acknowledged the
+    /// match index that the aggregator reports for it. The aggregator is the process that merges
+    /// acknowledgements. The tag must be valid for `arm`, the id under which the leader has
+    /// activated the aggregator. Always returns true if the cluster has no encryption keys.
     pub(super) fn is_genuine(&self, arm: u64, figures: &Figures, raft: &Consensus) -> bool {
         self.trusts_aggregator() || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
     }
@@ -923,7 +938,7 @@ fn message_max(request_max: usize) -> usize {
     request_max.max(CHUNK_LEN).max(SETTINGS_LEN_MAX) + 4096
 }
 
-/// Whether a packet is a complete message, so that nothing of it needs to be stored.
+/// Whether `packet` contains a whole message, so that it need not be buffered for reassembly.
 fn is_whole(packet: &[u8]) -> bool {
     Packet::new_checked(packet).is_ok_and(|packet| packet.is_first() && packet.is_last())
 }

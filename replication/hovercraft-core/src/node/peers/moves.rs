@@ -49,7 +49,8 @@ pub(super) struct Moves {
 }
 
 impl Moves {
-    /// Creates the state with the configured addresses of this node.
+    /// Creates the state that tracks changes of the members' addresses. This node's own addresses
+    /// start as the configured ones.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -72,7 +73,7 @@ impl Moves {
         }
     }
 
-    /// Sets the host name of this node, which the group writes into its membership.
+    /// Sets this node's host name, which is to be recorded in the cluster's membership.
     pub(super) fn set_host_name(&mut self, name: Option<HostName>) {
         self.own_name = name;
     }
@@ -111,9 +112,9 @@ impl Moves {
         }
     }
 
-    /// Sends a Locate, which verifies a member's address: `member` must echo its challenge number
-    /// from the address `at`. `mark` is a flag that is set in that number: 0, or
-    /// [`SECOND_ATTEMPT`].
+    /// Sends a Locate message to the address `at`, to verify that `member` is there. The message
+    /// carries a challenge number that the member must echo. `mark` is ORed into that number, and
+    /// is either 0 or [`SECOND_ATTEMPT`].
     fn send_locate(&self, member: MemberId, at: Address, mark: u64, roster: &Roster, out: &mut Outbox) {
         let proof = self.proof(member, at, roster) | mark;
         out.send_to(Destination::Peer { node: member.node(), at }, 0, &Message::Locate(proof));
@@ -162,7 +163,7 @@ impl Moves {
         }
     }
 
-    /// Looks for a silent member at the address that the configuration states.
+    /// Tries to reach a member that has gone silent, by contacting it at its configured address.
     pub(super) fn look_for(&self, member: MemberId, roster: &Roster, out: &mut Outbox) {
         for at in roster.hints(member) {
             self.send_locate(member, at, 0, roster, out);

@@ -15,8 +15,9 @@ use crate::id::NodeId;
 use crate::message::{ENVELOPE_LEN, Message};
 use crate::node::output::{Destination, Outbox};
 
-/// UDP payloads that are probed below the limit of the interface: for Ethernet, VXLAN, WireGuard,
-/// the least MTU of IPv6, and narrower paths.
+/// UDP payload sizes in bytes that path MTU discovery tries, if they are below the interface's
+/// limit. They correspond to Ethernet, VXLAN, WireGuard, the minimum IPv6 MTU, and paths with still
+/// smaller MTUs.
 const LENGTHS: [usize; 6] = [1472, 1422, 1372, BASE_PACKET_MAX, 932, 512];
 
 /// Time between two rounds of probes.

@@ -29,16 +29,16 @@ pub(super) struct PeerHellos {
     /// When this process next introduces itself to the members that have not accepted it.
     due_at: Instant,
     accepted_by: BTreeSet<MemberId>,
-    /// Members to which this node owes a PeerHelloAck, the reply to the PeerHello with which a
-    /// process introduces itself. The node sends the reply once it has stored the identity of the
-    /// member's process.
+    /// Members that have introduced themselves with a PeerHello message, and still wait for this
+    /// node's PeerHelloAck. This node replies only after it has stored the identity of the member's
+    /// process.
     owed: BTreeSet<MemberId>,
 }
 
 impl PeerHellos {
-    /// Creates the handshake state of a new process, which no other member has accepted yet.
-    /// `starts` records the processes that have written this node's data, and is empty if the node
-    /// has no disk.
+    /// Creates the state of the handshake in which a newly started node introduces itself to the
+    /// other members. No member has accepted it yet. `starts` lists the runs of this node that have
+    /// written to its data, and is empty if the node has no disk.
     pub(super) fn new(now: Instant, starts: Starts) -> Self {
         let ready_at = starts.is_empty().then_some(now);
         Self { starts, ready_at, due_at: now, accepted_by: BTreeSet::new(), owed: BTreeSet::new() }
@@ -96,8 +96,8 @@ impl PeerHellos {
         self.accepted_by.contains(&member)
     }
 
-    /// Whether all `members` have accepted this process, or have had the time `timeout` to refuse
-    /// it.
+    /// Whether the handshake with which this node introduces itself after starting is over. It is
+    /// over once all `members` have accepted the node, or have had `timeout` in which to reject it.
     pub(super) fn is_settled(&self, now: Instant, members: &[MemberId], timeout: Duration) -> bool {
         self.ready_at.is_some_and(|at| now.since(at) >= timeout)
             || members.iter().all(|member| self.is_accepted_by(*member))

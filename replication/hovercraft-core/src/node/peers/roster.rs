@@ -18,9 +18,10 @@ use crate::message::Envelope;
 use crate::storage::PeerStorage;
 use crate::storage::starts::Starts;
 
-/// Maximum number of remembered peers that this node has heard from, but that are neither in a
-/// membership that it knows nor known to be removed. The limit is generous, because after the loss
-/// of its snapshot this is true of every peer that the node has ever heard from.
+/// Maximum number of unlisted peers that this node remembers. A peer is unlisted if the node has
+/// heard from it, but knows neither a membership that contains it nor of its removal. The limit is
+/// generous, because all peers that a node has ever heard from become unlisted if it loses its
+/// snapshot.
 pub(super) const UNLISTED_MAX: usize = 1024;
 
 /// The members with which a node communicates.
@@ -50,8 +51,8 @@ pub(super) struct Roster {
     /// Sequence number (epoch) of the latest committed membership in the log, as of the last time
     /// that this list of members was updated.
     committed_epoch: u64,
-    /// Whether this list of members needs an update, because the node has since learnt of a
-    /// membership or of a member's new address.
+    /// Whether this list of members is out of date. It is set when the node learns of another
+    /// membership, or of a member's new address.
     is_outdated: bool,
 }
 
@@ -74,8 +75,8 @@ struct Heard {
     /// The boot id in the member's first message: a random number that identifies one copy of the
     /// member's state.
     boot_id: u64,
-    /// Random number of the member's present process; `None` if no process was heard since this
-    /// node's start.
+    /// Random id that the member's current process drew when it started. `None` if this node has
+    /// not heard from the member since its own start.
     process: Option<u32>,
     /// Number of the last journal batch that the member's process is known to have written; 0 if
     /// there is none.
@@ -89,22 +90,23 @@ struct Heard {
 /// member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Process {
-    /// This node has not heard this member before, and remembers the process from now on.
+    /// This is the first message that this node has received from the member. The node records the
+    /// sending process as that member's process.
     New,
     /// The message comes from a process of the member that this node already knows and accepts.
     Known,
-    /// This node accepts the process that sent the message as that member. The message is also the
-    /// first sign to this node that the process has started.
+    /// The message comes from a newly started process of the member, which this node accepts. It is
+    /// the first sign of that start that this node has seen.
     Started,
-    /// Another process of a durable member, started before or after the one that this node
-    /// remembers. It has not yet introduced itself with a PeerHello message, which lists the
-    /// processes that have written the member's data.
+    /// The sender is a member with a disk, but an earlier or later process than the one that this
+    /// node remembers. That process has yet to introduce itself with a PeerHello message, which
+    /// lists the processes that have written the member's data.
     NoPeerHello,
     /// The sender has another boot id, the random number that a node draws when it starts without
     /// data. So the sender lacks the data of the member's known process.
     Other,
-    /// A process whose data directory has returned to an earlier state than this node remembers (a
-    /// stale store).
+    /// The sender's data directory has been rolled back: it lacks writes that this node knows the
+    /// member had persisted.
     Outdated {
         /// Sequence number of the last batch that the member is known to have written to its
         /// write-ahead log.
@@ -115,8 +117,9 @@ pub(super) enum Process {
 impl Roster {
     /// Creates a roster: this node's table of the members with which it communicates. It is empty
     /// until the first [`update`](Self::update). `told` is the membership with which the node was
-    /// configured. `boot_ids` and `storage` are the other members' random store ids and storage
-    /// progress, as remembered from before a restart.
+    /// configured. The last two arguments are remembered from before a restart. `boot_ids` has the
+    /// random id of each member's data store, and `storage` says how much each member had
+    /// persisted.
     pub(super) fn new(
         me: MemberId,
         told: Membership,
@@ -144,7 +147,8 @@ impl Roster {
         }
     }
 
-    /// Other members by the latest membership in the log, committed or not.
+    /// Returns the other members of the group, according to the latest membership in the log,
+    /// whether or not it is committed.
     pub(super) fn peers(&self) -> &[MemberId] {
         &self.peers
     }
@@ -161,7 +165,7 @@ impl Roster {
         self.addresses.get(&node).copied()
     }
 
-    /// The address of each node to which this node listens.
+    /// Returns the address of each node whose messages this node accepts.
     pub(super) fn addresses(&self) -> &BTreeMap<NodeId, Address> {
         &self.addresses
     }
@@ -172,8 +176,8 @@ impl Roster {
         self.told.iter().chain([raft.committed_membership(), raft.membership()])
     }
 
-    /// Whether this node accepts messages from `member`. It must be in the latest or the committed
-    /// membership, or in one that another node has reported.
+    /// Whether this node accepts messages from `member`. It does if `member` is in the latest
+    /// membership, the committed membership, or a membership that another node has reported.
     pub(super) fn listens_to(&self, member: MemberId, raft: &Consensus) -> bool {
         self.listened(raft).any(|membership| membership.get(member).is_some())
     }
@@ -262,13 +266,13 @@ impl Roster {
         stated.chain(left).filter(move |at| self.address(member.node()) != Some(*at))
     }
 
-    /// Checks whether a message comes from the process that this node remembers for the sending
-    /// member. The first process heard is remembered, together with the number of the last batch
-    /// that it has written to its journal.
+    /// Checks whether a message comes from the process that this node knows for the sending member,
+    /// or from another one, as after a restart. This node remembers the first process that it hears
+    /// from, and the number of that process's last write to its write-ahead log.
     ///
-    /// A new process replaces the remembered one only if its journal contains that batch. `starts`
-    /// is the evidence for this, and comes only with the message in which a process introduces
-    /// itself (PeerHello). Messages of one process may arrive out of order.
+    /// A new process replaces the remembered one only if its write-ahead log contains that write.
+    /// `starts` provides the evidence. It is present only in the message with which a process
+    /// introduces itself (PeerHello). Messages from one process may arrive out of order.
     pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
         let Envelope { boot_id, process, stored, .. } = *sender;
         let heard = match self.heard.entry(sender.from) {
@@ -297,8 +301,8 @@ impl Roster {
         if has_started { Process::Started } else { Process::Known }
     }
 
-    /// Returns how much each other member is known to have stored, as far as that has changed since
-    /// the last call.
+    /// Returns the number of the last batch that each other member is known to have written to its
+    /// disk. Includes only the members for which this knowledge has changed since the last call.
     pub(super) fn take_news(&mut self) -> Vec<PeerStorage> {
         let news = self.heard.iter_mut().filter_map(|(member, heard)| {
             let process = heard.process.filter(|_| std::mem::take(&mut heard.is_news))?;
@@ -319,8 +323,8 @@ impl Roster {
         self.told.as_ref().filter(|told| told.epoch > in_log.epoch).unwrap_or(in_log)
     }
 
-    /// Records a committed membership that another node has sent. It takes effect at the next
-    /// update.
+    /// Records a committed membership that another node has sent. It takes effect when `update`
+    /// next rebuilds the list of members with which this node communicates.
     pub(super) fn learn(&mut self, told: Membership) {
         self.told = Some(told);
         self.is_outdated = true;
@@ -332,12 +336,12 @@ impl Roster {
         self.is_outdated || committed_epoch != self.committed_epoch
     }
 
-    /// Updates the list of members with which this node communicates, from the `latest` membership
-    /// in the log and the latest `committed` one. Returns the members that were heard before but
-    /// whose messages are no longer accepted, each with its last address.
+    /// Updates the list of members with which this node communicates, given the `latest` membership
+    /// in the log and the latest `committed` one. Returns the members from which this node no
+    /// longer accepts messages, each with its last address.
     ///
-    /// A member is forgotten once this node knows of its removal. Until then, the node remembers up
-    /// to [`UNLISTED_MAX`] members whose messages it does not accept.
+    /// This node remembers up to [`UNLISTED_MAX`] such members, and forgets each one once it knows
+    /// that the member was removed.
     pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<(MemberId, Address)> {
         self.is_outdated = false;
         self.committed_epoch = committed.epoch;

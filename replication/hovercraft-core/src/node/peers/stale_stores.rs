@@ -19,17 +19,18 @@ use crate::message::Message;
 use crate::node::context::Context;
 use crate::node::output::{Outbox, StopReason};
 
-/// Time for which a node whose store was refused as stale waits for a leader. Then it logs how an
-/// operator can continue without one.
+/// How long a node waits for a leader after another member has rejected it because its on-disk data
+/// is outdated. After that, the node logs instructions that tell the operator how to continue
+/// without a leader.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Minimum number of Raft ticks before a node whose stored data was refused as outdated logs that
-/// it has found no leader. `TIMEOUT` must have passed too. Counting ticks keeps a jump of the clock
-/// from triggering the message.
+/// Minimum number of Raft ticks that this node waits for a leader after another member has rejected
+/// its stored data as outdated. When `TIMEOUT` has passed too, the node logs that it has found no
+/// leader. Counting ticks keeps a jump of the clock from triggering that message.
 const TICKS_MIN: u32 = 100;
 
-/// Tracks whether this node's store is stale: older than the data that another member remembers of
-/// it.
+/// Tracks whether this node's on-disk data has reverted to an earlier state. That shows when
+/// another member remembers that this node had persisted more than it now has.
 #[derive(Debug)]
 pub(super) struct StaleStores {
     me: MemberId,
@@ -47,7 +48,8 @@ pub(super) struct StaleStores {
 struct Outdated {
     proof: StaleStore,
     since: Instant,
-    /// Number of ticks since the node learned that its store is stale.
+    /// Number of Raft ticks since this node learned that its storage has reverted to an earlier
+    /// state.
     ticks: u32,
     is_reported: bool,
 }
@@ -88,9 +90,9 @@ impl StaleStores {
         }
     }
 
-    /// Handles the news that this node's data directory is outdated. The member `by` refuses this
-    /// process, because it knows that this node once wrote the journal batch number `stored`, which
-    /// the data now lacks.
+    /// Handles a message in which the member `by` rejects this node because this node's data
+    /// directory is outdated. That member knows that this node once wrote batch number `stored` to
+    /// its write-ahead log, but the batch is now missing.
     pub(super) fn handle_refusal(&mut self, by: NodeId, stored: u64, cx: &mut Context<'_>) {
         if self.outdated.is_some() {
             return;
@@ -117,8 +119,9 @@ impl StaleStores {
         self.outdated = None;
     }
 
-    /// Whether this node may take part in elections. If not, and if it hears no leader for long, it
-    /// reports how an operator can continue.
+    /// Returns whether this node may take part in elections. It may not if its data directory has
+    /// lost writes that it had acknowledged. If such a node hears no leader for a long time, this
+    /// call logs recovery instructions for the operator.
     pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
         let Some(outdated) = &mut self.outdated else { return true };
         outdated.ticks = outdated.ticks.saturating_add(1);

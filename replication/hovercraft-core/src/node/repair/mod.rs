@@ -224,7 +224,8 @@ impl Repair {
         self.search = None;
     }
 
-    /// Drops the damaged entry that the repair needs next, and all later entries.
+    /// Truncates the log: drops the damaged entry that is next in line for repair, and all later
+    /// entries.
     fn drop_rest(&mut self, replica: &mut Replica, out: &mut Outbox) {
         let (node, first, last) = (self.config.me.node(), self.position(), self.stored().log.last());
         verify!(first > self.stored().snapshot_index(), "the entries of a snapshot are never dropped");
@@ -234,12 +235,13 @@ impl Repair {
         self.last_batch = replica.store_repaired(first, Vec::new());
     }
 
-    /// Stops searching other members for the damaged log entries, and drops the log from the damage
-    /// on. This happens when an operator lets this node continue alone.
+    /// Stops asking other members for copies of the damaged log entries, and truncates the log at
+    /// the damage. Called when an operator lets this node continue alone.
     ///
     /// # Errors
-    /// `CommandError::Damaged` if the snapshot or the tables are lost, without which no state is
-    /// left. `CommandError::Reading` if the journal may have more intact entries.
+    /// `CommandError::Damaged` if the snapshot or the service's on-disk tables are lost, so that no
+    /// state is left to continue from. `CommandError::Reading` if the node is still reading its
+    /// on-disk log, which may have more intact entries.
     pub(super) fn give_up(&mut self, replica: &mut Replica, out: &mut Outbox) -> Result<(), CommandError> {
         match self.restoration.needed() {
             Some(Needed::Snapshot(index, _)) => return Err(CommandError::Damaged(index)),
@@ -263,12 +265,13 @@ impl Repair {
         self.restoration.log().last()
     }
 
-    /// Whether a member's reply proves that no leader has counted or will count this node's copy of
-    /// the lost entry, so that it may be dropped.
+    /// Whether this node may drop a log entry that its disk has lost, given another member's reply
+    /// `holding`. The reply must prove that no leader has counted this node's copy towards a
+    /// quorum, or ever will.
     ///
-    /// That is so if the member has an entry from a later leader that lacked the lost entry. The
-    /// lost entry was then not committed before that leader's term, and this node has acknowledged
-    /// nothing to a later leader.
+    /// That is the case if the member has an entry from a later leader whose log lacked the lost
+    /// entry. The lost entry was then not committed before that leader's term. In addition, this
+    /// node has acknowledged nothing to a later leader.
     fn is_outdated_by(&self, holding: &Holding) -> bool {
         let Holding::Absent { last_term, .. } = *holding else { return false };
         last_term > self.stored().log.last_term() && last_term >= self.stored().hard_state.term

@@ -17,17 +17,19 @@ use crate::node::output::Outbox;
 use crate::node::replica::Needed;
 use crate::storage::StoredRecord;
 
-/// Time after which all members are asked again. Later replies count too.
+/// Interval at which the request for a missing log entry or snapshot is resent to all members.
+/// Replies that take longer than this are still accepted.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Number of requests without progress after which the search logs its first report (3 s).
-/// `REPORT_EVERY` is the number between two reports (a minute).
+/// Number of times (3 s in total) that the node asks the members for lost data without progress
+/// before it first logs the problem. It then logs it again after every `REPORT_EVERY` further
+/// attempts (a minute).
 const REPORT_AFTER: u64 = 30;
 const REPORT_EVERY: u64 = 600;
 
-/// Number of successive polls (rounds of requests) in which all other members must lack an entry
-/// before it counts as lost everywhere. In a single poll, a leader could pass the entry to a member
-/// that has answered, and lose it before it answers itself.
+/// Number of consecutive rounds of queries in which all other members must report that they lack an
+/// entry, before it counts as lost everywhere. One round is not enough. A leader could send the
+/// entry to a member that has already answered, and then lose its own copy before answering.
 const POLLS: u32 = 2;
 
 /// The state of the search for a lost entry, after a member's reply.
@@ -56,7 +58,8 @@ pub(super) struct Search {
     /// to it instead of to all members.
     source: Option<MemberId>,
     ask_at: Instant,
-    /// Number of requests since the last progress.
+    /// Number of times that this node has asked the other members for the lost data since the
+    /// search last made progress.
     asked: u64,
     /// Each member's last reply about whether it has the lost entry or snapshot. Replies that carry
     /// log records are not kept here.

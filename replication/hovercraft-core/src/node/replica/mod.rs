@@ -87,7 +87,8 @@ impl Replica {
         }
     }
 
-    /// Continues with the log that a repair has completed. Raft has taken no step so far.
+    /// Creates the Raft state machine anew from `log`, after the node has repaired its damaged log.
+    /// Raft must not have processed any input before this call.
     pub(super) fn resume(&mut self, log: Log) {
         self.raft = Consensus::new(&self.config, log);
         self.persistence.hard_state_is(self.raft.hard_state());
@@ -99,7 +100,8 @@ impl Replica {
         &self.raft
     }
 
-    /// Lets Raft take a step, whose results the caller must carry out; see the [module](self).
+    /// Calls `step` with mutable access to the Raft state. Afterwards the caller must store Raft's
+    /// new entries, send its messages and handle any role change; see the [module](self).
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
         step(&mut self.raft);
     }
@@ -139,7 +141,8 @@ impl Replica {
         self.raft.take_messages()
     }
 
-    /// Puts new entries into the log, in place of those that they replace.
+    /// Appends the new entries from Raft to the log, after truncating any existing entries that
+    /// conflict with them.
     fn store_entries(
         &mut self,
         now: Instant,
@@ -294,8 +297,9 @@ impl Replica {
 
 /// Methods that change Raft's state without producing log entries or messages.
 impl Replica {
-    /// Commits up to `commit`, an index announced in this term without entries, as far as the log
-    /// is verified to match the leader's.
+    /// Advances the commit index to `commit`, which was announced in the current term by a message
+    /// without entries, such as a heartbeat. It advances no further than the part of the log that
+    /// is known to match the leader's.
     pub(super) fn commit_by_notice(&mut self, commit: LogIndex) {
         self.raft.commit_by_notice(commit);
     }
@@ -399,8 +403,8 @@ impl Replica {
         self.persistence.persisted()
     }
 
-    /// Makes the next write to the journal begin a new part, kept apart from all earlier writes,
-    /// because the present part is damaged or its disk space is needed.
+    /// Makes the next write start a new part of the write-ahead log, separate from all earlier
+    /// writes. This is used when the current part is damaged, or when its disk space is needed.
     pub(super) fn start_journal_afresh(&mut self) {
         self.persistence.start_afresh();
     }
@@ -441,8 +445,8 @@ impl Replica {
         self.persistence.is_term_safe()
     }
 
-    /// Whether every record of a process start that this node knows of is on its disk. That covers
-    /// the starts of this node and of the other members.
+    /// Whether this node has persisted all the records that it keeps of process starts, both its
+    /// own and those of other members.
     pub(super) fn are_starts_safe(&self) -> bool {
         self.persistence.are_starts_safe()
     }
@@ -467,20 +471,20 @@ impl Replica {
         self.persistence.heard_start(of);
     }
 
-    /// Persists how far the other members are known to have written their own journals. The values
-    /// are written with the next journal batch that has other contents, or at the next call at the
-    /// latest.
+    /// Queues `news` for writing to this node's disk. It says how much of its own write-ahead log
+    /// each other member is known to have written. The values are stored with the next write that
+    /// happens anyway. If there is none before the next call, that call forces a write.
     pub(super) fn store_news(&mut self, news: &[PeerStorage]) {
         self.persistence.note_peers(news);
     }
 
-    /// Persists a hash of the replicated state that a quorum has confirmed. The write is deferred
-    /// to the next journal batch, at the latest until the next [`Self::store_news`] or
-    /// [`Self::hurry_hashes`].
+    /// Persists a hash of the replicated state, after a quorum has confirmed that hash. The hash is
+    /// written with the next batch of the write-ahead log. The next call of [`Self::store_news`] or
+    /// [`Self::hurry_hashes`] forces that write.
     ///
-    /// After a restart, the log entry at which the hash was taken counts as committed. So `news`,
-    /// which says how much each member has stored, is written together with the hash. This node can
-    /// then recognise a member that has lost that entry.
+    /// `news` says how much data each member has stored, and is written together with the hash.
+    /// After a restart, this node treats the log entry at which the hash was taken as committed.
+    /// `news` then lets it recognise a member that has lost that entry.
     pub(super) fn store_hash(&mut self, hash: (StateHash, Outcome), news: &[PeerStorage]) {
         self.persistence.note_hash(hash, news);
     }

@@ -58,18 +58,19 @@ pub(super) struct Persistence {
     hard_state_in: u64,
     /// Number of the last batch that is persisted.
     persisted: u64,
-    /// Number of the last persisted batch of this process on which other nodes rely, such as one
-    /// with a vote or entries; 0 if there is none yet.
+    /// Sequence number of this process's last completed disk write that other nodes rely on, such
+    /// as a vote or log entries. It is 0 if there has been no such write yet.
     promised: u64,
     /// Sequence numbers of the journal writes (batches) that are not persisted yet and on which
     /// other nodes will rely. Examples are those with a vote or log entries.
     promising: VecDeque<u64>,
-    /// Updates on how much other members have stored, to be persisted with the next batch.
+    /// New information about how far each other member has written its own write-ahead log. This
+    /// node saves it with its next disk write.
     peers: Vec<PeerStorage>,
     /// State hashes that a quorum has confirmed, to be persisted with the next batch.
     hashes: ConfirmedHashes,
-    /// Whether the updates in `peers` and `hashes` now trigger a write to the write-ahead log. They
-    /// normally wait to be included in another write, but none has come in time.
+    /// Whether the updates in `peers` and `hashes` have waited too long, and now need their own
+    /// write to the write-ahead log. Normally they piggyback on the next write that happens anyway.
     is_overdue: bool,
     /// Whether the next write begins a fresh part of the journal, because the earlier part is
     /// damaged or its disk space is needed. See [`Persist::starts_afresh`].
@@ -103,9 +104,9 @@ struct Promise {
 }
 
 impl Persistence {
-    /// Creates the tracker of pending disk writes when a node starts. Everything counts as
-    /// persisted except `starts`, the list of the node's process starts. `number` is the sequence
-    /// number of the last write batch in the storage.
+    /// Creates the tracker of pending disk writes for a node that is starting. `starts` lists the
+    /// node's recent startups, and is the only data that has yet to be persisted. `number` is the
+    /// sequence number of the last write batch in storage.
     pub(super) fn new(durable: bool, hard_state: HardState, number: u64, starts: Starts) -> Self {
         Self {
             durable,
@@ -166,9 +167,9 @@ impl Persistence {
         self.start_in <= self.persisted
     }
 
-    /// Queues `news`, which says how much other members have stored, for this node's next journal
-    /// write. If earlier such news or a state hash is still queued, that write happens even if
-    /// there is nothing else to store.
+    /// Queues `news`, a record of how much data other members have stored, to be saved with this
+    /// node's next log write. If an earlier such record or a state hash is still waiting, forces a
+    /// write even if there is nothing else to store.
     pub(super) fn note_peers(&mut self, news: &[PeerStorage]) {
         if self.durable {
             self.is_overdue = !self.peers.is_empty() || !self.hashes.is_empty();
@@ -192,8 +193,9 @@ impl Persistence {
         self.is_overdue |= !self.hashes.is_empty();
     }
 
-    /// Makes the next write to the journal begin a new part, kept apart from all earlier writes.
-    /// That write happens even if there is nothing else to persist.
+    /// Makes the next write begin a new section of the write-ahead log, stored separately from all
+    /// earlier writes. This is used when the earlier section is damaged or its disk space is
+    /// needed. The write happens even if there is nothing else to persist.
     pub(super) fn start_afresh(&mut self) {
         self.starts_afresh = true;
     }
@@ -212,12 +214,13 @@ impl Persistence {
         self.persisted
     }
 
-    /// Sequence number of the last persisted write batch on which other nodes rely. The storage
-    /// must still have that batch after a restart. Returns 0 until this process has persisted the
-    /// record of its own start.
+    /// Returns the sequence number of the last persisted write batch on which other nodes rely.
+    /// This node must still have that batch after a restart. The result is 0 until this process has
+    /// recorded its own start on disk.
     ///
-    /// A batch that only records how much other members have stored does not count. Otherwise the
-    /// members would record each other's batch numbers in an endless loop.
+    /// Members also persist each other's sequence numbers. A batch that contains only such numbers
+    /// does not advance the result. Otherwise each of these batches would trigger another one on
+    /// the other members, endlessly.
     pub(super) fn promised(&self) -> u64 {
         self.promised
     }
@@ -241,10 +244,10 @@ impl Persistence {
         self.await_new_base();
     }
 
-    /// Notes that the next write to the write-ahead log records that the log now begins after a
-    /// snapshot. Acknowledgements to the leader wait for that write, as they do for a new term.
-    /// Otherwise a restarted node whose snapshot is damaged would not notice that it lacks the
-    /// snapshot.
+    /// Holds back acknowledgements to the leader until the next write to the write-ahead log is
+    /// durable, as after a change of term. That write records that the log now starts after a
+    /// snapshot. Without the record, a node that restarts with a damaged snapshot would not notice
+    /// that the snapshot is missing.
     pub(super) fn await_new_base(&mut self) {
         if self.durable {
             self.hard_state_in = self.number + 1;
@@ -256,7 +259,9 @@ impl Persistence {
         self.hard_state_in <= self.persisted
     }
 
-    /// Sends a message that promises a term or a vote, as soon as both are persisted.
+    /// Sends a message whose receiver will rely on this node's term or vote. The message is held
+    /// back until the term and the vote are persisted, and dropped if too many messages are already
+    /// waiting.
     pub(super) fn promise(&mut self, to: NodeId, term: Term, message: Message, out: &mut Outbox) {
         if self.is_term_safe() || mutated!(PromiseBeforeDisk) {
             out.send(to, term, &message);

@@ -30,7 +30,8 @@ pub(crate) struct Restored {
 /// restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Needed {
-    /// A snapshot that includes the entry with this index and term, after which the journal begins.
+    /// Restoring the log needs a snapshot that covers the entry with this index and term. The
+    /// on-disk log begins right after that entry.
     Snapshot(LogIndex, Term),
     /// Restoring the log needs the stored record of the entry with this index and term next.
     Entry(LogIndex, Term),
@@ -88,7 +89,8 @@ impl Restoration {
         self.log().membership().members.keys().any(|member| *member != self.config.me) || !self.stored.peers.is_empty()
     }
 
-    /// The next missing part; `None` if the log is complete.
+    /// Returns the snapshot or log entry that must be loaded next to rebuild the log, or `None` if
+    /// the log is complete.
     pub(crate) fn needed(&self) -> Option<Needed> {
         let ((base, base_term), next) = (self.stored.log.base(), self.log().last() + 1);
         if base >= next {
@@ -180,9 +182,9 @@ impl Restoration {
         self.stored.hashes.remove_from(self.last + 1);
     }
 
-    /// Returns a temporary, empty log that begins after the committed part of the entries restored
-    /// so far. The node uses its membership and settings to communicate until the real log is
-    /// complete.
+    /// Returns an empty placeholder log for the node to use until its real log is fully restored.
+    /// The placeholder starts after the last committed entry restored so far. It supplies the
+    /// membership and settings that the node needs to communicate.
     pub(crate) fn interim(&self) -> Restored {
         let so_far = self.log();
         let index = self.confirmed().clamp(self.stored.snapshot_index(), so_far.last());

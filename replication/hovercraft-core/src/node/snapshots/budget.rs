@@ -38,22 +38,25 @@ pub(crate) struct Budget {
     /// The last measurement of free disk space, minus the bytes of the entries given to the journal
     /// since.
     room: Option<Room>,
-    /// Bytes of log entries that are already subtracted from the free disk space in `room`, but not
-    /// yet given to the journal.
+    /// Size in bytes of the log entries that still have to be passed to the write-ahead log, but
+    /// are already deducted from `room`, the estimated free disk space.
     spent_ahead: usize,
-    /// Bytes of disk space kept free for the service's tables, while this node has none and waits
-    /// for a copy from another member. Its write-ahead log cannot shrink until they arrive.
+    /// Bytes of disk space reserved for the service's key-value tables, while this node lacks them
+    /// and waits for a copy from another member. The node's write-ahead log cannot shrink until
+    /// that copy arrives.
     promised: u64,
-    /// Bytes of disk space kept free for a snapshot that will let this node compact its journal
-    /// (write-ahead log). While this is set, the node accepts new entries only if these bytes plus
-    /// twice the usual minimum are free.
+    /// Bytes of disk space reserved for a snapshot that will let this node compact its write-ahead
+    /// log. While this is set, the node accepts new entries only if the free space covers this
+    /// reservation plus twice the usual minimum free space.
     for_snapshot: Option<u64>,
     /// The last disk report of each member, and when it arrived.
     reports: BTreeMap<MemberId, (DiskReport, Instant)>,
-    /// The lowest index after which another member needs this node to keep the log.
+    /// The log index after which this node must keep its entries, because another member still
+    /// needs them. If several members do, this is the lowest such index.
     held: Option<LogIndex>,
-    /// Peak free disk space, in bytes, since this node began to retain log or snapshots for another
-    /// member or a backup. `None` while it retains none.
+    /// The most free disk space, in bytes, that this node has had since it began keeping old log
+    /// entries or snapshots for others. It keeps them for another member or for a backup. `None`
+    /// while it keeps no such data.
     lends_from: Option<u64>,
     /// Set after the node has run out of disk space, and has dropped data that it kept for other
     /// members or backups. Holds the number of bytes that it lacked, and the time until which it
@@ -135,17 +138,17 @@ impl Budget {
         self.room.map_or(0, |room| needed(room).saturating_sub(room.available))
     }
 
-    /// Bytes of disk space to keep free for changes of the service's tables that are not saved to
-    /// disk yet. This reserve is in addition to the general reserve of twice `Room::floor`. A node
-    /// accepts no log entries while less than `Room::floor` is free.
+    /// Returns the bytes of disk space to keep free for unsaved changes to the service's tables.
+    /// This comes on top of the general reserve, which is twice `Room::floor`. That floor is the
+    /// minimum free space below which a node accepts no log entries.
     pub(super) fn headroom(&self) -> u64 {
         let unsaved = self.config.limits.snapshots.for_checkpoints().after_bytes as u64 * UNSAVED_MAX;
         self.room.map_or(0, |room| unsaved.min(room.size / 16))
     }
 
-    /// Bytes of disk space that the node lacks to receive a snapshot of `bytes`. The snapshot may
-    /// use part of the reserve, because a node that needs one cannot compact its journal without
-    /// it.
+    /// Returns how many more bytes of free disk space this node needs to receive a snapshot of size
+    /// `bytes`. The snapshot may use part of the space that is normally kept free. This is allowed
+    /// because the node cannot compact its journal until it has the snapshot.
     pub(crate) fn missing_to_receive(&self, bytes: u64) -> u64 {
         let missing = |room: Room| (room.floor() * 3 / 2).saturating_add(bytes).saturating_sub(room.available);
         self.room.map_or(0, missing)
@@ -157,8 +160,8 @@ impl Budget {
         self.room.map_or(u64::MAX, |room| room.floor() / 2)
     }
 
-    /// Bytes of disk space that the node lacks to keep data for other members or backups; 0 if it
-    /// can keep such data.
+    /// Returns how many more bytes of disk space the node would need to retain old log entries and
+    /// snapshots for other members or for backups. Returns 0 if it has enough.
     pub(crate) fn missing(&self) -> u64 {
         self.missing_for(self.promised).max(self.refusal.map_or(0, |(missing, _)| missing))
     }
@@ -236,8 +239,9 @@ impl Budget {
     /// Returns whether to send `report` to the other members now, and if so records it as sent. The
     /// report describes this node's disk space and the log entries that it needs from them.
     ///
-    /// A change in need or shortage is reported at once. Reports repeat periodically while this
-    /// node needs entries or lacks space, or while a member asks for reports.
+    /// A report is due at once when this node starts or stops needing entries, or being short of
+    /// space. It is repeated periodically while either condition lasts, or while a member asks for
+    /// reports.
     pub(super) fn is_due(&mut self, now: Instant, report: DiskReport) -> bool {
         let news = |of: DiskReport| (of.needs_after.is_some(), of.asks, of.is_full, of.is_pressed);
         let is_needed = news(report) != Default::default() || self.reports(now).any(|report| report.asks);

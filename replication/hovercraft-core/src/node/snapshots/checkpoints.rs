@@ -19,11 +19,12 @@ use crate::log::{Log, LogRecord};
 use crate::node::output::Outbox;
 use crate::snapshot::SnapshotInfo;
 
-/// Execution pauses when the unsaved table changes in memory reach this multiple of the size that
-/// triggers a checkpoint.
+/// Limit on the changes to the service's tables that are held only in memory; execution pauses at
+/// this limit. It is a multiple of the size at which the node starts saving such changes to disk.
 pub(super) const UNSAVED_MAX: u64 = 4;
-/// Amount of on-disk log that is kept for lagging followers although a checkpoint (saved state)
-/// covers it. The unit is the amount of log growth that triggers one checkpoint.
+/// How much of the on-disk log a node keeps for lagging followers, even after it has saved the
+/// resulting state in a checkpoint. The value is a multiple of the log growth that triggers a
+/// checkpoint.
 const JOURNAL_KEPT: usize = 8;
 /// Maximum number of checkpoints that are remembered as points up to which the journal may be
 /// compacted. At this limit, every second one is forgotten.
@@ -44,7 +45,8 @@ pub(super) struct Checkpoints {
     /// The checkpoint (an incremental save of the service's tables and the other replicated state)
     /// that is being written to disk, if any.
     saving: Option<SnapshotInfo>,
-    /// When the latest checkpoint began, and how long the last completed one took.
+    /// When the latest checkpoint (an incremental save of the state to disk) began, and how long
+    /// the last completed one took.
     began: (Instant, Duration),
     /// Two sizes of unsaved table changes, in bytes: the size when the latest checkpoint began, and
     /// the size at which execution currently pauses.
@@ -54,8 +56,9 @@ pub(super) struct Checkpoints {
     /// Cumulative size in bytes of the changes to the service's tables: now, and as of the last
     /// saved checkpoint.
     growth: (u64, u64),
-    /// Total bytes and entries appended to the journal: up to now, and up to the start of the
-    /// latest checkpoint of the service's tables.
+    /// Two running totals of the bytes and entries appended to the on-disk log. The first is the
+    /// current total. The second is the total when the node last began to save the service's tables
+    /// to disk.
     written: (Growth, Growth),
     /// The checkpoints (saves of the service's tables) whose log entries are still in the on-disk
     /// journal, oldest first. Each comes with the total bytes and entries written to the journal
@@ -84,10 +87,10 @@ impl Checkpoints {
         }
     }
 
-    /// Plans the compaction of the entries in `log` that the state saved on disk already covers.
-    /// Called after a restart; `bytes` is the size of these entries. They are compacted in several
-    /// steps, as if they had been written at an even rate. Restarts thus do not let the on-disk log
-    /// grow.
+    /// After a restart, schedules the compaction of those entries in `log` whose effects are
+    /// already in the state saved on disk. `bytes` is their total size. They are compacted in
+    /// several steps, as if they had been written at an even rate. This keeps the on-disk log from
+    /// growing with every restart.
     pub(super) fn restore_covered(&mut self, log: &Log, bytes: u64) {
         let Some(saved) = self.saved else { return };
         let (entries, parts) = (saved.index.saturating_sub(log.oldest() - 1), JOURNAL_KEPT as u64);
@@ -116,7 +119,8 @@ impl Checkpoints {
         self.saved.map_or(0, |info| info.index)
     }
 
-    /// Index of the newest checkpoint, including one that is being written.
+    /// Returns the log index of the newest checkpoint (a save of the service's tables to disk),
+    /// even if it is still being written.
     pub(super) fn newest_begun(&self) -> LogIndex {
         self.saving.map_or(self.index(), |info| info.index)
     }
@@ -144,13 +148,13 @@ impl Checkpoints {
         self.written.0.add(record);
     }
 
-    /// Updates the timing of checkpoints, which save the changes of the service's tables to disk.
+    /// Updates the timing of checkpoints, which save the changes to the service's tables on disk.
     /// Allows a failed checkpoint to be retried once its delay has passed.
     ///
-    /// Execution pauses when the unsaved changes reach a limit, which this method raises while a
-    /// checkpoint is being written. The limit begins a quarter of the way to its maximum, and
-    /// approaches the maximum over time. So a slow disk slows execution down gradually, and never
-    /// stops it for the rest of a checkpoint.
+    /// Execution pauses when the unsaved changes reach a limit. While a checkpoint is being
+    /// written, this method raises that limit gradually. A quarter of the remaining headroom is
+    /// available at once, and the rest is released over time. A slow disk therefore throttles
+    /// execution instead of blocking it until the checkpoint ends.
     pub(super) fn tick(&mut self, now: Instant) {
         self.retry_at.take_if(|at| now >= *at);
         let (usual, elapsed) = (self.began.1.as_secs_f64() + 0.01, now.since(self.began.0).as_secs_f64());
@@ -166,14 +170,16 @@ impl Checkpoints {
         self.saving.is_none() && self.retry_at.is_none() && (is_needed || has_changed || is_old())
     }
 
-    /// Notes that the applier was asked for a checkpoint.
+    /// Records that this node has requested a checkpoint, an incremental save of the service's
+    /// state to disk, at the log entry with this `index` and `term`.
     pub(super) fn begin(&mut self, now: Instant, index: LogIndex, term: Term) {
         (self.saving, self.written.1) = (Some(SnapshotInfo { id: 0, index, term, len: 0 }), self.written.0);
         (self.began.0, self.pace.0) = (now, self.unsaved());
         self.tick(now);
     }
 
-    /// Stops waiting for the checkpoint of `index`, whose request a halted applier has ignored.
+    /// Stops waiting for the service's tables to be saved to disk at log index `index`. The request
+    /// to save them was ignored, because execution of the log has halted.
     pub(super) fn handle_ignored(&mut self, index: LogIndex) {
         self.saving.take_if(|info| info.index == index);
     }

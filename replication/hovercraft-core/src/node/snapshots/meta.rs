@@ -33,9 +33,9 @@ use crate::storage::StorageError;
 /// The only format version that this program writes and reads.
 pub(crate) const VERSION: u16 = 4;
 
-/// Maximum number of sessionless requests that a snapshot's metadata lists for deduplication. A
-/// node that continues from the snapshot may execute a late duplicate of an older request again.
-/// Clients that need more protection use a session.
+/// Maximum number of recent requests from clients without a session that a snapshot lists for
+/// deduplication. Older requests are not listed, so a node restored from the snapshot may execute a
+/// late duplicate of one. Clients that need more protection use a session.
 pub(crate) const SESSIONLESS_MAX: usize = 65_536;
 
 /// Length in bytes of the fixed fields that precede the membership in a snapshot's encoded
@@ -100,13 +100,12 @@ impl Meta {
 
     /// Returns the empty log with which a node continues after this snapshot.
     ///
-    /// The log normally gets the snapshot's membership. `configured` is the membership with which
-    /// the node was started. On a node that has joined, it is the leader's report, whose addresses
-    /// may differ from those in the log.
+    /// The log normally gets the snapshot's membership rather than `configured`, the membership
+    /// with which the node was started. A node that has joined later got `configured` from the
+    /// leader, so its addresses may differ from those in the log.
     ///
-    /// The exception is a group that still has its initial membership, which is taken from
-    /// `configured`. No log entry records that membership, and its addresses may have changed since
-    /// the snapshot.
+    /// The log gets `configured` only if the group still has its initial membership. No log entry
+    /// records that membership, and its addresses may have changed since the snapshot.
     pub(crate) fn log_after(&self, configured: &Membership) -> Log {
         let is_first = self.membership.epoch == 1 && configured.epoch == 1;
         let membership = if is_first { configured } else { &self.membership };

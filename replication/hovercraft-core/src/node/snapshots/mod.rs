@@ -68,9 +68,9 @@ const KEPT_MAX: usize = 4;
 /// reads a snapshot. A new snapshot would remove the one being read.
 const GROWTH_WHILE_READ: usize = 4;
 
-/// Factor by which the newest export (a snapshot made from a checkpoint) is kept longer than other
-/// unused snapshots. Making it may have taken minutes, and an interrupted transfer or backup needs
-/// it again.
+/// The newest snapshot generated from the on-disk tables is kept this many times as long as other
+/// unused snapshots. Generating it may have taken minutes, and an interrupted transfer or backup
+/// will need it again.
 const EXPORT_KEPT: u32 = 10;
 
 /// The snapshots in a node's snapshot store, and the one that it is taking.
@@ -87,9 +87,9 @@ pub(super) struct Snapshots {
     /// Upper bound on the bytes written to the current part of the journal. A new part begins when
     /// the earlier one is damaged or its disk space is needed.
     journal_bytes: u64,
-    /// The smallest shortfall of free disk space, in bytes, since the node last began a new part of
-    /// its write-ahead log. The amount by which the current shortfall exceeds this value helps to
-    /// decide when to begin the next part.
+    /// Baseline for measuring how much a shortage of disk space has worsened. It is the fewest
+    /// bytes that were lacking since the node last began a new part of its write-ahead log. Growth
+    /// of the shortage beyond this baseline helps to decide when to begin the next part.
     missing_min: u64,
     /// The last tick at which compaction of the write-ahead log was not stalled, and the last log
     /// index passed to the applier by then. Compaction is stalled while the snapshot that it needs
@@ -101,7 +101,9 @@ pub(super) struct Snapshots {
     /// Whether the node found at startup that its tables are lost, and has no snapshot to replace
     /// them yet.
     has_lost_tables: bool,
-    /// Size of the key-value pairs in the tables that this node has lost, in bytes.
+    /// Size in bytes of the service's on-disk key-value data that this node found to be lost at
+    /// startup. It determines how much disk space is reserved for the snapshot that replaces the
+    /// data.
     lost_bytes: u64,
     budget: Budget,
     /// Index and term of the snapshot that is being taken.
@@ -113,12 +115,14 @@ pub(super) struct Snapshots {
     /// Log index that a snapshot must at least cover, if this node or an operator has asked for
     /// one. The entry at that index may not be committed yet.
     wanted: Option<LogIndex>,
-    /// Lowest log index that a snapshot must include to satisfy a request from another node.
-    /// Requests of this node and of operators are kept separately, in `wanted`. The other node may
-    /// need its snapshot before it can help to commit the index in `wanted`.
+    /// If another node has requested a snapshot, the log index that the snapshot must at least
+    /// cover. This is separate from `wanted`, which holds the requests of this node and of
+    /// operators. Waiting for `wanted` could deadlock, because the other node may need its snapshot
+    /// before it can help to commit that index.
     fetched: Option<LogIndex>,
-    /// Minimum log index at which this node should next checkpoint its tables to disk. Another
-    /// member has asked for that, so that it can discard its own older tables.
+    /// Minimum log index that this node's next checkpoint (a save of the service's tables to disk)
+    /// should include. Another member has requested this checkpoint, so that it can discard its own
+    /// older tables.
     asked: LogIndex,
     /// Growth of the journal since the last snapshot.
     written: Growth,
@@ -171,8 +175,8 @@ impl Growth {
         Self { bytes: self.bytes.wrapping_sub(earlier.bytes), entries: self.entries.wrapping_sub(earlier.entries) }
     }
 
-    /// Whether this growth of the write-ahead log is at least `times` the threshold for taking a
-    /// snapshot in `limits`, in bytes or in entries.
+    /// Whether the write-ahead log has grown by at least `times` × the snapshot threshold in
+    /// `limits`, measured in either bytes or entries.
     fn reaches(&self, limits: &SnapshotLimits, times: usize) -> bool {
         self.bytes >= limits.after_bytes.saturating_mul(times)
             || self.entries >= limits.after_entries.saturating_mul(times as u64)
@@ -241,8 +245,8 @@ impl Snapshots {
         (self.retry_at, self.written, self.written_since_taking) = (None, written, written);
     }
 
-    /// Removes the older snapshots that remain from before this node's restart, because the node
-    /// continues from the saved state `info`.
+    /// Removes obsolete snapshots that are left over from before this node's restart. They are
+    /// obsolete because the node has resumed from `info`, a more recent saved state.
     pub(super) fn remove_leftovers(&mut self, info: SnapshotInfo, out: &mut Outbox) {
         // During its repair, the node may have exported this checkpoint for another one.
         let is_exported = self.newest().max(self.taking.map_or(0, |(index, _)| index)) >= info.index;
@@ -294,11 +298,12 @@ impl Snapshots {
         self.journal_bytes += (ENTRY_LEN + record.body.len()) as u64;
     }
 
-    /// Returns the index and term up to which the journal may now drop its entries; `None` if that
-    /// point has not advanced.
+    /// Returns the index and term up to which the write-ahead log may now be compacted, or `None`
+    /// if that point has not advanced.
     ///
-    /// The index is at most `limit`, which must be persisted: a batch must not write entries that
-    /// it also drops. Entries of `log` that other members need are kept.
+    /// The index is at most `limit`. The log must already be persisted up to `limit`, because one
+    /// batch of disk writes must not both write and drop an entry. Entries of `log` that other
+    /// members need are kept.
     pub(super) fn compaction(&mut self, limit: LogIndex, log: &Log) -> Option<(LogIndex, Term)> {
         let held = self.budget.held().filter(|_| self.journal_obsolete <= self.compacted);
         let limit = held.map_or(limit, |held| limit.min(held.max(log.oldest() - 1)));
@@ -310,7 +315,8 @@ impl Snapshots {
         is_news.then_some((info.index, info.term))
     }
 
-    /// Notes that a received snapshot has replaced the log, so that the journal begins anew.
+    /// Resets the counts of how much the write-ahead log has grown, because a snapshot from another
+    /// node has replaced the log.
     pub(super) fn log_replaced(&mut self) {
         (self.written, self.written_since_taking) = (Growth::default(), Growth::default());
     }
@@ -349,7 +355,8 @@ impl Snapshots {
         verify!(self.covers_compacted(), "the snapshot before the journal is never removed");
     }
 
-    /// Whether a checkpoint was saved since the last call.
+    /// Whether the node has saved a checkpoint (an on-disk copy of its replicated state) since the
+    /// last call.
     pub(super) fn take_new_checkpoint(&mut self) -> bool {
         std::mem::take(&mut self.has_new_checkpoint)
     }
@@ -425,8 +432,9 @@ impl Snapshots {
         is_new
     }
 
-    /// Takes a snapshot if the journal has grown enough or is damaged, if a restart would need the
-    /// previous version of the service, or if another node or an operator wants one.
+    /// Takes a snapshot if one is due. That is the case if the write-ahead log has grown enough or
+    /// is damaged, or if another node or an operator wants a snapshot. One is also due after an
+    /// upgrade of the service, so that a restart does not need the previous version.
     pub(super) fn take_if_due(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         let (now, raft) = (cx.now, cx.raft);
         let (limits, log) = (&self.config.limits.snapshots, raft.log());
@@ -601,8 +609,9 @@ impl Snapshots {
         execution.trusted(self.checkpoints.saved().into_iter()).find(|saved| saved.index >= min && !is_paused)
     }
 
-    /// Handles the report that the checkpoint `info`, a save of the service's tables to disk, is
-    /// persisted. `growth` is the total bytes of table changes up to that checkpoint.
+    /// Handles the report that the checkpoint `info`, a save of the service's tables to disk, has
+    /// been persisted. `growth` is the total size in bytes of all changes to the tables up to that
+    /// checkpoint.
     pub(super) fn handle_saved(
         &mut self,
         now: Instant,
@@ -705,8 +714,8 @@ impl Snapshots {
         self.budget.promise(received.map_or(0, |bytes| (self.lost_bytes + self.lost_bytes / 4).saturating_sub(bytes)));
     }
 
-    /// Records a member's report about its disk, and notes whether the member asks for a newer
-    /// checkpoint.
+    /// Records a member's report about its disk. The report may also ask this node for a newer
+    /// checkpoint (a save of the replicated state to disk), and that request is recorded too.
     pub(super) fn handle_report(&mut self, now: Instant, from: MemberId, report: DiskReport) {
         self.budget.handle_report(now, from, report);
         if report.asks {
@@ -729,8 +738,9 @@ impl Snapshots {
     /// which it lacks `missing` bytes of disk space. A majority of the voters, not counting this
     /// node, must have newer tables. Intact tables are deleted only if that may free enough space.
     pub(super) fn may_discard_tables(&self, now: Instant, missing: u64, raft: &Consensus) -> bool {
-        /// Assumed ratio of the size of the table files to the size of their key-value pairs. It
-        /// exceeds the usual 2, because a full disk stops compaction.
+        /// Assumed space amplification: the size of the table files divided by the size of their
+        /// key-value pairs. The usual ratio is 2, but this value is higher because a full disk
+        /// stops compaction.
         const AMPLIFICATION: u64 = 4;
         let own_index = self.checkpoints.newest_begun();
         // A received snapshot that the applier has may be in the store, although it is no checkpoint yet.
@@ -742,9 +752,11 @@ impl Snapshots {
         helps && raft.membership().is_quorum(has_newer)
     }
 
-    /// If the disk is short of space, drops the data that this node keeps only for snapshot
-    /// transfers and backups. Called at every tick. Returns whether the write-ahead log must begin
-    /// afresh, so that the entries up to `last` can be deleted.
+    /// Frees disk space when it runs low, by dropping the data that this node keeps only for
+    /// snapshot transfers and backups. Called on every Raft tick.
+    ///
+    /// Returns `true` if the caller must start a fresh write-ahead log, so that the entries up to
+    /// `last` can be deleted.
     pub(super) fn watch_room(&mut self, now: Instant, last: LogIndex, execution: &Execution, out: &mut Outbox) -> bool {
         let is_read = self.is_read(now, &self.config.limits.snapshots);
         let is_lent = |kept: &Kept| kept.is_export || kept.info.index < self.newest();
@@ -784,9 +796,9 @@ impl Snapshots {
     /// `dispatched` is the last log index handed over for execution. The reservation lapses if
     /// execution stalls before the snapshot can begin.
     fn keep_room_for_snapshot(&mut self, now: Instant, dispatched: LogIndex) -> bool {
-        /// Maximum time for which disk space stays reserved for a snapshot that makes no progress.
-        /// New log entries are then accepted again, because the snapshot may need further entries
-        /// before it can begin.
+        /// How long disk space stays reserved for a pending snapshot that makes no progress. After
+        /// that, the node releases the space for new log entries, because the snapshot may be
+        /// unable to begin without them.
         const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
         let can_take = !self.checkpoints.are_used() && self.retry_at.is_none();
         // The measurements of the room include the part of a snapshot that is written.
@@ -814,8 +826,9 @@ impl Snapshots {
         self.kept.iter().rposition(|kept| kept.info.index >= trusted_from && answers(&kept.info, fetch))
     }
 
-    /// Returns a damaged snapshot that satisfies `fetch`, but only while this node cannot take a
-    /// new one. Its intact chunks may complete the copies of other members.
+    /// Returns a damaged snapshot that matches the request `fetch`, but only while this node cannot
+    /// take a new snapshot. The snapshot is still useful, because its intact chunks may fill the
+    /// gaps in other members' copies.
     fn find_damaged(&self, fetch: &SnapshotFetch) -> Option<SnapshotInfo> {
         let is_suspended = self.retry_at == Some(Instant::FAR_FUTURE);
         self.damaged.iter().copied().find(|info| is_suspended && answers(info, fetch))
@@ -915,8 +928,8 @@ impl Snapshots {
         }
     }
 
-    /// Tells a reader that the snapshot was removed before the snapshot store could read its chunk,
-    /// or that it is damaged.
+    /// Tells `to`, a node or an operator, that the chunk it requested from snapshot `id` cannot be
+    /// sent. The snapshot is damaged, or was removed before the chunk could be read.
     pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, cx: &mut Context<'_>) {
         self.reads = self.reads.saturating_sub(1);
         match to {
@@ -943,8 +956,8 @@ impl Snapshots {
     }
 }
 
-/// Whether this node may take a snapshot or checkpoint of the state after the last entry given to
-/// the applier.
+/// Whether this node may save its state, as a snapshot or incrementally, as of the last log entry
+/// that it has dispatched for execution.
 fn may_freeze(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
     let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
@@ -962,7 +975,8 @@ fn answers(info: &SnapshotInfo, fetch: &SnapshotFetch) -> bool {
     if fetch.id == 0 { info.index >= fetch.min } else { info.id == fetch.id }
 }
 
-/// Makes the metadata with which a node core can continue from a snapshot of this index.
+/// Builds the metadata for a snapshot at the log index `index`. A node needs this metadata to
+/// resume from the snapshot.
 fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodies: &Bodies) -> Meta {
     let log = raft.log();
     assert!(index <= raft.applicable(), "a snapshot has only committed and persisted entries");

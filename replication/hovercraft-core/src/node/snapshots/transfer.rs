@@ -37,13 +37,14 @@ const PROBE: usize = 2;
 /// Maximum number of failed attempts in a row before another source is asked.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// Maximum number of times that this node polls a member which says that it is still taking the
-/// requested snapshot: about seven seconds. Then another member is asked, because the first one's
-/// disk may hang. The count is set back whenever the member reports progress.
+/// Maximum number of times that this node polls a member that is still creating the requested
+/// snapshot. These polls take about seven seconds. The node then asks another member, because the
+/// first one's disk may be stuck. The poll count is reduced whenever the member reports progress.
 const SOONS_MAX: u32 = 32;
 
-/// Upper bound on how often this node polls a member that is still taking the requested snapshot
-/// before it tries another member: about a minute.
+/// Highest value that the limit on polls can reach; that many polls take about a minute. This node
+/// polls a member that is still taking the requested snapshot, and tries another member when it
+/// reaches the limit.
 ///
 /// The limit starts at [`SOONS_MAX`], and doubles whenever all members were too slow. Without the
 /// doubling, a member's snapshot would be outdated by the time that member is asked again.
@@ -99,8 +100,9 @@ impl Transfer {
         Self { config, receiver: None, catching_up: None, progress_at: Instant::ZERO, awake }
     }
 
-    /// Receives a snapshot of at least the index `min`, because the leader's log no longer has the
-    /// entries that this node needs. `members` can be asked for it.
+    /// Starts or continues fetching a snapshot that covers at least the log index `min`. This node
+    /// needs one because the leader's log no longer has the entries that this node lacks. `members`
+    /// are the nodes that may be asked for the snapshot.
     pub(crate) fn catch_up(
         &mut self,
         min: LogIndex,
@@ -150,8 +152,9 @@ impl Transfer {
         }
     }
 
-    /// Receives a snapshot of at least the index `min` from any of `members`, because the disk has
-    /// lost that part of the log. This works without a leader.
+    /// Starts fetching a snapshot that covers the log at least up to index `min`, because this
+    /// node's disk has lost that part of the log. Any of `members` may supply it, so no leader is
+    /// needed.
     pub(crate) fn repair(&mut self, now: Instant, min: LogIndex, members: &[MemberId]) {
         if !members.is_empty() {
             let receiver = self.receiver.get_or_insert_with(|| Receiver::new(now, min, Vec::new()));
@@ -327,7 +330,8 @@ impl Transfer {
         self.receiver.as_ref().and_then(|it| it.chunks.as_ref()).map_or(0, |chunks| chunks.next * CHUNK_LEN as u64)
     }
 
-    /// Whether the sources have sent nothing for so long that possibly none of them has a snapshot.
+    /// Whether this node has waited so long for the members to send a snapshot that perhaps none of
+    /// them has one.
     pub(crate) fn is_in_vain(&self, now: Instant) -> bool {
         let is_idle =
             |it: &Receiver| it.needed_room.is_none() && it.chunks.is_none() && now >= it.began + IN_VAIN_AFTER;
@@ -336,9 +340,9 @@ impl Transfer {
         self.receiver.as_ref().is_some_and(is_idle) && now >= self.progress_at + IN_VAIN_AFTER && has_asked
     }
 
-    /// Tracks the free disk space and the progress of the incoming snapshot, at every tick. Returns
-    /// the report for the other members. It says which log entries they should keep for this node,
-    /// and whether it asks for reports about their disks.
+    /// Tracks the free disk space and the progress of the incoming snapshot. Called at every tick.
+    /// Returns a report that tells the other members which log entries to keep for this node. The
+    /// report may also ask them for the state of their disks.
     pub(crate) fn tick(&mut self, budget: &Budget, execution: &Execution, cx: &mut Context<'_>) -> DiskReport {
         let (now, commit, missing) = (cx.now, cx.raft.commit(), self.missing_room(budget));
         self.awake = (if now.since(self.awake.1) < PAUSE_MIN { self.awake.0 } else { now }, now);
@@ -425,8 +429,9 @@ impl Transfer {
         }
     }
 
-    /// Whether the transfer can be abandoned, because this node already has everything that the
-    /// snapshot contains, or must keep its state.
+    /// Whether the incoming snapshot transfer can be abandoned. It can if this node already has
+    /// everything that the snapshot contains, or must preserve its own diverged state, which may be
+    /// the correct one.
     fn is_needless(&self, raft: &Consensus, execution: &Execution) -> bool {
         let Some(receiver) = &self.receiver else { return false };
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
@@ -547,7 +552,8 @@ struct Receiver {
     is_missing: bool,
     /// Number of attempts in a row that the current source has not answered.
     attempts: u32,
-    /// Number of times that the current source has said that it is taking a snapshot.
+    /// Number of times that the member currently being asked for a snapshot has answered that it is
+    /// still creating one.
     soons: u32,
     /// Progress of the member that is currently asked for a snapshot and is still writing it: the
     /// highest byte count that it has reported.
@@ -556,9 +562,9 @@ struct Receiver {
     /// node asks the next member. The limit holds for the current pass over all members that could
     /// supply a snapshot.
     soons_max: u32,
-    /// Number of members that were too slow to take a snapshot, in the current pass over all
-    /// members that could supply one. Each has answered `soons_max` times that it is still taking
-    /// it.
+    /// Number of members that this node has given up on because they took too long to create a
+    /// snapshot. Each had answered "not ready yet" `soons_max` times. The count restarts with every
+    /// round of asking all the members.
     slow: usize,
     rtt: RoundTrip,
     wait: Duration,
@@ -579,7 +585,8 @@ struct Receiver {
     /// Earliest time at which a snapshot download that waits for `needed_room` bytes of disk space
     /// may resume, if that space is free.
     room_checked_from: Instant,
-    /// State of the chunks, once a source has said which snapshot it has.
+    /// Progress of downloading the snapshot's chunks. `None` until a source node has said which
+    /// snapshot it offers.
     chunks: Option<Chunks>,
 }
 
@@ -738,7 +745,7 @@ struct Chunks {
     again: BTreeSet<u64>,
     /// Chunks that the snapshot store is writing.
     writing: BTreeSet<u64>,
-    /// Whether the snapshot store is checking the complete snapshot.
+    /// Whether all chunks have arrived, and the snapshot store is now verifying the whole snapshot.
     is_sealing: bool,
     /// When the first chunk was asked for.
     began: Instant,

@@ -26,8 +26,8 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
     /// partitions can run in parallel. It must be a power of two up to 64.
     const PARTITIONS: usize = 1;
 
-    /// Estimates the time for a request. The order of magnitude suffices: it only chooses the
-    /// thread.
+    /// Estimates how long `request` takes to execute. The right order of magnitude is enough,
+    /// because the estimate only decides which thread runs the request.
     fn cost(request: &[u8]) -> Duration;
 
     /// Declares the partitions that a request needs. The result may depend only on the request, and
@@ -45,8 +45,9 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         Needs::ALL
     }
 
-    /// Returns a cheap copy of this partition for a long read, which then runs while writes
-    /// continue. With `None`, writes to the read's partitions wait for the read.
+    /// Returns a cheap copy of this partition (shard) of the service's state, so that a long read
+    /// can run on the copy while writes continue. If this returns `None`, writes to the partitions
+    /// being read wait until the read ends.
     fn read_view(&self) -> Option<Self> {
         None
     }
@@ -58,7 +59,8 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         missing("apply_across")
     }
 
-    /// Executes a read that needs several partitions or all. The default panics.
+    /// Executes a read that accesses several or all partitions (shards) of the service's state. The
+    /// default implementation panics.
     fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let _ = (parts, context, request, reply);
         missing("query_across")

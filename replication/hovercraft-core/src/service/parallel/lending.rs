@@ -24,9 +24,9 @@ pub trait Partitions {
     #[doc(hidden)]
     fn are_shorter(&self, body: &[u8], items: Items<'_>, limit: Duration) -> bool;
 
-    /// Returns the partitions of the service's state that a request needs. `None` if no worker
-    /// thread can execute it, because it has an idempotency key or the cluster's active service
-    /// version does not know it.
+    /// Returns the partitions (shards of the service's state) that a request needs, or `None` if it
+    /// cannot run on a worker thread. That is the case if the request has an idempotency key, or is
+    /// unknown to the service version that the cluster runs.
     #[doc(hidden)]
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet>;
 
@@ -41,13 +41,14 @@ pub trait Partitions {
     #[doc(hidden)]
     fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
 
-    /// Lends the partitions in `set` to a job on a worker thread. Returns `None` only if `access`
-    /// asks for a copy (`View`) and the service offers none.
+    /// Lends the parts of the service's state that `set` selects to a job on a worker thread.
+    /// Returns `None` only if `access` asks for a copy (`View`) and the service does not support
+    /// copies.
     #[doc(hidden)]
     fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>>;
 
-    /// Returns exclusively borrowed partitions to the service. Shared loans and copies are simply
-    /// dropped instead.
+    /// Gives the service back the partitions (shards) of its state that a worker thread has
+    /// borrowed exclusively. Shared borrows and copies need no such call, and are simply dropped.
     #[doc(hidden)]
     fn take_back(&mut self, loan: Box<dyn Loan>);
 
@@ -57,8 +58,8 @@ pub trait Partitions {
     #[doc(hidden)]
     fn follow_timers(&mut self, partition: u64, of_job: &mut Timers);
 
-    /// Time of the next timer of `partition`, if it has one. No write may currently have borrowed
-    /// the partition.
+    /// Returns when the next timer of `partition`, a shard of the service's state, is due. `None`
+    /// if it has no timer. Must not be called while a running write has borrowed that shard.
     #[doc(hidden)]
     fn next_timer(&self, partition: u64) -> Option<Instant>;
 
@@ -74,8 +75,8 @@ pub trait Partitions {
     fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers);
 }
 
-/// The restrictions on worker threads while an older service version is in force: which requests
-/// they may execute, and which table layouts they write.
+/// Restricts worker threads while the cluster still runs an older version of the service. It
+/// determines which requests they may execute, and in which format they write table rows.
 #[derive(Clone)]
 pub struct Filter {
     accepts: Arc<Accepts>,
@@ -85,9 +86,9 @@ pub struct Filter {
 type Accepts = dyn Fn(&[u8]) -> bool + Send + Sync;
 
 impl Filter {
-    /// Creates the restrictions on worker threads while the cluster still executes an older service
-    /// version. `accepts` decides whether a worker may execute an encoded request, and `tables`
-    /// gives the table layouts to write.
+    /// Creates the filter that restricts worker threads while the cluster still runs an older
+    /// version of the service. `accepts` decides whether a worker may execute an encoded request.
+    /// `tables` gives the table layouts in which workers must write.
     pub(in crate::service) fn new(accepts: Arc<Accepts>, tables: &Arc<InForce>) -> Self {
         Self { accepts, tables: Arc::clone(tables) }
     }
@@ -126,7 +127,7 @@ pub trait Loan: Any + Send {
 /// a [`ParallelMachine`](super::ParallelMachine).
 #[doc(hidden)]
 pub trait Layer<S>: Sized + 'static {
-    /// Number of partitions.
+    /// Number of partitions (shards) into which the service's state is split.
     const COUNT: usize;
     /// Estimates the time for an encoded request.
     fn cost(request: &[u8]) -> Duration;

@@ -76,7 +76,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         self.parts.present().map(|partition| &*partition.state)
     }
 
-    /// Converts the state of each partition, and keeps its timers.
+    /// Applies `convert` to each partition of the service's state. Each partition keeps its timers.
     pub(super) fn map<T>(self, convert: impl Fn(S) -> T) -> Parallel<T, Kind>
     where
         Kind: Layer<T>,

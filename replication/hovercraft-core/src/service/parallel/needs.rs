@@ -3,10 +3,10 @@
 /// Maximum number of partitions of a service.
 pub const PARTITIONS_MAX: usize = 64;
 
-/// The partitions that a request or a callback needs.
+/// The set of partitions (shards) of the service's state that a request or a callback accesses.
 ///
-/// Numbers count modulo the number of partitions, so an account number or a [hash](partition_of)
-/// can name a partition.
+/// Partition numbers are taken modulo the partition count, so any integer can select a partition,
+/// such as an account number or a [hash](partition_of).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Needs {
     bits: u64,
@@ -16,10 +16,11 @@ pub struct Needs {
 }
 
 impl Needs {
-    /// All partitions.
+    /// Declares that a call needs all partitions (shards) of the service's state.
     pub const ALL: Self = Self { bits: u64::MAX, is_one: false };
-    /// Declares that a call needs no partition of the service's state. It is meant for callbacks
-    /// that the service ignores. A request that declares this gets partition 0.
+    /// Declares that a call accesses none of the partitions into which the service's state is
+    /// split. Use it for callbacks that the service ignores. If a client request declares this, it
+    /// runs on partition 0.
     pub const NONE: Self = Self { bits: 0, is_one: false };
 
     /// Declares that a request needs only this partition of the service's state. That partition's
@@ -29,8 +30,9 @@ impl Needs {
         Self { bits: 1 << (partition % PARTITIONS_MAX as u64), is_one: true }
     }
 
-    /// Several partitions. `apply_across` or `query_across` executes the request, even if all
-    /// numbers name the same partition.
+    /// Declares that a request accesses all the listed partitions of the service's state. The
+    /// request is executed by `apply_across` or `query_across`, even if the list names only one
+    /// distinct partition.
     pub fn several(partitions: impl IntoIterator<Item = u64>) -> Self {
         Self { bits: partitions.into_iter().fold(0, |bits, partition| bits | Self::one(partition).bits), is_one: false }
     }

@@ -20,11 +20,11 @@ use crate::service::{Context, Timers, TooManyTimers};
 pub struct Parts<S> {
     /// Number of partitions of the whole service.
     count: usize,
-    /// Numbers of the partitions of the service's state that have an element in the field
-    /// `partitions`.
+    /// The set that says which partitions of the service's state the field `partitions` holds.
     held: PartitionSet,
     declared: PartitionSet,
-    /// Ordered by number; `None` while a write has borrowed the partition.
+    /// The partitions (shards) of the service's state, ordered by partition number. An element is
+    /// `None` while a write has borrowed that partition.
     partitions: Vec<Option<Partition<S>>>,
 }
 

@@ -85,7 +85,7 @@ pub trait ParallelService: Service + Sync {
     }
 
     /// Handles the expiry of the timer `id`, which was set with [`Parts::set_timer`]. `parts` are
-    /// the same partitions (shards) of the state that the setting call had.
+    /// the partitions (shards) of the state on which that method was called.
     ///
     /// Such a timer is a barrier: once it is due, it waits for all earlier requests, and all later
     /// requests wait for it.

@@ -32,9 +32,9 @@ pub(crate) enum Rules {
     State,
 }
 
-/// Describes how to convert values between an old schema and a compatible new one. The default
-/// mapping is the one between equal schemas. The field `steps` is stored in the catalog of a
-/// key-value table.
+/// Describes how to convert values between an old schema and a compatible new one.
+/// `Mapping::default()` is the mapping between two equal schemas. The field `steps` is persisted as
+/// part of a key-value table's metadata (its catalog).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
     /// The conversion steps, one for each pair of corresponding types in the old and the new
@@ -239,9 +239,9 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Like [`part`](Self::part), returns the cursor for the field or variant at `position`. If the
-    /// old schema lacks that field or variant, the returned cursor follows the new schema's
-    /// encoding.
+    /// Returns the cursor for the field or variant at `position`. Unlike [`part`](Self::part), it
+    /// also succeeds if the old schema lacks that field or variant. The value is then encoded
+    /// according to the new schema.
     pub(super) fn kept(self, position: usize) -> Self {
         self.part(position).unwrap_or(Self { step: None, ..self })
     }
@@ -346,8 +346,9 @@ struct Pair<'a> {
     table: Option<InTable>,
 }
 
-/// Locates a type within a key-value table of the service's state. Holds the id of the table's type
-/// in the new schema, and whether the located type is in the table's keys rather than its rows.
+/// Says which key-value table of the service's state contains the type being compared. The id names
+/// the table's type in the new schema. The flag is true if the type occurs in the table's keys, and
+/// false if it occurs in the values.
 type InTable = (ShapeId, bool);
 
 /// The state of a comparison that decides whether a new schema is compatible with an old one.
@@ -382,8 +383,11 @@ impl<'a> Walk<'a> {
     }
 
     /// Records that the table type `new` in the new schema corresponds to the table type `old` in
-    /// the old schema. Fails if two tables share a type now but had different row types before. A
-    /// program knows the layout of a table only by its type.
+    /// the old schema.
+    ///
+    /// Fails if two tables have the same type in the new schema, but had different row types in the
+    /// old one. A program identifies a table's layout only by its type, so it could not tell the
+    /// two old layouts apart.
     fn note_table(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
         let other = *self.mapping.tables.entry(new).or_insert(old);
         let rows = |table| self.old.pair_of(table).map(|[_, row]| row);

@@ -48,8 +48,9 @@ pub(crate) fn made_up<T: Message>(schema: &Schema) -> Vec<(T, String)> {
     Search::new(schema, &Mapping::default()).run(|_| true)
 }
 
-/// Generates a few values of `T` for each variant and each optional part of an older `schema`. The
-/// fields that are new in `mapping` have their defaults.
+/// Generates sample values of `T` that the older `schema` can represent, a few for each enum
+/// variant and each optional part. `mapping` relates that schema to the current one. Fields added
+/// since then get their default values.
 pub(super) fn made_up_older<T: Message>(schema: &Schema, mapping: &Mapping) -> impl Iterator<Item = T> {
     Search::new(schema, mapping).run(|choice| choice.is_structure).into_iter().map(|(value, _)| value)
 }
@@ -63,8 +64,8 @@ struct Choice {
     /// Whether this decision in generating a sample value determines which further parts the value
     /// has, as the choice of a variant or a length does.
     is_structure: bool,
-    /// Byte offset in the encoded sample value at which the part begins that this choice
-    /// determines, such as an enum variant or a length.
+    /// Byte offset of the chosen part, such as an enum variant or a length, within the encoded
+    /// sample value.
     offset: usize,
 }
 

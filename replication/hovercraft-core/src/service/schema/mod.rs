@@ -49,7 +49,8 @@ pub struct Schema {
 /// Position of a [`Shape`] in its [`Schema`].
 pub type ShapeId = usize;
 
-/// The outermost layer of a type.
+/// The top-level structure of a serde type, such as a struct or a sequence. It refers to nested
+/// types by their ids.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Shape {
     /// A type that could not be examined; see [`Schema::gaps`].
@@ -117,8 +118,8 @@ pub struct Variant {
     pub shape: Option<ShapeId>,
 }
 
-/// The name of a field or a variant together with its `#[serde(alias)]`es. Serde does not tell
-/// which of them is the name.
+/// All names of a field or an enum variant: its primary name and its `#[serde(alias)]` names. Serde
+/// does not reveal which one is the primary name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Names(Vec<String>);
 
@@ -265,7 +266,8 @@ impl Schema {
         (0..self.shapes.len()).filter(|id| has_gap(*id)).map(name).collect()
     }
 
-    /// Writes a type as Rust would, with named types by their names.
+    /// Formats the type `id` in Rust syntax. Structs and enums appear by name, without their
+    /// contents.
     pub(super) fn text(&self, id: ShapeId) -> String {
         self.text_within(id, &Cell::new(TEXT_SHAPES_MAX))
     }

@@ -44,8 +44,8 @@ impl Place<'_> {
         self.cursor.part(position).map(|cursor| Self { cursor, ..self })
     }
 
-    /// Descends to the field or variant at `position`, in the mapping between the new and the older
-    /// schema. If the older schema lacks that part, it is encoded in its new layout.
+    /// Moves the encoder's cursor into the field or variant at `position`. If that part also exists
+    /// in the older schema, it will be encoded in its old layout, and otherwise in its new one.
     fn kept(self, position: usize) -> Self {
         Self { cursor: self.cursor.kept(position), ..self }
     }
@@ -95,8 +95,9 @@ impl<'a, S> Writer<'a, S> {
 /// have the same type, so they use the same part of the mapping between the two schemas.
 struct Collection<'a, S> {
     to: S,
-    /// Positions in the mapping between the new and the older schema: that of a sequence's item
-    /// type, or those of a map's key and value types.
+    /// Cursors into the mapping between the new and the older schema. For a sequence, the first
+    /// points to the item type. For a map, the first points to the key type and the second to the
+    /// value type.
     parts: [Place<'a>; 2],
 }
 

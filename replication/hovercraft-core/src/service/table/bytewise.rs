@@ -66,8 +66,8 @@ impl ByteTable {
         self.read().get(key)
     }
 
-    /// Sets the value of a key. The old value is overwritten in place, unless a view, a checkpoint
-    /// or a caller still refers to it.
+    /// Sets the value of a key. The old value is overwritten in place, unless a caller or a frozen
+    /// copy of the table still refers to it. Saving the table to disk uses such a copy.
     pub fn set(&mut self, key: &[u8], value: &[u8]) {
         self.change(key, Some(value), |_| ());
     }

@@ -14,7 +14,8 @@ use crate::storage::StorageError;
 /// numbers for the same table.
 pub type TableId = u64;
 
-/// The numbered files of an [`Engine`] in one directory. An engine may make each file a directory.
+/// A directory of numbered files in which a storage [`Engine`] keeps its data. An engine may
+/// implement each of these files as a subdirectory.
 pub trait EngineFiles: Debug + Send + Sync {
     /// Returns the numbers of all files, in any order.
     fn list(&self) -> Result<Vec<u64>, StorageError>;
@@ -62,7 +63,8 @@ pub trait Engine: Debug + Send + Sync {
         false
     }
 
-    /// Begins to bring a pair into the cache, or does nothing. It never waits.
+    /// Starts loading the entry for `key` into the cache, without blocking. This is only a hint,
+    /// which an engine may ignore.
     fn prefetch(&self, table: TableId, key: &[u8]) {
         let _ = (table, key);
     }
@@ -84,8 +86,9 @@ pub trait Version: Send + Sync {
 
 /// The changes of one [commit](Engine::commit).
 pub trait Batch {
-    /// Sets the values of keys, and deletes the keys without a value. Over all calls of a commit, the
-    /// tables ascend, and so do the keys of each table.
+    /// Writes `changes` to `table`: a key with `Some` value is set, and a key with `None` is
+    /// deleted. Within one commit, the caller must pass the tables in ascending order, and likewise
+    /// the keys of each table.
     fn write(
         &mut self,
         table: TableId,
@@ -97,7 +100,8 @@ pub trait Batch {
     fn retain(&mut self, tables: &[TableSize]);
 }
 
-/// The size of a table after a commit, by which an engine knows how much of its file is garbage.
+/// The size of a key-value table after a commit. The storage engine uses it to work out how much of
+/// its file is garbage.
 #[derive(Clone, Copy, Debug)]
 pub struct TableSize {
     /// Id of the table whose size this is.

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use super::{Engine, EngineFiles, Scan, TableId, Version};
 use crate::storage::StorageError;
 
-/// The message with which a failed read unwinds through the service.
+/// The panic payload used to unwind out of the service's code when a table cannot be read from
+/// disk.
 pub const UNREADABLE: &str = "the file of the tables cannot be read";
 
 /// The error text with which a node stops after it has discarded its own tables, to make room for
@@ -31,8 +32,8 @@ pub(crate) struct Directory {
 pub(crate) struct TableFile {
     engine: Arc<dyn Engine>,
     last_id: AtomicU64,
-    /// Removes an obsolete file when it is dropped. It must be the last field, so that the engine
-    /// closes first.
+    /// Guard that identifies the file, and deletes it on drop if the file is obsolete. It must be
+    /// the last field, so that the storage engine closes the file first.
     name: Name,
 }
 
@@ -66,7 +67,7 @@ impl TableFile {
         self.name.number
     }
 
-    /// Sets whether the file is removed when the last table or view that reads it is gone.
+    /// Sets whether the file is to be deleted once its last reader is dropped.
     pub(crate) fn set_obsolete(&self, is_obsolete: bool) {
         self.name.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
@@ -102,8 +103,9 @@ impl TableFile {
         }
     }
 
-    /// Takes this intact file of tables out of use, to make room on disk for newer tables from
-    /// another member. The node must then stop, with the returned error.
+    /// Stops using this file of the service's tables, although it is undamaged, to make room on
+    /// disk for a newer copy from another member. Returns the error with which the node must then
+    /// stop.
     pub(crate) fn give_up(&self) -> StorageError {
         self.set_aside(GIVEN_UP.to_owned())
     }
@@ -139,7 +141,8 @@ impl Base {
         Self { file: Arc::clone(file), id, pinned: None }
     }
 
-    /// Returns a handle that keeps reading the current contents, whatever later checkpoints write.
+    /// Returns a handle to the table's current on-disk contents. Reads through the handle do not
+    /// see changes that are saved later.
     pub(super) fn pin(&self) -> Self {
         Self { pinned: Some(self.version()), ..Self::new(&self.file, self.id) }
     }

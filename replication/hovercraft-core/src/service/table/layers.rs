@@ -167,9 +167,10 @@ impl Layers {
         }
     }
 
-    /// Returns the index of the in-memory layer of changes that receives the table's next write.
-    /// Layers shared with a copy of the table are immutable, so this is the lowest layer above all
-    /// shared ones. As a side effect, a few changes move into that layer from the layer above it.
+    /// Returns the index of the layer that takes the next write. A table is a stack of in-memory
+    /// layers of changes, and layers shared with a copy of the table are immutable. So the result
+    /// is the lowest layer above all shared ones. Each call also merges a few changes into that
+    /// layer from the one above it, if any.
     #[inline]
     fn writable(&mut self) -> usize {
         if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) { 0 } else { self.merge() }
@@ -228,7 +229,8 @@ impl Layers {
         Page { pairs, until: until.as_ref().map(Key::to_vec) }
     }
 
-    /// Returns a copy that later changes and checkpoints do not affect.
+    /// Returns a copy of the table's contents. Later writes to the table, and saving it to disk, do
+    /// not affect the copy.
     pub(crate) fn copy(&self) -> Self {
         let mut copy = self.share();
         if let Some(top) = copy.layers.last_mut().filter(|top| top.len() <= COPIED_CHANGES_MAX) {
@@ -250,8 +252,9 @@ impl Layers {
         self.totals = totals;
     }
 
-    /// Pins this table to the current version of its file, so that it can still read these
-    /// contents. The next save of the tables to disk is about to remove them from the file.
+    /// Pins the current version of this table's file, so that the table's contents stay readable.
+    /// Call it before saving the tables to disk if that save will remove these contents from the
+    /// file.
     pub(crate) fn pin(&mut self) {
         self.base = self.base.as_ref().map(Base::pin);
     }

@@ -25,8 +25,8 @@ use crate::service::schema::{
 };
 use crate::service::{Message, decode, encode, without_paths};
 
-/// Number of rows of each layout that are decoded as a check when a table is restored or its row
-/// layout changes.
+/// Number of rows that are decoded as a sanity check when a table is restored or its row encoding
+/// changes. The number applies to each row encoding that the table contains.
 pub(crate) const ROWS_CHECKED: usize = 64;
 
 const FITS: &str = "the state of this program extends that of the version in force";
@@ -59,16 +59,17 @@ impl TableType {
         }
     }
 
-    /// Checks that a table can store keys and values of the types that `self` describes. The error
-    /// completes a sentence that begins with the table's name.
+    /// Checks that a table can store the key and value types that `self` describes. The error is a
+    /// sentence fragment meant to follow the table's name, such as "cannot store its pairs: ...".
     pub(crate) fn check(&self) -> Result<(), String> {
         (self.check_order)(&self.schemas().map_err(|why| format!("cannot store its pairs: {why}"))?[0])
     }
 
     /// Converts the first `ROWS_CHECKED` stored `rows` between schema versions: decodes each with
-    /// `mappings[0]`, and returns it encoded with `mappings[1]`. A row type that validates its
-    /// input may reject all generated test rows. For such a type, these real rows are the last
-    /// check of its new fields.
+    /// `mappings[0]`, and returns it encoded with `mappings[1]`.
+    ///
+    /// This tests a row type's new fields on real data. Generated test rows are not always enough,
+    /// because a type that validates its input may reject all of them.
     fn rewrite_first(&self, rows: &ByteTable, mappings: [&Mapping; 2]) -> Result<Vec<Vec<u8>>, String> {
         let rewrite = |row: &[u8]| {
             let written = (self.rewrite)(row, mappings).map_err(|why| {
@@ -180,9 +181,10 @@ impl InForce {
         self.layouts.iter().any(|layout| self.find(layout.table.id).is_some())
     }
 
-    /// Returns the row layouts of the service version `next`, with the conversions of rows from
-    /// this version's layouts. While the result is installed on the current thread, deserializing a
-    /// table converts that table to its new layout.
+    /// Prepares an upgrade of the service's tables from this version's row layouts to those of
+    /// `next`. Returns the new layouts, together with the conversions for existing rows. While the
+    /// result is set as the current thread's layouts, each table is converted as it is
+    /// deserialized.
     pub(crate) fn change_to(&self, next: &Self) -> Self {
         let change = |before: &Arc<Layout>| {
             // Both schemas are from the log, so that all programs write the same catalog.
@@ -235,9 +237,9 @@ pub(super) struct Layouts {
 }
 
 impl Layouts {
-    /// Creates the record of the row encodings that a table uses, when the table gets its first
-    /// row. Returns `None` if no record is needed, because the cluster's active service version
-    /// encodes the rows as this program does.
+    /// Creates the metadata that tracks in which versions of the row type a table's rows are
+    /// encoded. Called when the table gets its first row. Returns `None` if no metadata is needed,
+    /// because the cluster's active service version encodes rows exactly as this program does.
     pub(super) fn of_new(table: TableType) -> Option<Box<Self>> {
         let in_force = IN_FORCE.with_borrow(|in_force| in_force.as_ref()?.find(table.id).cloned())?;
         Some(Box::new(Self { in_force: Some(in_force), ..Self::default() }))
@@ -320,8 +322,9 @@ impl Layouts {
         Some(Self { in_force, earlier: earlier.collect::<Option<_>>()?, catalog, premature: ByteTable::new() })
     }
 
-    /// Encodes a row in the layout of the cluster's active service version. If that version could
-    /// not decode the key or the row, records the key in `premature`.
+    /// Encodes a row in the format of the service version that the cluster currently runs, which
+    /// may be older than this program's. If that version would be unable to decode the key or the
+    /// row, also adds the key to the set `premature`.
     pub(super) fn encode<K: serde::Serialize + ?Sized, V: Message>(
         &mut self,
         (key, bytes): (&K, &[u8]),

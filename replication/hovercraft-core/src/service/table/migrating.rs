@@ -45,11 +45,13 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         Self { old, new: Table::new(), last: None }
     }
 
-    /// Converts up to 256 pairs if a step is due, and sets [`MIGRATION_TIMER`] for the next step.
+    /// Runs one step of the migration if one is due: converts up to 256 values from the old type to
+    /// the new one. Then sets [`MIGRATION_TIMER`] for the next step.
     ///
-    /// Call it in [`apply`](crate::Service::apply), where it starts the steps, and in
-    /// [`timer`](crate::Service::timer). It does nothing while that timer is pending, and after the
-    /// last step. So several tables migrate one after the other.
+    /// Call it in [`apply`](crate::Service::apply) to start the migration, and in
+    /// [`timer`](crate::Service::timer) to continue it. It does nothing while that timer is
+    /// pending, or once the migration is complete. All tables share the timer, so they migrate one
+    /// after the other.
     pub fn migrate<E>(&mut self, context: &mut Context<'_, E>) {
         if self.is_complete() || context.effects().timers.get(MIGRATION_TIMER).is_some() {
             return;

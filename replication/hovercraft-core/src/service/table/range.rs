@@ -49,7 +49,8 @@ pub struct Range<'a, K, V> {
     key: PhantomData<fn() -> K>,
 }
 
-/// An iterator over the stored rows that share one layout, with the means to decode them.
+/// An iterator over those rows of a table that are stored in one version of the row format,
+/// together with their decoder.
 pub(super) struct Source<'a, V> {
     pairs: Pairs<'a>,
     mapping: Option<&'a Mapping>,

@@ -33,8 +33,8 @@ pub struct Summary {
     /// Hash of the key-value pairs of all tables. It does not depend on the order of the tables,
     /// because the service may keep them in a hash map.
     pub hash: u64,
-    /// Describes a key-value pair in a table that the cluster's active service version cannot
-    /// decode, with the reason. `None` if there is no such pair.
+    /// If a table holds a key-value pair that the cluster's active version of the service cannot
+    /// decode, a text that describes the pair and the reason. Otherwise `None`.
     pub premature: Option<String>,
 }
 
@@ -74,10 +74,11 @@ pub(crate) fn inspect<T, E>(write: impl FnOnce() -> Result<T, E>) -> Option<Summ
 }
 
 /// Copies the state of the [`Service`](crate::Service) `from` into `to`, as a node does when it
-/// restores a snapshot. The tables keep their stored bytes.
+/// restores a snapshot. The rows of its key-value tables are carried over as they are stored,
+/// without being encoded again.
 ///
 /// # Errors
-/// Why the state cannot be written or restored.
+/// The error says why the state cannot be serialized or restored.
 pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String> {
     let mut state = Vec::new();
     let (written, tables) = collect(|| from.view().write(&mut state));
@@ -95,8 +96,8 @@ pub(crate) fn provide<R>(tables: Vec<ByteTable>, read: impl FnOnce() -> R) -> R 
     read()
 }
 
-/// Running total of the bytes by which this thread's writes have grown the in-memory changes of all
-/// tables. The difference before and after a service call is the growth caused by that call.
+/// Returns a running total of the bytes that this thread's writes have added to the in-memory write
+/// buffers of all tables. Read it before and after a service call to find how much that call added.
 #[inline]
 pub(crate) fn growth() -> u64 {
     GROWTH.get()
@@ -113,18 +114,19 @@ pub(super) struct Parts {
     /// Auxiliary tables, if the row type has changed between versions. They hold the rows still in
     /// earlier encodings, and the catalog that maps those encodings to the current one.
     pub(super) others: Vec<ByteTable>,
-    /// The keys of those rows that the cluster's active service version cannot decode.
+    /// Keys of the rows that are too new for the service version that the cluster currently runs:
+    /// that version cannot decode them.
     pub(super) premature: Option<ByteTable>,
 }
 
-/// Adds the [parts](Parts) of a table to the thread-local list that collects all tables while the
-/// service's state is serialized. The parts are the table's main rows in `pairs`, then `others`,
-/// then the keys in `premature`. `premature` has the table's name, and the keys of the rows that
-/// the cluster's active service version cannot decode.
+/// Registers a table in the thread-local list that collects all tables while the service's state is
+/// serialized. The table's [parts](Parts) are appended in this order: its main rows (`pairs`),
+/// `others`, and the keys in `premature`. Those keys belong to rows that the cluster's active
+/// service version cannot decode; the string beside them is the table's name.
 ///
-/// Returns the number that is serialized in place of the table, or `None` if no tables are being
-/// collected. The number's low 32 bits are the position of `pairs` in the list. The next bit says
-/// whether `premature` is set, and the remaining bits hold the length of `others`.
+/// Returns the number to serialize in place of the table, or `None` if no tables are being
+/// collected. Its low 32 bits are the position of `pairs` in the list. The next bit says whether
+/// `premature` is set, and the remaining bits hold the length of `others`.
 pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Option<(&str, &ByteTable)>) -> Option<u64> {
     let compared = [pairs].into_iter().chain(others.iter().copied());
     SCOPE.with_borrow_mut(|scope| match scope {
@@ -145,9 +147,9 @@ pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Opti
     })
 }
 
-/// Takes the storage of one table out of the thread-local list that is provided while the service's
-/// state is deserialized. `number` is the value that [`register`] returned for that table when it
-/// was serialized.
+/// Removes and returns the storage of one table while the service's state is being deserialized.
+/// The storage comes from a thread-local list that exists for that time. `number` is the value that
+/// [`register`] returned when the table was serialized.
 fn take(number: u64) -> Option<Parts> {
     SCOPE.with_borrow_mut(|scope| {
         let Scope::Providing(tables) = scope else { return None };
@@ -158,8 +160,9 @@ fn take(number: u64) -> Option<Parts> {
     })
 }
 
-/// Serializes a table as just its `number`, its position in the thread's list of the service's
-/// tables. Without a number, serializes it as a map of its `len` key-value `pairs`.
+/// Serializes a table either by reference or by value. If `number` is given, writes only that
+/// number, which is the table's position in a thread-local list of the service's tables. Otherwise
+/// writes the table's `len` key-value `pairs` as a map.
 pub(super) fn serialize<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, S: Serializer>(
     number: Option<u64>,
     len: u64,
@@ -199,8 +202,9 @@ pub(super) fn refuse<E: serde::de::Error>(why: String) -> E {
     error
 }
 
-/// Returns the reason that `refuse` has saved for a table that could not be restored. If
-/// there is none, returns `error`.
+/// Returns the detailed reason why a table could not be deserialized, or `error` if no reason was
+/// saved. `refuse` saves the reason in a thread-local, because postcard discards the text of
+/// errors.
 pub(crate) fn explain(error: impl Into<String>) -> String {
     REFUSAL.take().unwrap_or_else(|| error.into())
 }

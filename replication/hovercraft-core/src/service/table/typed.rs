@@ -169,7 +169,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         self.parts().map(ByteTable::len).sum()
     }
 
-    /// Whether there is no pair.
+    /// Whether the table contains no key-value pairs.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -217,7 +217,8 @@ impl<K, V> Table<K, V> {
     }
 }
 
-/// Returns the function that selects a range of keys.
+/// Returns a closure that takes a table and iterates over its rows whose keys lie in the range
+/// `keys`.
 pub(super) fn between<'a, K: Serialize>(keys: impl RangeBounds<K>) -> impl Fn(&'a ByteTable) -> Pairs<'a> {
     move |rows| rows.between(keys.start_bound().map(encode_key), keys.end_bound().map(encode_key))
 }

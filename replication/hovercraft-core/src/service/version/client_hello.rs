@@ -101,9 +101,9 @@ impl ClientHello {
         mix_bytes(&self.emit())
     }
 
-    /// Returns whether a client has exactly the request, reply and event types of the service
-    /// version that `descriptor` describes. `fingerprint` is the hash of the
-    /// client's ClientHello. It matches whether or not the client has stated the service's name.
+    /// Returns whether a client uses exactly the request, reply and event types of the service
+    /// version `descriptor`. `fingerprint` is the hash of the client's ClientHello, the message
+    /// that describes those types. The ClientHello may include the service's name or omit it.
     pub fn is_of(fingerprint: u64, descriptor: &Descriptor) -> bool {
         let named = descriptor.client_hello();
         named.fingerprint() == fingerprint || Self { name: None, ..named }.fingerprint() == fingerprint

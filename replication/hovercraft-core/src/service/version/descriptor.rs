@@ -15,8 +15,9 @@ use crate::service::schema::{Rules, Schema, Shape, ShapeId, Variant, compare};
 use crate::service::table::TableType;
 use crate::service::{Service, encode};
 
-/// Maximum length of an encoded [`Descriptor`] or [`ClientHello`] in bytes. A field or a variant
-/// takes about 4 bytes beside its name.
+/// Maximum length in bytes of an encoded [`Descriptor`] or [`ClientHello`], which describe a
+/// service's types. Each struct field or enum variant of those types takes the length of its name
+/// plus about 4 bytes.
 pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
 
 /// Marker byte that precedes the format number in the encoded description of a service version.
@@ -27,8 +28,8 @@ const FORMAT_FOLLOWS: u8 = 0xff;
 /// Describes one version of a service: its name and version number, and for a [`Service`] the
 /// schemas of its Rust types.
 ///
-/// The version number is 0 until a log entry sets the description. In mode `unreplicated` it stays
-/// 0, and the other fields describe the running program's service.
+/// The version number is 0 until a log entry has recorded the service's version. In mode
+/// `unreplicated` it stays 0, and the other fields describe the service in the running program.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Descriptor {
     name: String,
@@ -79,7 +80,8 @@ impl Descriptor {
         Self { name: name.to_owned(), version, format: Format::NEWEST, ..Self::default() }
     }
 
-    /// Describes a service. The error names a type that the encoding cannot carry.
+    /// Creates the description of the service `S`, with its name, version and type schemas. Fails
+    /// if `S` uses a type that cannot be serialized in the wire format; the error names that type.
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
         let schemas = Some(Schemas::clone(&*Schemas::of::<S>()?));
         let migrates_from = S::migration().map_or(0, |migration| migration.version());
@@ -162,8 +164,8 @@ impl Descriptor {
         }
     }
 
-    /// A warning if the change from `older` to this version adds a field to the state that may lack
-    /// a default.
+    /// Returns a warning if this version adds a field to the state of the version `older`, and it
+    /// cannot be determined whether that field has a default value.
     #[doc(hidden)]
     pub fn doubt(&self, older: &Self) -> Option<String> {
         let (old, new) = (older.schemas().filter(|_| !self.migrates(older.version))?, self.schemas()?);

@@ -43,8 +43,8 @@ impl<S: Service> Migration<S> {
         self.version
     }
 
-    /// Classifies a request as a read or a write, as the service before the migration does while
-    /// the cluster runs `version`.
+    /// Classifies a request as a read or a write, using the rules of the old service from which
+    /// this migration converts. `version` is the service version that the cluster currently runs.
     pub(in crate::service) fn classify(&self, version: u32, request: &[u8]) -> Class {
         (self.classify)(version, request)
     }

@@ -7,11 +7,11 @@ use crate::Format;
 use crate::service::Service;
 use crate::service::schema::{Rules, Schema, compare};
 
-/// The versions of a service that a program contains: its own, and the previous ones that it has
-/// for [migrations](super::Migration).
+/// The versions of a service that are compiled into a program: the newest one, and earlier ones
+/// kept for [migrations](super::Migration).
 ///
-/// To execute the version that the cluster currently runs, the program uses the oldest contained
-/// version that is at least as high.
+/// If the cluster currently runs version N, the program executes the oldest of these versions whose
+/// number is at least N.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Versions {
     /// Descriptors of the service versions whose code this program contains, oldest first. The last
@@ -104,7 +104,7 @@ pub enum Incompatibility {
         /// Describes the first difference between this program's types and those of the cluster's
         /// service version, with a remedy if there is a simple one.
         difference: String,
-        /// Whether this program's version number of the service is higher than the version that the
+        /// Whether the service in this program has a higher version number than the one that the
         /// cluster runs. If not, the error message advises raising `VERSION`.
         is_raised: bool,
     },
@@ -270,8 +270,8 @@ impl Versions {
     }
 
     /// Checks that this program can execute the log entry that changes the service version from
-    /// `from` to `to`. This program must migrate the state at that entry if and only if the program
-    /// that introduced version `to` did so.
+    /// `from` to `to`. The program that introduced version `to` decided whether this change
+    /// migrates the service's state. This program must come to the same decision.
     ///
     /// # Errors
     /// The first reason why this program cannot execute the entry.
@@ -318,12 +318,13 @@ impl Versions {
     }
 }
 
-/// Whether a table row type has gained fields since version `to`, and is also used by the older
-/// service whose state is migrated to `to`. `previous` is the schema of that older service, and
-/// `own` is this program's schema.
+/// Detects a row type that would make a migration give different results on different nodes. The
+/// migration converts the state from the schema `previous` to the schema `to`; `own` is this
+/// program's schema.
 ///
-/// If so, a table that the migration takes over would have a newer layout here than on nodes whose
-/// program has version `to`.
+/// Returns true if a table's row type has gained fields since `to`, and this program uses the same
+/// extended type in `previous`. A table carried over by the migration would then have a newer
+/// layout here than on nodes whose program has version `to`.
 fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
     let Ok(tables) = compare(to, own, Rules::State) else { return false };
     own.rows().any(|(id, rows)| {

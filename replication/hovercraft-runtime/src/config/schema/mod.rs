@@ -52,7 +52,8 @@ macro_rules! section {
         }
 
         impl $Section {
-            /// Describes the fields, with their ranges for the present values.
+            /// Returns a description of each field in this section of the configuration. The
+            /// permitted ranges are computed from the section's current values.
             pub(super) fn fields(&self) -> Vec<$crate::config::schema::Field> {
                 let $this = self;
                 vec![$(
@@ -121,7 +122,7 @@ impl Section {
         Self { name, index: None, fields }
     }
 
-    /// Describes one table of the list `[[name]]`.
+    /// Creates the description of element `index` in the TOML array of tables `[[name]]`.
     pub(super) fn element(name: &'static str, index: usize, fields: Vec<Field>) -> Self {
         Self { name, index: Some(index), fields }
     }

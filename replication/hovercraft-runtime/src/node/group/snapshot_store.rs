@@ -119,7 +119,7 @@ impl SnapshotThread {
         self.handle.clone()
     }
 
-    /// Queues work of the node core.
+    /// Queues `work`, such as reading or writing a snapshot, for a background thread.
     pub(super) fn push(&self, work: SnapshotStoreWork) {
         match (&work, &self.reader) {
             (SnapshotStoreWork::ReadJournal { .. } | SnapshotStoreWork::ScrubJournal, Some((_, jobs))) => {
@@ -225,8 +225,9 @@ impl SnapshotStoreHandle {
         installed
     }
 
-    /// Restores an applier from a snapshot and reports that to the node core. Returns false if the
-    /// node stops meanwhile; the applier must not be used any more.
+    /// Loads the snapshot `opened` into `applier`, which executes the log on the service's state,
+    /// and notifies the node's protocol logic. Returns false if the node begins to shut down
+    /// meanwhile. In that case `applier` must not be used again.
     pub(super) fn restore(&self, opened: Opened, applier: &mut Applier) -> Result<bool, RestoreError> {
         let mut state = Interrupted { inner: opened.state, handle: self, len: 0 };
         let restored =
@@ -334,9 +335,11 @@ fn run_jobs(
     snapshot_store.abandon()
 }
 
-/// Runs `job` with a low priority, on a new thread that ends with the job. The snapshot thread
-/// cannot do this itself: a thread cannot raise its priority again, and a killed process keeps its
-/// ports and connections until its last thread has run.
+/// Runs `job` on a temporary low-priority thread, and returns its result.
+///
+/// The snapshot thread does not lower its own priority, because it could never raise it again. A
+/// permanent low-priority thread would delay the exit of a killed process, which holds its ports
+/// and connections until every thread has been scheduled.
 fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     let mut job = Some(job);
     let mut run = || job.take().expect("the job runs once")();
@@ -352,7 +355,7 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     done.unwrap_or_else(run)
 }
 
-/// Wraps a view of the service's state that is written as a snapshot, and cancels the writing when
+/// Wraps the service state that is being written to a snapshot, so that the write is cancelled when
 /// the node stops.
 struct Interruptible {
     view: Box<dyn SnapshotView>,

@@ -76,8 +76,9 @@ impl StatusRequests {
         self.deadline
     }
 
-    /// The applier's latest part of the node's status. It has no state hash if a newer report is
-    /// overdue.
+    /// Returns the latest status report from the applier, the part of the node that executes log
+    /// entries. Its state hash is omitted if a newer report was requested and has not arrived in
+    /// time.
     pub(super) fn report(&self) -> &Report {
         &self.report
     }

@@ -35,7 +35,7 @@ pub struct WakeFlag(AtomicU8);
 
 /// Flag bit: the thread sleeps or is about to.
 const ASLEEP: u8 = 1;
-/// Flag bit: a call of `note_progress` ends the thread's current sleep.
+/// Flag bit: the sleeping thread wants to be woken when another thread calls `note_progress`.
 const AWAITS_PROGRESS: u8 = 2;
 /// `wake` was called since the thread last processed its queues.
 const WOKEN: u8 = 4;

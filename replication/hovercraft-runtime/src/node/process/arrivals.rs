@@ -23,8 +23,9 @@ pub(super) struct Arrivals {
     messages: Shared,
 }
 
-/// Traffic counts of one group address: the datagrams that arrived at it (`here`), and those that
-/// reached the node in another way instead (`elsewhere`).
+/// Counters that reveal a multicast address on which this node receives nothing. `here` counts the
+/// datagrams received on that address, and `elsewhere` those that reached the node by another route
+/// instead.
 #[derive(Debug, Default)]
 struct Shared {
     here: u64,

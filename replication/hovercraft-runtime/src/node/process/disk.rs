@@ -157,8 +157,9 @@ struct Queue<S> {
 
 struct Waiting<S> {
     batches: Vec<Persist>,
-    /// The store, while it can write without blocking and neither thread uses it. The network
-    /// thread may take it while no batch waits, and the disk thread while some do.
+    /// Hand-over slot for the log store. The store is here only while it can write without blocking
+    /// and no thread is using it. The network thread may take it if `batches` is empty, and the
+    /// disk thread otherwise.
     store: Option<S>,
     /// Whether the network thread has added its last batch.
     is_closed: bool,
@@ -212,12 +213,12 @@ impl<S: Storage> Queue<S> {
         }
     }
 
-    /// Waits for batches of log writes, and swaps them into `batches`, which must be empty. If the
-    /// disk thread has left its storage in this queue for another thread to use, moves it back into
-    /// `store`.
-    ///
-    /// Returns without batches after `timeout`. The result is false if no further batches will
+    /// Waits for batches of log writes, and swaps them into `batches`, which must be empty. If
+    /// `timeout` passes first, `batches` stays empty. Returns false if no further batches will
     /// follow.
+    ///
+    /// The disk thread may have left its storage handle in this queue for another thread to use.
+    /// Unless the wait times out, this call moves the handle back into `store`.
     fn take(&self, store: &mut Option<S>, batches: &mut Vec<Persist>, timeout: Option<Duration>) -> bool {
         let nothing = |waiting: &mut Waiting<S>| waiting.batches.is_empty() && !waiting.is_closed;
         let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);

@@ -57,7 +57,8 @@ pub(super) struct Endpoint {
     /// The multicast sockets, which must be attached to their groups again when their network
     /// interface changes.
     attached: Vec<Attachment>,
-    /// The packet protector for the replies that an apply thread sends, until that thread takes it.
+    /// Configuration for encrypting the replies that the apply thread sends to clients. It is kept
+    /// here until it is handed to that thread.
     replies_protector: Option<ProtectorConfig>,
 }
 

@@ -25,8 +25,9 @@ const LOOK_UP_EVERY: u32 = 8;
 /// that a router has reported.
 const LOOK_AGAIN_EVERY: u32 = 16;
 
-/// Values that the network thread exchanges with the threads for names and interfaces. No thread
-/// holds the lock during a system call.
+/// State that the network thread shares with two helper threads. One resolves host names, and the
+/// other watches the network interfaces. No thread holds the lock on this state during a system
+/// call.
 #[derive(Debug, Default)]
 struct Shared {
     peers: Vec<Address>,
@@ -56,7 +57,9 @@ pub(crate) enum NetworkChange {
     PacketLimit { packet_max: usize, seal_len: usize },
     /// The host name of a node has these addresses, the preferred ones first.
     Node { id: NodeId, addresses: Vec<Addresses> },
-    /// The aggregator, and the gateway or router, have these addresses.
+    /// The current addresses of the helper processes. `aggregator` merges the followers'
+    /// acknowledgements. `forwarders` are the gateway or router, which forward the requests of
+    /// clients.
     Roles { aggregator: Option<Address>, forwarders: Vec<Address> },
 }
 

@@ -77,8 +77,9 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// Returns the stamp that marks this program as compatible with the data of `node`, without
-    /// writing it. `None` if the node is not durable.
+    /// Prepares a stamp file, which records that this program is compatible with the stored data of
+    /// `node`. The file is not written yet. Returns `None` if the node keeps its data only in
+    /// memory.
     pub(crate) fn new(config: &ClusterConfig, node: NodeId, versions: &Versions) -> Result<Option<Self>, StartError> {
         if config.durability() == Durability::Memory {
             return Ok(None);
@@ -108,8 +109,9 @@ impl Stamp {
         }
     }
 
-    /// Removes the stamp file, which lets a restart of the same program skip the compatibility
-    /// check. Called when the node has stored a version of the service with which this program is
+    /// Removes the stamp file, so that the next start checks again whether this program is
+    /// compatible with the node's data. While the file exists, a restart of the same program skips
+    /// that check. Called when the node has stored a service version with which this program is
     /// incompatible.
     pub(crate) fn remove(&self) {
         self.report(fs::remove_file(&self.path));
@@ -123,7 +125,7 @@ impl Stamp {
 }
 
 /// Returns the versions of the service that this program can execute. Logs a warning for each part
-/// of its types that cannot be checked.
+/// of the service's Rust types whose compatibility between versions cannot be checked.
 pub(crate) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versions>, StartError> {
     let versions = service.versions(name).map_err(StartError::Types)?;
     for warning in versions.warnings() {

@@ -217,8 +217,8 @@ struct ThisHost<'a> {
     sockets: WaitingSockets<'a>,
     keeps_waiting: &'a mut dyn FnMut() -> bool,
     is_stopping: bool,
-    /// Time of the next check of the data directory, and whether the last check found a store
-    /// there.
+    /// Time at which this node next checks whether its data directory contains data. The next
+    /// field, `has_seen_data`, holds the result of the last check.
     look_at: Instant,
     has_seen_data: bool,
 }

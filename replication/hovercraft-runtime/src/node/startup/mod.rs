@@ -35,7 +35,8 @@ pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntr
     Ok(*config.entry(node).ok_or_else(|| config.no_such_node(node))?)
 }
 
-/// Adds the newest intact snapshot or checkpoint of a node to the contents of its journal.
+/// Loads the node's newest intact saved state, from a snapshot file or from the on-disk `tables`.
+/// Returns `stored`, the contents of the node's write-ahead log, with that state added.
 fn with_snapshot(
     mut stored: Stored,
     snapshot_store: &mut FileSnapshotStore,

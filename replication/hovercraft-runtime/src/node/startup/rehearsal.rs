@@ -67,8 +67,8 @@ impl StoredState {
         Ok(Self { snapshots: Some(backup), stored, ..Self::default() })
     }
 
-    /// The state of a node that has no data and joins a running cluster. `in_force` describes the
-    /// service version that this cluster runs.
+    /// Creates the stored state for a trial start of a node that has no data and joins a running
+    /// cluster. `in_force` describes the service version that the cluster runs.
     pub fn of_cluster(in_force: Arc<Descriptor>) -> Self {
         Self { running: Some(in_force), ..Self::default() }
     }
@@ -111,16 +111,17 @@ impl StoredState {
         self.running.as_ref().or(self.stored.last()).cloned()
     }
 
-    /// Tests whether a node could start with `service`, named `name`, on this stored state. The
-    /// service must be compatible with the service versions in the stored data, and with the
-    /// version that the cluster runs.
+    /// Tests whether a node could start from this stored state with `service`, whose name is
+    /// `name`. Returns the description of the service's version.
     ///
-    /// The test then loads the state into the service, upgrades it to the service's version, and
-    /// discards the result. This needs as much memory as a node does. Returns the description of
-    /// the service's version.
+    /// The service must be compatible with the service versions in the stored data, and with the
+    /// version that the cluster runs. The test also loads the state into the service, upgrades the
+    /// state to the service's version, and discards the result. This needs as much memory as a
+    /// running node.
     ///
     /// # Errors
-    /// Why a node with this service would not start, would stop, or would halt at the upgrade.
+    /// Returns a message that explains why a node with this service would fail to start, would
+    /// stop, or would halt at the upgrade.
     pub fn try_with(
         &mut self,
         config: &ClusterConfig,

@@ -42,8 +42,9 @@ impl StaleStoreMark {
         Self { directory, is_set: stale_store.is_some() }
     }
 
-    /// Writes the marker file when the node core has learnt that its data is stale. Removes the
-    /// file when an operator has accepted that data.
+    /// Keeps the marker file for stale data in sync with `node`. Creates the file when the node
+    /// learns that its data directory has reverted to an earlier state. Removes the file once an
+    /// operator has accepted that data.
     pub(crate) fn follow(&mut self, node: &Node) {
         let stale_store = node.stale_store();
         let Some(directory) = self.directory.as_deref().filter(|_| stale_store.is_some() != self.is_set) else {

@@ -49,7 +49,7 @@ pub enum Untrusted {
         /// User id of the other user who owns the file or directory.
         owner: u32,
     },
-    /// Another user owns a symbolic link.
+    /// The path goes through a symbolic link that another user owns.
     #[error("{} is a link of another user (uid {owner}); remove it, or use a path of your own", path.display())]
     Link {
         /// Path of the symbolic link that another user owns.
@@ -177,9 +177,9 @@ pub fn check_tree(directory: &Path) -> io::Result<()> {
     if check(directory)? { check_contents(directory, true) } else { Ok(()) }
 }
 
-/// Checks that no other user can change a file, or a directory with its contents. Permissions are
-/// checked only if other users can reach the file (`is_reachable`), because our own files get
-/// theirs from the umask.
+/// Checks that no other user can change the file at `path`, or the directory and its contents.
+/// Ownership is always checked. Permission bits are checked only if other users can reach the path
+/// (`is_reachable`), because this program's own files get their permissions from the umask.
 fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
     let found = fs::metadata(path)?;
     check_owner(path, &found)?;
@@ -238,11 +238,12 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
     io::read_to_string(open(path)?)
 }
 
-/// Reads a trusted file of tokens, passwords, certificates or a private key. With `has_secrets`, no
-/// other user may be able to read it either.
+/// Reads a file of tokens, passwords, certificates or a private key. Fails if any user other than
+/// this one or root can change the file. With `has_secrets`, it also fails if other users can read
+/// the file.
 ///
 /// # Errors
-/// A sentence that names the file.
+/// A message that names the file.
 pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String> {
     let unreadable = |error: io::Error| format!("cannot read {}: {error}", path.display());
     let file = if has_secrets { open_secret(path) } else { open(path) }.map_err(unreadable)?;

@@ -11,13 +11,13 @@ use super::own_uid;
 /// The permission with which new files in a directory get the group of that directory.
 const SET_GROUP_ID: u32 = 0o2000;
 
-/// Whether a user is this one or root. In a user namespace root has another id, which is that of the
-/// owner of `/`.
+/// Whether `uid` is this process's user or root. The owner of `/` also counts as root, because root
+/// has a different id inside a user namespace.
 pub(super) fn is_trusted_user(uid: u32) -> bool {
     uid == 0 || uid == own_uid() || fs::metadata("/").is_ok_and(|root| root.uid() == uid)
 }
 
-/// Whether the permissions of a file let a user write who is neither its owner nor trusted.
+/// Whether the file's permissions give write access to an untrusted user other than its owner.
 pub(super) fn is_open_to_others(path: &Path, found: &Metadata) -> bool {
     let by_all = found.mode() & 0o002 != 0;
     // With an access control list, the bits of the group stand for every user that the list names.

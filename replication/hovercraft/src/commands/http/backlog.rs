@@ -21,13 +21,13 @@ const LAG_BYTES_MAX: usize = RESUME_BYTES + 2 * r2p2::wire::INBOX_BYTES;
 /// Memory that a kept message needs beside its text, in bytes.
 const MESSAGE_OVERHEAD: usize = 256;
 
-/// The service's messages that the HTTP server keeps for its event streams, with one backlog per
-/// session and one shared memory budget.
+/// Buffers the messages that the service pushes to the HTTP server's event streams. Each session
+/// has its own backlog, and all share one memory budget.
 ///
 /// A message counts towards the budget until it has left both its backlog and the connection that
-/// writes it. If a new message does not fit, the server picks the client key that uses the most
-/// memory. That key's largest backlog loses its oldest messages. So the readers that fall behind
-/// miss messages, and prompt ones do not.
+/// writes it. If a new message does not fit, the server picks the client credential whose sessions
+/// use the most memory. It drops the oldest messages from that credential's largest backlog. So
+/// readers that fall behind miss messages, and prompt ones do not.
 #[derive(Debug)]
 pub(super) struct Backlogs {
     memory: Arc<Slots>,
@@ -36,7 +36,8 @@ pub(super) struct Backlogs {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The queue of each session, by its client key and its id.
+    /// The message queue of each session, indexed first by the caller's credential (key file) and
+    /// then by the queue's id.
     by_key: BTreeMap<KeyFile, BTreeMap<u64, Queue>>,
     newest_id: u64,
     /// Number of messages that were dropped to stay within the budget.
@@ -93,8 +94,8 @@ impl Table {
     }
 
     /// Frees memory for a new message to an HTTP caller with the credential `key`. Drops old queued
-    /// messages of the credential that uses the most `memory`, but never of a credential that uses
-    /// less than `key`. Returns whether any message was dropped.
+    /// messages of the credential that uses the most `memory`. Credentials that use less memory
+    /// than `key` does are spared. Returns whether any message was dropped.
     fn make_room(&mut self, memory: &Slots, key: &KeyFile) -> bool {
         let own = memory.used_by(key);
         let keys = self.by_key.iter_mut().map(|(key, queues)| (memory.used_by(key), queues));

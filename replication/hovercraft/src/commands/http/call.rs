@@ -28,8 +28,9 @@ const BODY_MAX: usize = 1 << 20;
 const SHORT_BODY_MAX: usize = 8 << 10;
 /// Time in which a client must send the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which the server discards the rest of a refused body. Many clients read the response
-/// only after they have sent their body, and would see a broken connection instead.
+/// How long the server keeps reading and discarding the body of a request that it has refused. Many
+/// clients read the response only after sending their whole body. Without this, they would see a
+/// broken connection instead of the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Body = UnsyncBoxBody<Bytes, Infallible>;

@@ -51,8 +51,8 @@ struct Args {
     /// Private key of the certificate (PEM).
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// A name under which callers reach the server, beside localhost, its address and the names in
-    /// its certificate. May be repeated.
+    /// An additional host name by which callers may address the server. Localhost, the server's
+    /// address and the names in its certificate are always allowed. May be repeated.
     #[arg(long, value_name = "NAME")]
     allow_host: Vec<String>,
     /// Serve web pages of this origin, such as `https://app.example.com`. May be repeated.

@@ -29,9 +29,10 @@ pub(super) struct Connections {
 /// which they became idle.
 #[derive(Debug, Default)]
 struct Idle {
-    /// The idle connections, grouped by the key file of their last admitted request; those without
-    /// such a request form one group. Within a group they are numbered in the order in which they
-    /// became idle. Each has the signal that closes it.
+    /// The idle connections, grouped by the credential (key file) of their last accepted request.
+    /// Connections that have had no accepted request form one group. Each group maps a number,
+    /// which gives the order in which connections became idle, to the signal that closes the
+    /// connection.
     by_owner: BTreeMap<Owner, BTreeMap<u64, Arc<Notify>>>,
     newest: u64,
     displaced: u64,
@@ -48,8 +49,8 @@ enum Owner {
     Key(KeyFile),
 }
 
-/// The place that one open HTTP connection takes under the server's limit on connections. Dropping
-/// it makes room for another connection.
+/// A permit for one open HTTP connection, which counts towards the server's connection limit.
+/// Dropping it makes room for another connection.
 #[derive(Debug)]
 pub(super) struct Connection {
     of: Arc<Connections>,
@@ -59,9 +60,9 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 enum Place {
-    /// A connection that is not an event stream, and so counts towards the general connection
-    /// limit. `owner` is the party to which it is attributed. `owner` and `number` locate its most
-    /// recent entry in the list of [`Idle`] connections.
+    /// An HTTP connection that is not an event stream, and so counts towards the general connection
+    /// limit. `owner` is the caller to which the connection is attributed. `owner` and `number`
+    /// together are the key of the connection's latest entry in the list of [`Idle`] connections.
     Ordinary {
         _room: OwnedSemaphorePermit,
         owner: Owner,
@@ -99,12 +100,12 @@ impl Connections {
         connection
     }
 
-    /// Closes one idle connection to make room for a new one. It finds the credential with the most
-    /// idle connections, and closes that credential's longest idle connection.
+    /// Closes one idle connection to make room for a new one. It picks the credential with the most
+    /// idle connections, and among those closes the one that has been idle longest.
     ///
-    /// Connections that have not had a request admitted yet go first, but only while they exceed a
-    /// quarter of the connection limit. Otherwise new connections would displace each other before
-    /// their first requests.
+    /// Connections with no accepted request yet are closed first, but only while they take up more
+    /// than a quarter of the connection limit. Without that threshold, new connections would evict
+    /// each other before sending their first request.
     fn displace_one(&self) {
         let mut idle = lock(&self.idle);
         let oldest = idle.by_owner.iter().filter_map(|(owner, own)| {
@@ -154,8 +155,9 @@ impl Connection {
         self.set_idle(Some(Owner::Key(key.clone())));
     }
 
-    /// Marks the connection as busy while the server works on a complete request. It cannot be
-    /// displaced until the returned guard is dropped.
+    /// Marks the connection as busy while the server works on a fully received request. Until the
+    /// returned guard is dropped, the server does not close this connection to make room for a new
+    /// one.
     pub(super) fn busy(&self, key: &KeyFile) -> Busy<'_> {
         self.set_idle(None);
         Busy(self, key.clone())

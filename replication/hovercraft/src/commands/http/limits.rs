@@ -15,7 +15,8 @@ use super::problem::Problem;
 /// Number of file descriptors reserved for the runtime, the log, and files that are read now and
 /// then.
 const FILES_RESERVED: usize = 64;
-/// Least limit of open files with which the server starts.
+/// Minimum limit on open files (`ulimit -n`) that the HTTP server needs. With a lower limit it
+/// refuses to start.
 const FILES_MIN: usize = 128;
 /// Number of file descriptors that one client of the cluster needs: its socket with two duplicates,
 /// an epoll instance, an eventfd, and a socket for the name server.
@@ -97,11 +98,11 @@ impl Slots {
     }
 
     /// Reserves `count` units of a limited server resource, such as calls in flight, sessions or
-    /// bytes, for the HTTP caller with the key file `key`. Returns `None` if that exceeds the
-    /// caller's share.
+    /// bytes. `key` is the credential file that identifies the HTTP caller. Returns `None` if the
+    /// reservation would exceed that caller's share.
     ///
-    /// A key that is used through a bearer token gets at most half of what other keys leave free.
-    /// So one caller cannot exclude the others.
+    /// A caller that authenticates with a bearer token may hold at most half of the units not held
+    /// by other callers. So one caller cannot starve the others.
     pub(super) fn try_take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
         let (Self { name, max, .. }, mut taken) = (&**self, lock(&self.taken));
         let (own, free) = (taken.by_key.get(key).copied().unwrap_or(0), max - taken.total);

@@ -23,8 +23,8 @@ pub(super) enum Executed {
 }
 
 impl Executed {
-    /// Returns what is known about a request that was sent and has no reply. A read changes
-    /// nothing, so it counts as not executed.
+    /// Returns whether a request that was sent but never answered may have been executed. A write
+    /// may have been. A read changes nothing, so it counts as not executed.
     pub(super) fn without_reply(kind: Kind) -> Self {
         if kind == Kind::Read { Self::No } else { Self::Perhaps }
     }

@@ -175,7 +175,8 @@ impl Exchange<'_> {
         Ok(events::stream(Arc::clone(self.state), self.caller.clone(), COMMENT, reader, None))
     }
 
-    /// Sends a request in a session that ends with this connection, and streams its messages.
+    /// Opens a session with the cluster, sends the request `text` in it, and streams the session's
+    /// messages to the HTTP caller. The session ends when this HTTP connection closes.
     async fn begin_stream(&self, text: Bytes) -> Handled {
         let call = Call::parse(self.budget(), text, None)?;
         if call.kind() == Kind::Write && self.head.method == Method::GET {

@@ -51,7 +51,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The callers that a server admits, and how it protects their connections.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Access {
-    /// File of bearer tokens and their key files. Without it, the server acts with its own key.
+    /// Path of the file that maps each HTTP bearer token to the key file used for that caller's
+    /// requests to the cluster. If `None`, the server authenticates to the cluster with its own
+    /// key.
     pub(super) tokens: Option<PathBuf>,
     /// Whether only processes of this user and of root are served, which needs a loopback address.
     pub(super) is_private: bool,

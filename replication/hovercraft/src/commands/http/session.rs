@@ -274,8 +274,8 @@ impl Session {
         }
     }
 
-    /// Keeps the session alive. It succeeds only if the cluster confirms that, because the caller
-    /// then relies on the session for another expiry time.
+    /// Renews the session. Succeeds only if the cluster confirms the renewal, because the caller
+    /// will assume that the session lasts for another full expiry period.
     pub(super) async fn keep_alive(&self) -> Result<(), Problem> {
         self.check_open()?;
         let is_confirmed = tokio::select! {

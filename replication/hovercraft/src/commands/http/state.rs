@@ -46,8 +46,8 @@ pub(super) struct State {
     room: Room,
     /// The body of `GET /openapi.json`, which all responses share.
     description: OnceLock<Bytes>,
-    /// Changes when the server stops. Each connection and each session has a receiver until it has
-    /// ended.
+    /// Signals that the server is stopping. Each connection and each session holds a receiver of
+    /// this channel for as long as it runs.
     stopping: watch::Sender<bool>,
 }
 
@@ -152,7 +152,8 @@ impl State {
         })
     }
 
-    /// Returns a receiver that changes when the server stops. The server waits until it is dropped.
+    /// Returns a watch receiver whose value changes when the HTTP server begins to shut down. The
+    /// shutdown waits until this receiver has been dropped.
     pub(super) fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.subscribe()
     }

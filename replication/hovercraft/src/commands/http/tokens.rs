@@ -21,7 +21,7 @@ const TOKEN_LEN_MIN: usize = 16;
 /// for.
 type Table = BTreeMap<Fingerprint, Arc<Path>>;
 
-/// The file of tokens. It is read again when it changes.
+/// The file that lists the valid HTTP bearer tokens. It is reloaded when it changes.
 #[derive(Debug)]
 pub(super) struct Tokens {
     file: FileWatch,

@@ -12,9 +12,9 @@ use super::target::Target;
 
 /// A run violated an invariant.
 const EXIT_SAFETY: u8 = 1;
-/// A run did not recover after the faults.
+/// Exit code for a simulated run in which the cluster did not recover after the injected faults.
 const EXIT_LIVENESS: u8 = 3;
-/// A run panicked.
+/// Exit code for a simulated run that panicked.
 const EXIT_PANIC: u8 = 4;
 /// Exit code for a simulated run whose history of operations was too complex to check.
 pub(super) const EXIT_UNDECIDED: u8 = 5;
@@ -32,7 +32,8 @@ pub(super) fn exit_code(verdict: &Verdict) -> ExitCode {
     })
 }
 
-/// Prints the result of a run; with its last events if `recent` is set or the run failed.
+/// Prints the result of a simulation run. Also prints the run's last events if `recent` is set or
+/// the run failed.
 pub(super) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: bool) {
     if recent || report.verdict != Verdict::Clean {
         say(format!("last events (the run took {:.3} ms of virtual time):", report.time.as_secs_f64() * 1e3));

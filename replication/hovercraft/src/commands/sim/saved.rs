@@ -32,8 +32,8 @@ pub(super) struct Saved {
 }
 
 impl Saved {
-    /// Reads the saved progress of a swarm (a long series of simulated runs) from `path`. Begins a
-    /// new swarm if the file does not exist.
+    /// Reads the saved progress of a long series of simulated runs from `path`. Starts a new series
+    /// if the file does not exist.
     pub(super) fn open(path: &Path, seed: Option<u64>, overrides: &Overrides, new_seed: u64) -> Result<Self, Failure> {
         let (path, overrides) = (path.to_owned(), overrides.to_string());
         let shown = path.display().to_string();

@@ -15,7 +15,8 @@ use crate::datapath::{Datapath, ReceiveBatch, Setup, SocketId, SocketOptions, Tr
 /// The first socket of a datapath.
 pub(super) const FIRST: SocketId = SocketId(0);
 
-/// Opens datapaths of one provider, and moves datagrams between them.
+/// Test fixture for one implementation of UDP I/O (a datapath). It opens instances of that
+/// implementation, and sends datagrams between them.
 pub(super) struct Bench {
     provider: Provider,
     ip: Ipv4Addr,

@@ -125,8 +125,9 @@ fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
     assert!(contents(&kept) == numbered(50), "later datagrams have overwritten earlier ones");
 }
 
-/// A datapath must reuse the buffers that are given back, also those of datagrams that a packet
-/// protector has changed or removed.
+/// Checks that a datapath (a UDP I/O backend) reuses the receive buffers that are returned to it.
+/// That includes the buffers of datagrams that were modified in place or filtered out, as happens
+/// during decryption.
 fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     for round in 0..=u8::MAX {

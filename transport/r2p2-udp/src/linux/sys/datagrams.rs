@@ -145,7 +145,8 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
     check(unsafe { libc::sendmmsg(fd.as_raw_fd(), messages.as_mut_ptr().cast(), count as _, libc::MSG_DONTWAIT as _) })
 }
 
-/// Returns the name of a batched call that a sandbox forbids, or that the kernel lacks.
+/// Returns the name of the system call `recvmmsg` or `sendmmsg` if a sandbox forbids it or the
+/// kernel lacks it. Returns `None` if both are available.
 pub(crate) fn forbidden_call() -> Option<&'static str> {
     // A permitted call fails with another error, because there is no such descriptor.
     let is_forbidden = |result| check(result).is_err_and(|error| is_refusal(&error));
@@ -227,7 +228,8 @@ impl Notes {
     }
 }
 
-/// A [`Control`], followed by a control message with the source address.
+/// Two consecutive control messages for sending: a [`Control`] with the `UDP_SEGMENT` size, and one
+/// that sets the source address.
 #[repr(C)]
 struct Sourced {
     cut: Control,
@@ -236,7 +238,8 @@ struct Sourced {
 
 const _: () = assert!(offset_of!(Sourced, source) == size_of::<Control>());
 
-/// Returns a message header with a name, `count` parts and an optional control message.
+/// Builds an `mmsghdr` from the socket address `name`, the `count` buffers at `parts`, and an
+/// optional control message.
 fn message(name: &mut sockaddr_in6, parts: *mut iovec, count: usize, control: Option<&mut Control>) -> mmsghdr {
     // SAFETY: zeros are a valid message header with null pointers and zero lengths. It has private
     // padding on some targets, so it cannot be written as a literal.

@@ -4,8 +4,8 @@ use std::io;
 
 use libc::c_int;
 
-/// Whether an error can mean that the system refuses a call as such: a sandbox forbids it, or an
-/// old kernel lacks it.
+/// Whether `error` may mean that the system call itself is unavailable, because a sandbox forbids
+/// it or an old kernel lacks it.
 pub(super) fn is_refusal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM | libc::EACCES))
 }

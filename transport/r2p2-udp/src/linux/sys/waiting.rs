@@ -10,7 +10,8 @@ use libc::{c_int, c_void, epoll_event, pollfd};
 
 use super::result::{check, is_refusal};
 
-/// Whether the system has refused `epoll_pwait2`, which saves one call in each wait.
+/// Whether the system has refused `epoll_pwait2`. Once this is set, waits no longer try that system
+/// call.
 static LACKS_EPOLL_PWAIT2: AtomicBool = AtomicBool::new(false);
 
 /// Waits until `fd` has one of `events`, for at most `timeout`.

@@ -67,7 +67,7 @@ impl<'a> At<'a> {
     }
 }
 
-/// Implements the methods for types without parts.
+/// Implements the `Deserializer` methods for primitive types, which have no fields or elements.
 macro_rules! primitives {
     ($sample:ident; $($method:ident: $primitive:ident, $visit:ident($($value:expr)?);)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
@@ -292,8 +292,9 @@ impl<'de> MapAccess<'de> for Parts<'_> {
         self.enter(1, |at| seed.deserialize(at))
     }
 
-    /// Supplies the next map entry. If the pass only descends into the value, it skips the key,
-    /// because the key's type might reject a generated key.
+    /// Supplies a generated map entry to the type whose schema is being discovered. If this trial
+    /// deserialization only explores the map's value type, it skips the key, because the key type
+    /// might reject a generated key.
     fn next_entry_seed<K: DeserializeSeed<'de>, V: DeserializeSeed<'de>>(
         &mut self,
         key: K,

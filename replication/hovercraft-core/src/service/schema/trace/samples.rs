@@ -63,8 +63,8 @@ pub(super) struct Sample {
     /// Number of sample values that were generated before this one in the same trial
     /// deserialization.
     pub(super) serial: u32,
-    /// Whether the plainest generated values (variation 0) are zeros and empty strings, which
-    /// `skip_serializing_if` often tests for.
+    /// Whether to use zeros and empty strings as the simplest sample values, those with `variation`
+    /// 0. Serde's `skip_serializing_if` often tests for exactly such values.
     pub(super) is_empty: bool,
 }
 
@@ -89,15 +89,16 @@ impl Sample {
         vec![1; self.len()]
     }
 
-    /// Returns the number from which a generated sample value takes its enum variants and the
-    /// contents of its lists and options. It is half of the field `variation` if that is even, and
-    /// otherwise 0.
+    /// Returns a selector for generating this sample value. It determines the value's enum
+    /// variants, and the contents of its lists and options. The selector is `variation / 2` if
+    /// `variation` is even, and 0 otherwise.
     pub(super) fn choice(self) -> usize {
         if self.variation.is_multiple_of(2) { self.variation as usize / 2 } else { 0 }
     }
 
-    /// Length to try for a generated list or string whose type validates its input. It grows with
-    /// `variation`, which rises as the type rejects values.
+    /// Returns the length to try when generating a test list or string for a type that validates
+    /// its input. The length grows with `variation`, which increases as the type rejects test
+    /// values.
     pub(super) fn len(self) -> usize {
         self.variation.div_ceil(2) as usize
     }

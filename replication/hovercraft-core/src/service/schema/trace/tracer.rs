@@ -58,8 +58,8 @@ struct Slot {
     /// `None` for the root of the traced type.
     owner: Option<CompoundId>,
     content: Content,
-    /// Selects which generated value a trial deserialization offers for this field, element or
-    /// other place. It rises each time the type there rejects a value.
+    /// Selects the sample value that is fed to this field or element when its type is discovered by
+    /// deserializing generated input. It increases each time the type rejects a sample.
     variation: u32,
     /// Whether the type of this field, element or variant rejects all sample values that are
     /// generated to deserialize it.
@@ -132,7 +132,7 @@ pub(super) enum Goal {
     /// Find out which field or variant a name belongs to. The value is the name's index in the list
     /// of names and aliases that serde supplies.
     Identify(usize),
-    /// Find out whether the struct can do without the field at this position.
+    /// Find out whether the struct still deserializes if the field at this position is left out.
     Omit(usize),
     /// Generate a complete sample value of the top-level type. The value must include the field or
     /// element that is being examined. With `is_empty`, the value is filled with zeros and empty
@@ -156,11 +156,12 @@ struct Pass {
 enum End {
     /// The trial deserialization has found out what it was run for, or cannot find it out.
     Finished,
-    /// Another trial deserialization can get further. A field, element or variant has rejected its
-    /// generated test value, and will either get a different one or is now known to accept none.
+    /// A field, element or variant rejected the test value that was generated for it, but another
+    /// attempt to deserialize the type can get further. That attempt either tries a different
+    /// value, or knows that this part accepts no generated value.
     Retry,
-    /// The trial deserialization cannot continue: the innermost slot (a field, element or variant's
-    /// contents) accepts no generated value, and the enclosing slot needs one.
+    /// Deserializing generated test input cannot get any further. A field, element or variant has
+    /// rejected every generated value, and the type that contains it cannot be built without one.
     Hopeless,
 }
 
@@ -173,8 +174,9 @@ pub(super) struct Way<'a> {
     /// this trial deserialization examines. It has one position for each nesting level. `None` if
     /// the current slot is not on that path.
     pub(super) route: Option<&'a [usize]>,
-    /// Selects which test values are generated at this position. It is the `variation` of the
-    /// nearest enclosing field or element that has a nonzero one, or 0 if there is none.
+    /// Selects which sample values are generated as input for the part of the type that is being
+    /// deserialized. It is inherited from the nearest enclosing field or element with a nonzero
+    /// `variation`, and is 0 if there is none.
     pub(super) variation: u32,
 }
 
@@ -424,8 +426,9 @@ impl Tracer {
         self.compounds[id].identities.iter().all(Option::is_some)
     }
 
-    /// Returns the names of each field or variant of the type `id`, one slice for each, with its
-    /// aliases. Serde lists the aliases of one field or variant side by side.
+    /// Returns one slice for each field or variant of the type `id`, which holds its name and its
+    /// aliases. Serde provides a flat list, in which the names of the same field or variant are
+    /// adjacent.
     pub(super) fn names(&self, id: CompoundId) -> Vec<&'static [&'static str]> {
         let Compound { layout, identities, .. } = &self.compounds[id];
         let (Layout::Struct(_, mut rest) | Layout::Enum(_, mut rest)) = *layout else { return Vec::new() };

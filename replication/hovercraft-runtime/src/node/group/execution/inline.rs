@@ -17,13 +17,13 @@ use crate::node::NodeError;
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::process::REQUESTS;
 
-/// Upper bound on the time for which the thread executes operations before it serves the network
-/// again. A single operation may take longer, and a bundle of writes may continue until a coarse
-/// clock ticks.
+/// Maximum time for which the network thread executes operations before it returns to network I/O.
+/// A single operation may take longer. A log entry with several writes may also overrun, until the
+/// next tick of a low-resolution clock.
 ///
-/// Execution normally runs for one time [slice](Work::slice). If work was left over, the next run
-/// lasts as long as the thread has served the network in between. Otherwise a node that catches up
-/// would receive entries faster than it executes them.
+/// Execution normally runs for one time [slice](Work::slice). If work is left over, the next run
+/// lasts as long as the network I/O between the two runs took. Without this rule, a node that is
+/// catching up would receive entries faster than it executes them.
 const TURN_MAX: Duration = Duration::from_millis(2);
 
 /// Executes requests on the network thread, between two iterations of its loop.
@@ -45,8 +45,9 @@ pub(in crate::node::group) struct Inline {
     is_waiting: bool,
 }
 
-/// The applier, which executes committed entries. While another thread restores it from a snapshot,
-/// this holds the channel through which it comes back.
+/// Holds the applier, the component that executes committed entries. While another thread is
+/// restoring the applier from a snapshot, it holds the channel on which that thread will return the
+/// applier.
 enum Slot {
     Ready(Box<Applier>),
     /// The snapshot thread has the applier and restores it from a snapshot. The network thread must

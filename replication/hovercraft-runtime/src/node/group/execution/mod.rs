@@ -114,8 +114,8 @@ pub(super) trait Execution: Send {
     /// for it.
     fn take_report(&mut self) -> Option<Report>;
 
-    /// Returns the counters of the queue in front of the applier. Those of the applier itself are
-    /// part of its report.
+    /// Returns the counters of the work queue of the applier, which executes committed log entries.
+    /// The applier's own counters are not included; they are in its status report.
     fn counters(&self) -> Vec<(String, u64)>;
 
     /// Stops the execution. Queued work is discarded.
@@ -126,7 +126,8 @@ pub(super) trait Execution: Send {
 #[derive(Debug)]
 pub(super) struct Progress {
     /// Highest log index up to which every entry has been executed and its reply sent (protocol.md
-    /// §6.5). Only a read on a view (a frozen copy of the state) may still be running.
+    /// §6.5). The one exception is a read that runs on a frozen copy of the state: it may still be
+    /// in progress.
     pub(super) applied: LogIndex,
     /// Time at which the replies were sent.
     pub(super) at: Instant,
@@ -146,14 +147,16 @@ impl Progress {
     }
 }
 
-/// The applier's part of a status report.
+/// The part of a node's status report that comes from executing the log, such as the applied index
+/// and the state hash.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Report {
     pub(super) applied: LogIndex,
     /// Hash of the replicated state at `applied`.
     pub(super) state_hash: Option<u64>,
-    /// Names a key-value pair in the service's tables that an older program, built for the
-    /// cluster's active service version, could not decode, if any. See [`Applier::premature_pair`].
+    /// Names a key-value pair in the service's tables that would make a rollback unsafe, if there
+    /// is one. The cluster still runs the old service version, but the old executable could not
+    /// decode this pair. See [`Applier::premature_pair`].
     pub(super) premature_pair: Option<String>,
     pub(super) counters: Vec<(String, u64)>,
     pub(super) histograms: Vec<Histogram>,
@@ -203,10 +206,11 @@ impl OnPanic {
 /// has to send the request again.
 const QUEUE_FOR_REPLIES_MAX: usize = 16_384;
 
-/// Queue of work for an applier.
+/// Queue of work for the applier, which executes requests and sends the replies.
 ///
-/// The node core limits the number of entries: it hands out committed entries only, and the log
-/// keeps them until they are applied. Work without a log entry is limited here.
+/// The queue limits only work that has no log entry. The number of queued log entries is already
+/// bounded: the node dispatches only committed entries, and its log keeps them until they are
+/// applied.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     work: VecDeque<Job>,

@@ -40,8 +40,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// maximum.
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of immediate reconnections to a member that accepts and then closes the
-/// connection. A process that ends may close its connections before or after its listener.
+/// Maximum number of immediate attempts to reconnect to a member that accepts connections and then
+/// closes them. One attempt is not enough, because an exiting process may close its connections
+/// before it closes its listening socket.
 const RECONNECTS_MAX: u32 = 10;
 
 const LISTENER: Token = Token(0);
@@ -56,7 +57,7 @@ pub(super) type PeerProcess = (MemberId, u64);
 /// descriptors.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
-    /// Connections whose peers have identified themselves.
+    /// Number of TCP connections to other members on which the peer has identified itself.
     pub(super) connections: AtomicU64,
     /// Connections that broke although the process at the other end still runs.
     pub(super) broken: AtomicU64,

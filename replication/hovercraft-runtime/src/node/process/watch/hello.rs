@@ -11,7 +11,8 @@ use r2p2_seal::{Secret, is_equal};
 
 /// Length of an encoded `Hello` in bytes.
 pub(super) const HELLO_LEN: usize = 24;
-/// Length in bytes of the random number that follows the `Hello`.
+/// Length in bytes of the random nonce that each side of a connection sends after its `Hello`
+/// message, for authentication.
 const NONCE_LEN: usize = 16;
 /// Length in bytes of the authentication tag with which a side proves that it has the cluster's
 /// key.

@@ -41,7 +41,8 @@ const ENDED_QUEUE_MAX: usize = 64;
 
 /// The network thread's handle of the thread that detects when the processes of other members end.
 pub(super) struct Watch {
-    /// Sends the other members to the thread. Closing this channel ends the thread.
+    /// Channel that tells the watcher thread which members to watch, and their addresses. Closing
+    /// it ends the thread.
     members: Option<Sender<Vec<(MemberId, Address)>>>,
     /// Wakes the thread.
     wake_up: UnixStream,
@@ -55,8 +56,9 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Starts the thread that watches the other members. It listens at the local `address`, which
-    /// they reach as `own`. Unless `secrets` is empty, they have to prove that they are members.
+    /// Starts the thread that detects, through idle TCP connections, when another member's process
+    /// exits. It listens on the local `address`, which the other members reach as `own`. Unless
+    /// `secrets` is empty, connecting peers must prove that they are members.
     pub(super) fn spawn(
         hello: Hello,
         secrets: Vec<Secret>,

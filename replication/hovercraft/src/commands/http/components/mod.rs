@@ -12,7 +12,8 @@ use serde_json::{Map, Value, json};
 /// Names of the OpenAPI components for the request, reply and event types of a service.
 pub(super) const ROOTS: [&str; 3] = ["Request", "Reply", "Event"];
 
-/// Names that the code of openapi-python-client uses itself, so that a class must not have them.
+/// Names that the code generator openapi-python-client uses in its own output. No OpenAPI component
+/// may have one of these names, because its generated class would clash.
 const NAMES_OF_GENERATORS: &str = "Any AuthenticatedClient Client Enum False File HTTPStatus Literal Mapping None \
     Response Self StrEnum T True TypeVar Union Unset";
 

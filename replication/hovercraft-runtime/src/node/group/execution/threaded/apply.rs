@@ -21,9 +21,9 @@ use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::process::{REQUESTS, ReplySender};
 
-/// Maximum delay before a new applied index is published while no reply is pending. It applies only
-/// to a service that pipelines operations to another process. Publishing is delayed because it may
-/// wake the network thread.
+/// Maximum time for which the apply thread delays reporting a new applied index, if no reply is
+/// pending. It delays because a report may wake the network thread. The delay applies only to a
+/// service that pipelines its operations to another process.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
 /// Number of times that the thread yields before it sleeps. Under load, that saves most wake-ups.
 const YIELDS: usize = 6;
@@ -204,8 +204,8 @@ impl ApplyThread {
         Ok(true)
     }
 
-    /// Waits for the next item from the network thread. Returns `Empty` if it was woken because a
-    /// worker may have finished a job.
+    /// Waits for the next item from the network thread. Returns the error `Empty` if the wait ended
+    /// without an item, because a worker thread may have finished a job.
     fn wait(&self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
         let is_quiet = || self.bell.is_empty() && items.is_empty();
         if !self.applier.is_idle() {
@@ -234,9 +234,9 @@ impl ApplyThread {
         Ok(true)
     }
 
-    /// Executes one piece of work. If a bundle of operations is interrupted, its rest goes back to
-    /// the front of `upcoming`. Returns `false` if the thread must end because the node is
-    /// stopping.
+    /// Executes one job. If the job has several operations and is interrupted, the remaining
+    /// operations go back to the front of `upcoming`. Returns `false` if the thread must end
+    /// because the node is stopping.
     fn execute(&mut self, (work, stage_times): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, NodeError> {
         let (mut stage_times, slice) =
             (stage_times.filter(|_| self.applier.halted().is_none()), self.applier.slice(&work));

@@ -17,8 +17,9 @@ const INTERVAL: Duration = Duration::from_millis(25);
 /// Number of deferred operations that triggers their immediate handover to the apply thread.
 /// Operations that another node answers are deferred, so that they are executed in batches.
 const ENTRIES_MAX: usize = 32;
-/// Total size in bytes at which deferred writes are handed to the apply thread without further
-/// delay. A node defers the writes that another node answers, to execute them in batches.
+/// Number of bytes of deferred writes at which they are handed to the apply thread immediately.
+/// When another node is responsible for replying to a write, this node defers it, in order to
+/// execute such writes in batches.
 const BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]

@@ -24,8 +24,8 @@ use crate::node::error::NodeError;
 use crate::node::handoff::{Returns, return_ring};
 use crate::node::process::ReplySender;
 
-/// Number of operations and other work items at which a batch is complete. The applier prefetches the
-/// keys of one batch.
+/// Number of operations and other work items at which a batch for the apply thread is full. That
+/// thread prefetches the keys for one batch at a time.
 const BATCH_MAX: usize = 64;
 /// Maximum number of batches in the channel to the apply thread. Further work waits on the network
 /// thread.
@@ -38,8 +38,8 @@ pub(in crate::node::group) struct Threaded {
     /// Whether the channel to the apply thread was full at the last attempt to send. The apply
     /// thread then wakes the network thread when it has made progress.
     is_full: bool,
-    /// Decides how long to hold log entries back from the apply thread, to execute them in batches.
-    /// This concerns only entries whose clients another node answers. `None` unless the service
+    /// Decides how long to delay log entries, so that the apply thread can execute them in batches.
+    /// An entry is delayed only if another node replies to its client. `None` unless the service
     /// pipelines operations to another process.
     deferral: Option<Deferral>,
     clock: Clock,
@@ -53,7 +53,7 @@ pub(in crate::node::group) struct Threaded {
     thread: Option<JoinHandle<Result<(), NodeError>>>,
 }
 
-/// Progress of the request for the applier's part of a status report.
+/// State of the request that asks the apply thread for its part of the node's status report.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReportRequest {
     None,
