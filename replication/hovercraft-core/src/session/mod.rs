@@ -492,8 +492,8 @@ impl SessionTable {
         !self.ended.is_empty()
     }
 
-    /// Returns the address from which the client of an open session has sent its last request, and
-    /// the id of that client's authentication key.
+    /// Returns the address from which the client of an open session was last heard, in a request
+    /// or a keep-alive, and the id of that client's authentication key.
     pub fn owner(&self, client: u64) -> Option<(Address, u32)> {
         let session = self.sessions.get(*self.by_client.get(&client)?);
         Some((session.address, session.owner))

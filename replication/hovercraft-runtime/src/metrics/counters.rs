@@ -115,7 +115,7 @@ r2p2::counters! {
 
     /// Lookups in the files of the tables, because the changes in memory lacked the key.
     reads,
-    /// Lookups in the files of the tables that took 40 µs or more.
+    /// Slow lookups (40 µs or more) in the files that store the service's key-value tables.
     slow_reads,
     /// Number of keys in the service's on-disk tables that background threads were asked to
     /// prefetch.

@@ -373,8 +373,8 @@ impl Drop for Driver {
 }
 
 impl Shared {
-    /// Waits until the limit on operations in flight permits one more. Returns the permit and the
-    /// time spent waiting.
+    /// Waits until the limit on outstanding operations, sent or not, permits one more. Returns the
+    /// permit and the time spent waiting.
     ///
     /// The wait needs no timeout of its own. All permits are held by earlier calls, which time out
     /// before this call would.

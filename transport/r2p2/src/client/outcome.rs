@@ -198,7 +198,8 @@ pub enum SubmitError {
     /// Too many operations are waiting.
     #[error("the limit of {limit} waiting operations is reached; take completions before submitting more")]
     Full {
-        /// Maximum number of operations that may wait in the client.
+        /// The limit that applies: `held_max` for operations that wait in the client, or
+        /// `admin_max` for administrative requests in flight.
         limit: usize,
     },
     /// The body is longer than `request_max`.

@@ -196,8 +196,8 @@ pub(super) struct Retired {
     /// The address at which this node reaches the entry's client, if a NAT makes it differ from the
     /// address in the entry.
     pub(super) translated: Option<Address>,
-    /// The result of the request, if it was already executed ahead of the preceding log entries;
-    /// otherwise `None`.
+    /// The state of the request, if a job has executed it or still runs it as a read on a copy of
+    /// the state; otherwise `None`. Only a write carries its result.
     pub(super) started: Option<Started>,
 }
 

@@ -134,7 +134,8 @@ impl Orderer {
         self.pending.len()
     }
 
-    /// The pending replies that are assigned to each voter.
+    /// For each voter, the requests that the leader has chosen it to answer and that it has not yet
+    /// reported as executed.
     pub(super) fn repliers(&self) -> &Repliers {
         &self.repliers
     }

@@ -59,7 +59,8 @@ r2p2::counters! {
     /// Tick entries proposed: log entries without a request, which carry the time and the
     /// keep-alives of sessions.
     tick_entries_proposed,
-    /// Jumps of the machine's wall clock that this node has refused to follow.
+    /// Jumps of the time of day that this node has refused to follow: jumps of its own wall
+    /// clock and, as the leader, jumps of most members' clocks away from the agreed time.
     clock_jumps_refused,
     /// Requests refused because the node's buffer for requests that have no log entry yet (the
     /// unordered set) was full.

@@ -26,7 +26,8 @@ pub(super) struct PeerHellos {
     /// message. `None` while a durable node has not yet recorded on disk that this process has
     /// started.
     ready_at: Option<Instant>,
-    /// When this process next introduces itself to the members that have not accepted it.
+    /// When this process sends its next PeerHello (the handshake of a new process) to the members
+    /// that have not acknowledged one yet.
     due_at: Instant,
     accepted_by: BTreeSet<MemberId>,
     /// Members that have introduced themselves with a PeerHello message, and still wait for this

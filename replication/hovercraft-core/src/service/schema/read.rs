@@ -198,7 +198,8 @@ enum Kind {
     Fields,
 }
 
-/// Serde's access to the items, entries or fields of one value that is read from an older layout.
+/// Gives serde's visitors the items, entries or fields of one value that was written with an older
+/// definition of its type.
 struct Parts<'a, 'de> {
     from: &'a mut Input<'de>,
     at: Cursor<'de>,
