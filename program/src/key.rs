@@ -34,7 +34,8 @@ enum Command {
         #[arg(value_name = "FILE", default_value = CLUSTER)]
         file: PathBuf,
     },
-    /// Create the key file of a client. A new key of the same name continues its sessions.
+    /// Create the key file of a client. A new key of the same name continues its sessions, unless
+    /// `key replace` has run since.
     Client {
         /// Name of the client.
         #[arg(value_name = "NAME")]
@@ -120,7 +121,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             };
             let lifetime = expires.map(|days| Duration::from_secs(u64::from(days) * 86_400));
             let number = keys::create_client(cluster, &out, name, rights, lifetime).map_err(Failure::new)?;
-            created(&out, &format!("this client alone (key number {number})"));
+            created(&out, &format!("the processes of this client (key number {number})"));
         }
         Command::Gateway(RoleArgs { cluster, out }) => {
             let out = out.as_deref().unwrap_or(Path::new("gateway.key"));

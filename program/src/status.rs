@@ -246,7 +246,7 @@ fn peers(reports: &[StatusReport]) -> Option<String> {
         let heard = match peer.heard_us_ago {
             Some(us) if us < 1_000_000 => format!("last heard {:.1} ms ago", us as f64 / 1000.0),
             Some(us) => format!("last heard {:.1} s ago", us as f64 / 1_000_000.0),
-            None => "not heard in this term".to_owned(),
+            None => "not heard since the election, or since its process ended".to_owned(),
         };
         let copies = if peer.without_multicast { ", gets copies because multicast does not reach it" } else { "" };
         let own = reports.iter().find(|report| report.node == peer.node);
