@@ -113,20 +113,17 @@ impl ReplyCache {
         (self.sum, self.len) = (self.sum.wrapping_add(hash), self.len + 1);
         let ([a, b, c, d], status) = ((body.len() as u32).to_le_bytes(), status_code(write.status));
         let mut new = None;
-        let distance = match self.open.map(|open| self.runs.get_mut(open)) {
-            Some(run)
-                if (run.index, run.client) == (write.index, write.client)
-                    && self.buffer.len() + HEAD_LEN + body.len() <= RUN_BYTES_MAX
-                    && let Some(Ok(distance)) = write.seq.checked_sub(run.base).map(u16::try_from)
-                    && distance > run.last =>
-            {
-                (run.sum, run.last, run.count) = (run.sum.wrapping_add(hash), distance, run.count + 1);
-                distance
-            }
-            _ => {
-                new = Some(self.begin(write, owner, hash));
-                0
-            }
+        let distance = if let Some(run) = self.open.map(|open| self.runs.get_mut(open))
+            && (run.index, run.client) == (write.index, write.client)
+            && self.buffer.len() + HEAD_LEN + body.len() <= RUN_BYTES_MAX
+            && let Some(Ok(distance)) = write.seq.checked_sub(run.base).map(u16::try_from)
+            && distance > run.last
+        {
+            (run.sum, run.last, run.count) = (run.sum.wrapping_add(hash), distance, run.count + 1);
+            distance
+        } else {
+            new = Some(self.begin(write, owner, hash));
+            0
         };
         let [e, f] = distance.to_le_bytes();
         self.buffer.extend_from_slice(&[e, f, status, a, b, c, d]);
