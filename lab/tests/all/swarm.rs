@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // False alarm: a duplicate FEEDBACK item made the checker count a gateway's credit from a later copy.
+        18_442_245_230_278_297_662,
         // Each panic of the service began another snapshot, while the earlier ones were still being written.
         578_460_175_607,
         // A new node caught up so fast that its journal took the room of its first snapshot.

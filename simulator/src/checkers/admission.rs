@@ -149,7 +149,11 @@ impl Admission {
             return miscounted(format!("counts {} of {} requests in flight", core.in_flight(), self.in_flight(now)));
         }
         let Ok(packet) = Packet::new_checked(packet) else { return Ok(()) };
-        if packet.kind() != MessageType::Feedback || !self.configured.contains(&from) {
+        if packet.kind() != MessageType::Feedback {
+            return Ok(());
+        }
+        self.forget_released(packet.payload(), core);
+        if !self.configured.contains(&from) {
             return Ok(());
         }
         let (Ok(Some(answered)), Ok(None)) = (Answered::of(&packet), Nodes::of(&packet)) else { return Ok(()) };
@@ -255,10 +259,18 @@ impl Admission {
             let operation = self.by_rpc.get(&RpcId { client, rid });
             if let Some(passed) = operation.and_then(|operation| self.passed.get_mut(operation)) {
                 passed.answered = true;
-                if let Some(plain @ Operation::Plain(_)) = operation {
-                    let plain = *plain;
-                    self.passed.remove(&plain);
-                }
+            }
+        }
+    }
+
+    /// Forgets the answered requests without a session that a FEEDBACK names, so that their next
+    /// copy counts as a new request. A record stays while the gateway holds its credit: the gateway
+    /// has then taken the item for a duplicate, and the credit keeps its earlier deadline.
+    fn forget_released(&mut self, payload: &[u8], core: &Gateway) {
+        for Feedback { rid, client } in payload.chunks(Feedback::LEN).filter_map(|item| Feedback::parse(item).ok()) {
+            let rpc = RpcId { client, rid };
+            if !core.has_credit(&rpc) && self.passed.get(&Operation::Plain(rpc)).is_some_and(|passed| passed.answered) {
+                self.passed.remove(&Operation::Plain(rpc));
             }
         }
     }
