@@ -7,7 +7,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use hovercraft_core::membership::MemberRole;
-use r2p2::Instant;
 
 use super::group::{Ended, Node};
 use super::guard::View;
@@ -15,7 +14,6 @@ use super::report::FaultResult;
 use super::run::Chaos;
 use super::schedule::{Kind, Target};
 use super::setup::Host;
-use crate::HANG;
 
 /// Time limit of a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,7 +35,6 @@ pub(super) struct Job {
 pub(super) struct Replacement {
     pub(super) new_node: u16,
     pub(super) old_node: u16,
-    pub(super) give_up: Instant,
 }
 
 impl Chaos {
@@ -62,17 +59,14 @@ impl Chaos {
         self.mark_as_lost(new_node);
         let node = self.group.node(new_node);
         node.wanted = true;
-        self.replacement = Some(Replacement { new_node, old_node, give_up: self.clock.now() + HANG });
+        self.replacement = Some(Replacement { new_node, old_node });
         Ok(None)
     }
 
     pub(super) fn continue_replacement(&mut self) -> io::Result<()> {
         let Some(replacement) = &self.replacement else { return Ok(()) };
         let (new_node, old_node) = (replacement.new_node, replacement.old_node);
-        if self.clock.now() > replacement.give_up {
-            self.replacement = None;
-            self.violation(format!("n{new_node} could not join the group within {HANG:?}"));
-        } else if self.group.node(new_node).lost.is_none() && self.group.node(new_node).wanted {
+        if self.group.node(new_node).lost.is_none() && self.group.node(new_node).wanted {
             let may_leave = self.view().is_some_and(View::may_remove_one) && self.group.node(old_node).lost.is_none();
             self.replacement = None;
             if may_leave {

@@ -41,6 +41,8 @@ impl Chaos {
         let commands = self.until("a cluster command or a node replacement has not ended", |chaos| {
             Ok(chaos.jobs.is_empty() && chaos.replacement.is_none())
         })?;
+        // A replacement that hangs is reported once, and must not prevent later ones.
+        self.replacement = None;
         self.load.pause();
         let mut record = Record::default();
         self.until("some clients still have operations in flight", |chaos| Ok(chaos.load.collect(&mut record)))?;
