@@ -98,16 +98,25 @@ fn stalled_streams_miss_messages_and_prompt_ones_do_not() {
     };
     let (mut stalled, mut prompt) = ([GREEDY; 8].map(watch), [GREEDY, MODEST].map(watch));
     let value = "v".repeat(60_000);
+    let clock = r2p2_udp::Clock::new();
+    let (mut read_at, mut has_missed) = (clock.now(), false);
     let is_full = (1..=200).any(|number| {
         set(&server, "a", &value);
         for (name, id, _) in prompt.iter_mut().map(|stream| stream.next()) {
             assert_eq!((name.as_str(), id), ("message", Some(number)));
         }
+        // The server closes a stream that is not read for 20 s, which a busy machine would reach.
+        if clock.now().since(read_at).as_secs() >= 3 {
+            read_at = clock.now();
+            has_missed |= stalled.each_mut().map(|stream| stream.next().0)[0] == "missed";
+        }
         limit(&server, "message_bytes", "dropped") > 100
     });
     assert!(is_full && limit(&server, "message_bytes", "used") <= limit(&server, "message_bytes", "max"));
-    let gap = std::iter::repeat_with(|| stalled[0].next().0).find(|name| name != "message");
-    assert_eq!(gap.as_deref(), Some("missed"));
+    if !has_missed {
+        let gap = std::iter::repeat_with(|| stalled[0].next().0).find(|name| name != "message");
+        assert_eq!(gap.as_deref(), Some("missed"));
+    }
     drop((stalled, prompt));
     until("the memory is free", || limit(&server, "message_bytes", "used") == 0);
 }
