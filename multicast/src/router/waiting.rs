@@ -57,27 +57,29 @@ impl Waiting {
     /// A different packet with the same index belongs to a new request: the client has given up the
     /// waiting one and reused its id. The new request takes the old one's position in the queue.
     pub(super) fn push(&mut self, now: Instant, rpc: RpcId, order: u16, packet: Bytes) -> Result<(), Full> {
-        // A duplicate needs no room, so it must not get its request refused in a full queue.
-        if self.requests.get(&rpc).is_some_and(|request| request.packets.contains(&packet)) {
-            return Err(Full::Copy);
-        }
         let bytes = self.bytes + packet.len();
-        if bytes > self.bytes_max {
-            return Err(Full::Bytes);
-        }
-        if let Some(request) = self.requests.get_mut(&rpc) {
-            if let Some(at) = request.orders.iter().position(|known| *known == order) {
-                let replaced = std::mem::replace(&mut request.packets[at], packet);
-                self.bytes = bytes - replaced.len();
-                return Ok(());
-            }
-            request.orders.push(order);
-            request.packets.push(packet);
-        } else {
+        let room = if bytes > self.bytes_max { Err(Full::Bytes) } else { Ok(()) };
+        let Some(request) = self.requests.get_mut(&rpc) else {
+            room?;
             let request = Request { orders: vec![order], packets: vec![packet] };
             self.requests.insert(now, rpc, request).map_err(|_| Full::Requests)?;
+            self.bytes = bytes;
+            return Ok(());
+        };
+        match request.orders.iter().position(|known| *known == order) {
+            // A duplicate needs no room, so it must not get its request refused in a full queue.
+            Some(at) if request.packets[at] == packet => return Err(Full::Copy),
+            Some(at) => {
+                room?;
+                self.bytes = bytes - std::mem::replace(&mut request.packets[at], packet).len();
+            }
+            None => {
+                room?;
+                request.orders.push(order);
+                request.packets.push(packet);
+                self.bytes = bytes;
+            }
         }
-        self.bytes = bytes;
         Ok(())
     }
 
