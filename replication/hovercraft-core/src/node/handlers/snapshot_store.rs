@@ -157,7 +157,7 @@ pub(super) fn judge_state(parts: &mut Parts) {
 /// has diverged or is lost.
 pub(super) fn repair_state(parts: &mut Parts) {
     let (now, is_lost) = (parts.now, parts.execution.tables_lost_at().is_some());
-    let own = if is_lost { 0 } else { parts.execution.applied() };
+    let own = (!is_lost).then(|| parts.execution.applied());
     hand_over(parts, parts.leader.as_ref().and_then(|leader| leader.abdicate(now, own, parts.raft())));
     if let Some(min) = parts.execution.repair_state(parts.snapshots.kept(), context!(parts)) {
         let followers = if parts.execution.divergence().defers() { &[] } else { parts.peers.sources() };

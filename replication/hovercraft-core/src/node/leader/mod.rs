@@ -592,7 +592,7 @@ impl Leader {
 
     /// Chooses a successor for this leader, whose service state has diverged or is lost. Returns
     /// the follower with the highest applied index, or `None` if no transfer should start now.
-    /// `own` is this leader's applied index, or 0 if its state is lost.
+    /// `own` is this leader's applied index, or `None` if its state is lost.
     ///
     /// A leader that diverged during its own term hands over at once. A leader that was elected
     /// without a usable state waits until a follower has applied more than `own`. Otherwise, if all
@@ -602,12 +602,12 @@ impl Leader {
     /// which the service panics. An operator can skip that entry only if the leader is stuck at it
     /// too. A leader whose state is lost keeps waiting even then, unless a follower needs entries
     /// that the leader's journal lacks.
-    pub(super) fn abdicate(&self, now: Instant, own: LogIndex, raft: &Consensus) -> Option<MemberId> {
+    pub(super) fn abdicate(&self, now: Instant, own: Option<LogIndex>, raft: &Consensus) -> Option<MemberId> {
         let (to, applied) = self.replicator.most_applied(now, raft)?;
-        let was_sound = raft.log().term_at(own) == Some(raft.term());
+        let was_sound = own.and_then(|own| raft.log().term_at(own)) == Some(raft.term());
         let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
-        let is_stuck = || has_waited && (own > 0 || self.replicator.has_follower_out_of_reach());
-        (!raft.is_transferring() && (was_sound || applied > own || is_stuck())).then_some(to)
+        let is_stuck = || has_waited && (own.is_some() || self.replicator.has_follower_out_of_reach());
+        (!raft.is_transferring() && (was_sound || applied > own.unwrap_or(0) || is_stuck())).then_some(to)
     }
 
     /// Chooses the target of a leader transfer when this leader's disk is full. Returns a follower
@@ -641,7 +641,8 @@ mod tests {
     fn a_leader_that_was_elected_with_a_diverged_state_hands_over_after_a_pause() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         // No follower has executed more than entry 99, which is not of this term.
-        for (millis, own, successor) in [(1999, 99, None), (2000, 0, None), (2000, 99, Some(member(3)))] {
+        for (millis, own, successor) in [(1999, Some(99), None), (2000, None, None), (2000, Some(99), Some(member(3)))]
+        {
             parts.acknowledge(at(millis), &mut leader, 3);
             assert_eq!(leader.abdicate(at(millis), own, parts.replica.raft()), successor);
         }
