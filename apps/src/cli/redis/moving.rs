@@ -11,6 +11,7 @@ use hovercraft::Instant;
 use hovercraft::client::ClientOptions;
 use hovercraft::command::{ClusterArgs, Failure, StopSignals, say, tell};
 use hovercraft_program::command::{EXIT_FAILED, tell_progress};
+use hovercraft_program::output::counted;
 use hovercraft_redis::moving::{Directory, Error, Export, Importer, Observer, Progress, Source};
 use hovercraft_redis::read_password;
 use r2p2_udp::Clock;
@@ -87,7 +88,7 @@ fn import_file(importer: &mut Importer, path: &Path) -> Result<(), Failure> {
             .todo("Run the command again when the cluster answers. It refuses if the data has arrived."),
         _ => Failure::new(error).means("Nothing was imported."),
     })?;
-    say(format_args!("imported {keys} keys from {}", path.display()));
+    say(format_args!("imported {} from {}", counted(keys, "key"), path.display()));
     Ok(())
 }
 
@@ -224,7 +225,7 @@ impl Observer for Terminal {
             Progress::Waiting => "waiting for the source".to_owned(),
             Progress::Uploading { sent, len } => format!("sent {}", share(sent, len)),
             Progress::Checking => "one node checks the file".to_owned(),
-            Progress::Loading { keys } => format!("all nodes load {keys} keys"),
+            Progress::Loading { keys } => format!("all nodes load {}", counted(keys, "key")),
             Progress::Following { bytes, delay } => {
                 format!("following: lag {bytes} bytes, {:.1} s; Ctrl-C finishes the move", delay.as_secs_f64())
             }
