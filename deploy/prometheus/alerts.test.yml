@@ -153,6 +153,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftDiskDamaged"}', value: 2}
 
+  - name: SnapshotFailed
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_snapshots_failed_total{job="hovercraft", node="1"}'
+        values: 0x19 1x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftSnapshotFailed"}', value: 1}
+
   - name: DiskNearlyFull
     interval: 1m
     input_series:

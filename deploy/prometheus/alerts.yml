@@ -124,6 +124,13 @@ groups:
           summary: 'n{{ $labels.node }} has found damaged data on its disk.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#diskdamaged'
 
+      - alert: HovercraftSnapshotFailed
+        expr: increase(hovercraft_node_snapshots_failed_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The service on n{{ $labels.node }} could not write its state into a snapshot.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#snapshotfailed'
+
       # An overloaded cluster is healthy. Its clients wait, so the alert is about capacity.
       - alert: HovercraftOverloaded
         expr: |

@@ -39,7 +39,8 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
             findings.push(waiting(interval, node));
             continue;
         }
-        let rules = [diverged, halted, slow_disk, full_disk, damaged_disk, clock_jump, clock, wrong_key];
+        let rules =
+            [diverged, halted, slow_disk, full_disk, damaged_disk, failed_snapshot, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
         findings.extend(missing_room(&node.now));
         findings.extend(missed_requests(interval, node));
@@ -218,6 +219,13 @@ fn damaged_disk(node: &Activity) -> Option<Finding> {
         format!("n{} has found damaged data on its disk {} since its start", node.now.node, counted(times, "time"));
     let todo = "Read its log, which says whether it could replace the data. Read `dmesg`, and replace a failing disk.";
     (times > 0).then(|| Warning.of("DiskDamaged", what).todo(todo))
+}
+
+fn failed_snapshot(node: &Activity) -> Option<Finding> {
+    let (id, times) = (node.now.node, node.value("node.snapshots_failed"));
+    let what = format!("the service on n{id} has failed to write its state {} since its start", counted(times, "time"));
+    let todo = "Read its log, which has the service's error. If an upgrade is under way, complete it or go back.";
+    (times > 0).then(|| Warning.of("SnapshotFailed", what).todo(todo))
 }
 
 fn clock_jump(node: &Activity) -> Option<Finding> {
@@ -405,6 +413,12 @@ mod tests {
         assert_eq!(causes(|all| all.nodes[0].now.upgrade_waits = Some("waits".into())), ["UpgradeWaiting"]);
         assert_eq!(causes(|all| all.nodes[1].now.clock_jump_s = Some(3600)), ["ClockJumped"]);
         assert_eq!(causes(|all| all.nodes[0].now.median_jump_s = Some(-3600)), ["ClockJumped"]);
+    }
+
+    #[test]
+    fn a_failed_snapshot_is_a_cause() {
+        let failed = CounterValue { name: "node.snapshots_failed".into(), value: 1 };
+        assert_eq!(causes(|all| all.nodes[1].now.counters.push(failed)), ["SnapshotFailed"]);
     }
 
     #[test]
