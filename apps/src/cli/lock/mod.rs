@@ -98,8 +98,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for the reply to the request that leaves the lock's wait queue. It is short, because
 /// it adds to the time of `--wait`.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(250);
-/// Longest session expiry that a client can choose.
-const SESSION_EXPIRY_MAX: Duration = Duration::from_secs(120);
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
@@ -130,7 +128,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let options = ClientOptions { service: Some(super::LOCKS.to_owned()), ..config.client_options() };
     let (Some(name), false) = (args.name, args.list) else { return list(&options) };
     let options = ClientOptions {
-        session_expiry: Some(args.lease.min(SESSION_EXPIRY_MAX)),
+        session_expiry: Some(args.lease),
         // A repeated request begins a later lease than an old one that is answered at last.
         give_up: args.lease / 3,
         ..options.with_interface::<Locks>()?

@@ -114,10 +114,10 @@ pub struct ClientOptions {
     pub request_max: usize,
     /// Longest reply, in bytes.
     pub reply_max: usize,
-    /// Time without any request after which the group ends the client's session (100 ms to 120 s).
-    /// The client keeps the session alive while the caller waits in one of its methods, and reports
-    /// [`Event::ContactLost`] if that fails. `None` for the expiry time of the group, without
-    /// keep-alives.
+    /// Time without any request after which the group ends the client's session. It is clamped to
+    /// the range from 100 ms to 120 s. The client keeps the session alive while the caller waits in
+    /// one of its methods, and reports [`Event::ContactLost`] if that fails. `None` for the expiry
+    /// time of the group, without keep-alives.
     pub session_expiry: Option<Duration>,
     /// On whose behalf the client sends operations. A server whose users share one client needs
     /// [`ActsFor::Anyone`]. Otherwise the service treats all these users as one client, with the

@@ -259,6 +259,9 @@ impl ClientConfig {
         self.congestion_control &= self.sessions;
         self.bundle_max = self.bundle_max.clamp(1, BUNDLE_MAX.into());
         self.seq_window = self.seq_window.max(1);
+        // The servers may end any session after `EXPIRY_CEILING`. With a longer expiry, the client
+        // would count on a session that has ended, and on its locks.
+        self.session_expiry = self.session_expiry.map(|expiry| expiry.clamp(EXPIRY_FLOOR, EXPIRY_CEILING));
         self.packet_max = self.packet_max.clamp(PACKET_FLOOR, UDP_PAYLOAD_CEILING);
         // Every packet carries at least this much, except the first one of a request with a
         // handshake.
@@ -271,6 +274,8 @@ impl ClientConfig {
 }
 
 const WAIT_CEILING: Duration = Duration::from_secs(3600);
+const EXPIRY_FLOOR: Duration = Duration::from_millis(100);
+const EXPIRY_CEILING: Duration = Duration::from_secs(120);
 const RIDS_FLOOR: usize = 16;
 const HELD_CEILING: usize = 1 << 19;
 const ADMIN_CEILING: usize = 1 << 10;
@@ -308,6 +313,14 @@ mod tests {
         assert_eq!(config.packet_max, PACKET_FLOOR);
         assert_eq!(config.request_max, 65_534 * (PACKET_FLOOR - Extensions::HEADER_LEN_MAX));
         assert_eq!(config.reassembly.message_max, 77);
+    }
+
+    #[test]
+    fn a_session_expiry_is_one_that_all_servers_honour() {
+        let expiry =
+            |session_expiry| ClientConfig { session_expiry, ..ClientConfig::default() }.sanitized().session_expiry;
+        let wanted = [None, Some(Duration::ZERO), Some(Duration::from_secs(3600))];
+        assert_eq!(wanted.map(expiry), [None, Some(Duration::from_millis(100)), Some(Duration::from_secs(120))]);
     }
 
     #[test]
