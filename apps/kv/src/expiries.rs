@@ -35,6 +35,11 @@ impl Expiries {
         self.set_timer(context);
     }
 
+    /// Returns the number of bytes by which a new deadline for `key` would grow the tables.
+    pub(super) fn growth(&self, key: &[u8]) -> u64 {
+        if self.deadlines.get_pinned(key).is_some() { 0 } else { 2 * (key.len() + size_of::<u64>()) as u64 }
+    }
+
     /// Forgets the deadline of a key.
     #[inline]
     pub(super) fn remove(&mut self, key: &[u8], context: &mut Context<'_>) {

@@ -71,7 +71,7 @@ impl Partition {
                 Response::Stored
             }
             Request::SetFor { key, value, ttl } => {
-                self.set(key, value, context)?;
+                self.set_with(key, value, self.expiries.growth(key), context)?;
                 self.expiries.remove(key, context);
                 self.expiries.insert(key, context.now() + ttl, context);
                 Response::Stored
@@ -113,7 +113,13 @@ impl Partition {
     /// share of the size quota.
     #[inline]
     fn set(&mut self, key: &[u8], value: &[u8], context: &mut Context<'_>) -> Result<(), String> {
-        let (share, len) = (self.quota / Self::PARTITIONS as u64, (key.len() + value.len()) as u64);
+        self.set_with(key, value, 0, context)
+    }
+
+    /// Like [`set`](Self::set), but also needs room for `extra` bytes that the caller adds.
+    #[inline]
+    fn set_with(&mut self, key: &[u8], value: &[u8], extra: u64, context: &mut Context<'_>) -> Result<(), String> {
+        let (share, len) = (self.quota / Self::PARTITIONS as u64, (key.len() + value.len()) as u64 + extra);
         if self.size() + len > share {
             let old = self.pairs.get_pinned(key).map_or(0, |old| (key.len() + old.len()) as u64);
             if len > old && self.size() + len - old > share {

@@ -293,6 +293,17 @@ fn beyond_the_quota_only_writes_that_add_bytes_are_refused() {
 }
 
 #[test]
+fn a_deadline_needs_room_within_the_quota() {
+    let mut group = Group::default();
+    group.ask(Request::Quota { bytes: Some(8 * 19) });
+    assert_eq!(group.ask(set("a", "1")), Response::Stored);
+    assert!(matches!(group.ask(set_for("a", "1", 10)), Response::Error(_)), "the pair and its deadline have 20 bytes");
+    group.ask(Request::Quota { bytes: Some(8 * 20) });
+    assert_eq!([10, 20].map(|seconds| group.ask(set_for("a", "1", seconds))), [Response::Stored, Response::Stored]);
+    assert_eq!(group.ask(Request::Quota { bytes: None }), Response::Usage { used: 20, quota: 160 });
+}
+
+#[test]
 fn a_snapshot_contains_expiries_and_watches() {
     let mut group = Group::default();
     group.ask(set_for("a", "1", 10));
