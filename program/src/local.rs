@@ -107,10 +107,15 @@ impl LocalCluster {
     /// Starts the aggregator and the gateway, if the configuration has them and they are not
     /// running. They keep no durable state, so a new process can replace an old one.
     pub fn start_roles(&mut self) -> Result<(), Failure> {
+        self.start_roles_among(&[Role::Aggregator, Role::Gateway])
+    }
+
+    /// Like [`start_roles`](Self::start_roles), but only for the roles in `wanted`.
+    pub(crate) fn start_roles_among(&mut self, wanted: &[Role]) -> Result<(), Failure> {
         let aggregator = self.config.aggregator().map(|_| (Role::Aggregator, &mut self.aggregator));
         let gateway = self.config.gateway.as_ref().map(|_| (Role::Gateway, &mut self.gateway));
         for (role, process) in aggregator.into_iter().chain(gateway) {
-            if !process.as_ref().is_some_and(Process::alive) {
+            if wanted.contains(&role) && !process.as_ref().is_some_and(Process::alive) {
                 let mut command = processes::this_program();
                 *process = Some(launch(role, command.args(role.arguments(&self.files.config())), &self.files)?);
             }

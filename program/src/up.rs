@@ -309,11 +309,9 @@ fn ready_line(
 
 /// Restarts the aggregator or the gateway if it was killed.
 fn replace_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
-    let mut killed = false;
-    for (role, process) in cluster.processes().filter(|(role, _)| !matches!(role, Role::Node(_))) {
-        killed |= process.needs_replacement(role);
-    }
-    if killed { cluster.start_roles() } else { Ok(()) }
+    let roles = cluster.processes().filter(|(role, _)| !matches!(role, Role::Node(_)));
+    let killed: Vec<_> = roles.filter_map(|(role, process)| process.needs_replacement(role).then_some(role)).collect();
+    cluster.start_roles_among(&killed)
 }
 
 /// Prints which nodes have died. Returns the number of running nodes.
