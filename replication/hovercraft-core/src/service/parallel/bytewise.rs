@@ -145,6 +145,10 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         Ok(read_end(from)?)
     }
 
+    fn engine(&self) -> String {
+        (0..M::PARTITIONS as u64).find_map(|number| self.parts.state(number)).map(M::engine).unwrap_or_default()
+    }
+
     fn versions(name: &str) -> Result<Versions, String> {
         Ok(Versions::only(Descriptor::bytewise(name, M::VERSION).with_partitions(M::PARTITIONS)))
     }

@@ -1,4 +1,5 @@
-//! Timers of several partitions in snapshots. The simulator compares their order on many threads.
+//! Timers of several partitions in snapshots, and what a wrapper passes on. The simulator compares
+//! the order of timers on many threads.
 
 use std::time::Duration;
 
@@ -105,6 +106,15 @@ impl StateMachine for Fired {
     fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
+
+    fn engine(&self) -> String {
+        "Engine 7.0".to_owned()
+    }
+}
+
+#[test]
+fn a_partitioned_machine_keeps_the_name_of_its_engine() {
+    assert_eq!(Parallel::<Fired, Bytewise>::default().engine(), "Engine 7.0");
 }
 
 impl ParallelMachine for Fired {
