@@ -24,6 +24,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use r2p2_udp::Clock;
 
 /// Maximum number of lines that wait to be written.
 pub const LINES_MAX: usize = 1024;
@@ -89,8 +90,10 @@ pub fn write(mut line: Vec<u8>) {
 pub fn flush(timeout: Duration) {
     let Some(queue) = QUEUE.get() else { return };
     let (done, flushed) = bounded(1);
+    let clock = Clock::new();
+    let deadline = clock.now() + timeout;
     if queue.send_timeout(Item::Flush(done), timeout).is_ok() {
-        _ = flushed.recv_timeout(timeout);
+        _ = flushed.recv_timeout(deadline.since(clock.now()));
     }
 }
 
