@@ -641,8 +641,12 @@ mod tests {
     fn a_leader_that_was_elected_with_a_diverged_state_hands_over_after_a_pause() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         // No follower has executed more than entry 99, which is not of this term.
-        for (millis, own, successor) in [(1999, Some(99), None), (2000, None, None), (2000, Some(99), Some(member(3)))]
-        {
+        for (millis, own, successor) in [
+            (1999, Some(99), None),
+            (2000, None, None),
+            (2000, Some(0), Some(member(3))),
+            (2000, Some(99), Some(member(3))),
+        ] {
             parts.acknowledge(at(millis), &mut leader, 3);
             assert_eq!(leader.abdicate(at(millis), own, parts.replica.raft()), successor);
         }
