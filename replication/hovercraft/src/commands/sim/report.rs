@@ -69,7 +69,7 @@ pub(super) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
     }
     say(format!(
         "smaller run with the same failure, found after {tried} runs{}:",
-        if *complete { "" } else { "(search stopped early)" }
+        if *complete { "" } else { " (search stopped early)" }
     ));
     say(target.simulation.describe(&shrunk.case));
     say(format!(
