@@ -179,8 +179,8 @@ impl Args {
         self.load.pace(self.rate, self.window)
     }
 
-    /// Returns this comparison with a single client, and with every process on the first core of
-    /// the nodes.
+    /// Returns the load and the placement of the single-core run: one client, and every process on
+    /// the first core of the nodes.
     fn on_one_core(&self) -> (LoadArgs, PlacementArgs) {
         let load = LoadArgs {
             clients: 1,

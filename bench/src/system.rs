@@ -58,7 +58,7 @@ pub struct GroupArgs {
     /// How the leader chooses the node that answers a request.
     #[arg(skip)]
     pub(crate) replier_choice: ReplierChoice,
-    /// The key `limits.memory_bytes`.
+    /// Bound on the memory of each node in bytes: the configuration key `limits.memory_bytes`.
     #[arg(skip)]
     pub(crate) memory_bytes: Option<usize>,
 }
@@ -300,8 +300,8 @@ pub(crate) struct Traffic {
     pub(crate) bytes_out: f64,
     /// Number of times per operation that the node's network thread blocked.
     pub(crate) sleeps: f64,
-    /// Total number of datagrams that the node's receive buffers have dropped. `None` if its
-    /// datapath does not count them.
+    /// Number of datagrams that the node's receive buffers have dropped in the measured time, in
+    /// total and not per operation. `None` if its datapath does not count them.
     pub(crate) kernel_drops: Option<u64>,
 }
 

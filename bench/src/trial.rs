@@ -248,8 +248,8 @@ pub fn failure(error: GeneratorError) -> Failure {
 
 #[cfg(test)]
 impl Trial {
-    /// Creates a trial for tests, in which all latency percentiles are `us`. With `None`, the trial
-    /// has no replies.
+    /// Creates a trial for tests, whose p50, p99 and p99.9 latencies are `us`. With `None`, the
+    /// trial has no replies.
     pub(crate) fn with_latency(us: Option<f64>, usable: bool) -> Self {
         let summary = |us| Summary { count: 1000, p50_us: us, p99_us: us, p999_us: us, ..Summary::default() };
         let latency = us.map(summary).unwrap_or_default();

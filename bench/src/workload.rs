@@ -99,7 +99,7 @@ pub struct WorkloadOptions {
 
 /// Maximum number of records that are written before a run.
 const RECORDS_MAX: u64 = 10_000_000;
-/// Size of a value without `--value-size`, in bytes.
+/// Size of a value without `--value-size`, in bytes. The YCSB workloads have their own default.
 const VALUE_SIZE: usize = 24;
 
 impl Default for WorkloadOptions {

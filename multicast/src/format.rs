@@ -1,4 +1,4 @@
-//! The generation of all layouts that a cluster writes: [`Format`].
+//! [`Format`], the version of all data layouts that a cluster writes.
 
 use std::fmt;
 

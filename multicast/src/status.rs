@@ -1,4 +1,4 @@
-//! Status report of a role.
+//! Status report of a gateway, router or aggregator.
 
 /// Reply of a gateway, router or aggregator process to the admin request *status*. The format is
 /// protobuf, because reports are rare, structured, and read by other versions of the program. The

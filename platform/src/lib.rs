@@ -8,7 +8,8 @@
 //! With the variable [`FALLBACKS`], a process on Linux uses all fallbacks. So tests on Linux run
 //! the code that runs on other systems.
 
-/// Returns the result of a function in the module `linux`, unless this process uses the fallbacks.
+/// Calls a function in the module `linux` and returns its result from the enclosing function. Does
+/// nothing if this process uses the portable fallbacks.
 macro_rules! prefer_linux {
     ($($call:tt)*) => {
         #[cfg(target_os = "linux")]

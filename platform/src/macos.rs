@@ -1,4 +1,5 @@
-//! The calls beyond POSIX that the guarantees need on macOS. No test on Linux reaches this code.
+//! The macOS calls beyond POSIX: timeouts for stalled TCP writes, and checks of file access. No
+//! test on Linux reaches this code.
 
 use std::ffi::CString;
 use std::io;

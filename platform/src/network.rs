@@ -180,7 +180,8 @@ pub fn knows_users_of_connections() -> bool {
 /// Returns whether a process of this user, or of root, has opened the TCP connection from `peer` to
 /// `local`. Every user of a machine can connect on loopback, so the address alone proves nothing.
 ///
-/// The result is `false` unless both are loopback addresses, and if the system does not tell.
+/// The result is `false` if either address is not a loopback address, or if the system does not
+/// tell.
 pub fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     prefer_linux!(local_user::is_own_connection(local, peer));
     _ = (local, peer);

@@ -65,7 +65,8 @@ pub fn cores() -> io::Result<Vec<usize>> {
 /// from now on. An empty list changes nothing.
 ///
 /// # Errors
-/// If a core does not exist, and on every system but Linux.
+/// If none of the cores is available, if a core number is too large for a CPU set, and on every
+/// system but Linux.
 pub fn pin(cores: &[usize]) -> io::Result<()> {
     if cores.is_empty() {
         return Ok(());

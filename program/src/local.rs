@@ -123,9 +123,9 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Waits until every node is ready and there is a leader. Initializes a new cluster if no node
-    /// has data. Returns the leader's id, or `None` if this program is asked to shut down while it
-    /// waits.
+    /// Waits until every node is ready and there is a leader. The first call initializes a new
+    /// cluster if no node has data. Returns the leader's id, or `None` if this program is asked to
+    /// shut down while it waits.
     pub fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
         let clock = Clock::new();
         let mut deadline = clock.now() + START_TIMEOUT;

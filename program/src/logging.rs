@@ -20,8 +20,8 @@ pub fn start() {
     subscribe(LevelFilter::INFO);
 }
 
-/// Installs the `tracing` subscriber for log lines and spans. `level` applies if `RUST_LOG` is not
-/// set. Later calls do nothing.
+/// Installs the `tracing` subscriber for log lines and spans. `level` applies if `RUST_LOG` is
+/// unset or invalid. Later calls do nothing.
 pub(super) fn subscribe(level: LevelFilter) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| install(level));

@@ -7,8 +7,8 @@
 use std::borrow::Cow;
 use std::sync::OnceLock;
 
-/// Names of the subcommands, to recognise them in texts. The list has those that every program
-/// built on HovercRaft offers, and those that only the `hovercraft` program has.
+/// Names of the subcommands other than `up`, to recognise them in texts. The list includes those
+/// that only the `hovercraft` program has.
 const COMMANDS: [&str; 20] = [
     "aggregator",
     "bench",

@@ -65,7 +65,8 @@ impl Exporter {
     }
 }
 
-/// Waits until all queued spans have been sent to the collector, for at most [`TIMEOUT`].
+/// Waits until all queued spans have been sent to the collector, for at most [`TIMEOUT`]. Does not
+/// wait if the queue is full.
 pub(crate) fn flush() {
     let (done, is_done) = mpsc::sync_channel(0);
     if QUEUE.get().is_some_and(|queue| queue.try_send(Item::Flush { _done: done }).is_ok()) {

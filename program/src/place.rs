@@ -111,8 +111,8 @@ fn remove_orphans(prefix: &str) {
     }
 }
 
-/// Default directory of the local cluster that the `up` command starts. The commands `kv`, `status`
-/// and `cluster` look for the configuration there.
+/// Default directory of the local cluster that the `up` command starts. Commands such as `kv`,
+/// `status` and `cluster` look for the configuration there.
 pub(crate) fn default_directory() -> PathBuf {
     std::env::temp_dir().join(format!("{}-{}", program_name(), own_uid()))
 }

@@ -327,7 +327,8 @@ const DROPS: [&str; 11] = [
     "gone",
 ];
 
-/// Whether the counter of this name counts refused or lost requests, replies or datagrams.
+/// Whether the counter of this name counts refused or lost requests, replies or datagrams. Excludes
+/// two counters that also rise in normal operation.
 pub fn counts_drops(name: &str) -> bool {
     // Every new client is challenged once, and so is every scrape of the metrics. A restarted node is ignored
     // until it has introduced itself.

@@ -31,7 +31,7 @@ impl Watchdog {
     }
 
     /// Starts a thread that keeps telling systemd that the process is alive. It is used while a
-    /// node with damaged data restarts.
+    /// node restarts to repair damaged data, or because data has appeared in its directory.
     pub(crate) fn waiting() -> Result<Self, Failure> {
         Self::spawn(|stopped| {
             while stopped.recv_timeout(START_PACE) == Err(RecvTimeoutError::Timeout) {

@@ -99,8 +99,9 @@ pub struct Flight<'a> {
     pub to: Party,
     /// Whether the datagram was sent by unicast or to a multicast group.
     pub via: Via,
-    /// Kind of the datagram: `request`, `response`, `ack`, `drop`, or the name of an internal
-    /// message such as `append`. `garbage` if it does not parse.
+    /// Kind of the datagram: `request`, `response`, `event`, `ack`, `drop`, `feedback`, the name of
+    /// an internal message such as `append`, or another name from `KINDS`. `garbage` if it does not
+    /// parse.
     pub what: &'static str,
     /// The plaintext packet, as its sender's core has written it.
     pub packet: &'a Bytes,

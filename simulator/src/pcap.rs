@@ -1,10 +1,10 @@
 //! Writes the datagrams of a recorded run as a capture file for Wireshark and tcpdump.
 //!
-//! The capture shows the network as the senders see it. It contains every datagram as it was sent
-//! and at the time when it was sent, also those that never arrived. A multicast is one packet to
-//! its group. Copies that the network made are left out, because no process sent them. If the
-//! network flipped a bit on the way to one receiver, the corrupted copy for that receiver is a
-//! packet of its own.
+//! The capture shows the network as the senders see it. It contains every datagram in plaintext, at
+//! the time when it was sent, also those that never arrived. A multicast is one packet to its
+//! group. Copies that the network made are left out, because no process sent them. If the network
+//! flipped a bit on the way to one receiver, the corrupted copy for that receiver is a packet of
+//! its own.
 //!
 //! The format is the classic one with nanosecond timestamps and raw IPv4 packets (link type 101).
 //! All checksums are correct. Times are virtual: a run begins at the epoch.

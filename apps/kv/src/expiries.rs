@@ -71,8 +71,8 @@ impl Expiries {
         !self.deadlines.is_empty() && self.earliest <= now.as_nanos()
     }
 
-    /// Removes and returns a key that has expired, if there is one. Sets the timer for the next
-    /// expiry.
+    /// Removes and returns a key that has expired, if there is one. Sets the timer to the earliest
+    /// deadline, which may be that of the returned key.
     pub(super) fn take_due(&mut self, context: &mut Context<'_>) -> Option<Bytes> {
         let (first, _) = self.queue.range(&self.earliest.to_be_bytes()[..]..).next()?;
         self.earliest = u64::from_be_bytes(*first.first_chunk()?);

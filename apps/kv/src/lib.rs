@@ -267,7 +267,7 @@ impl StateMachine for Partition {
         }
     }
 
-    /// Deletes the values that have expired.
+    /// Deletes values that have expired, at most `EXPIRED_PER_TIMER_MAX` in one call.
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {
         for _ in 0..EXPIRED_PER_TIMER_MAX {
             let Some(key) = self.expiries.take_due(context) else { return };

@@ -15,8 +15,8 @@ use crate::{clock, counts, random, write};
 /// Selects 1 in 16 batches of commands for sampling. If these bits of the batch's random seed are
 /// 0, the module reports the digest of one changed value.
 const SAMPLE_MASK: u64 = 15;
-/// Maximum number of elements in a changed Redis value that is sampled and hashed to compare the
-/// replicas. It bounds the cost of the hash.
+/// Maximum number of elements in a changed Redis value that is hashed to compare the replicas. In a
+/// string, 64 bytes count as one element. The limit bounds the cost of the hash.
 const SAMPLE_LEN_MAX: i64 = 256;
 
 /// Flag for notifications on `__keyspace@…` channels. This constant and the following ones are bits

@@ -68,9 +68,9 @@ fn choose(mut rows: Vec<Vec<Value>>, count: i64) -> Vec<Vec<Value>> {
     (0..count.min(rows.len() as i64)).map(|_| rows.swap_remove(random::below(rows.len()))).collect()
 }
 
-/// Executes `SCAN`, `SSCAN`, `HSCAN` or `ZSCAN` deterministically. Returns the next `COUNT`
-/// elements, ordered by position (the bit-reversed hash). The cursor is the position at which the
-/// next page begins, so it does not depend on the table's size.
+/// Executes `SCAN`, `SSCAN`, `HSCAN` or `ZSCAN` deterministically. Returns about `COUNT` elements,
+/// ordered by position (the bit-reversed hash), or the whole of a small collection. The cursor
+/// encodes the position at which the next page begins, so it does not depend on the table's size.
 fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     // The server checks the arguments.
     context.call(command)?;
@@ -125,8 +125,9 @@ fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
 type Placed = (u64, Vec<Value>);
 
 /// Runs one step of a Redis scan command, and returns the elements in a deterministic order. `head`
-/// is the command name and its key, if any. `from` is the cursor at which the step begins, and
-/// `count` is the `COUNT` hint. Also returns the cursor for the next step, which is 0 at the end.
+/// is the command name and its key, if any. `from` is the position (the bit-reversed cursor) at
+/// which the step begins, and `count` is the `COUNT` hint. Also returns the position for the next
+/// step, which is 0 at the end.
 fn step(context: Context, head: &[&[u8]], from: u64, count: usize) -> Reply<(Vec<Placed>, u64)> {
     // Without the server's hash function, only all elements together have a known order.
     let (cursor, count) = if HASH.is_some() { (from.reverse_bits(), count.min(1 << 40)) } else { (0, 1 << 40) };

@@ -22,7 +22,7 @@ pub(crate) enum Event<'a> {
     Flushed,
     Swapped(u8, u8),
     /// A Pub/Sub message was published for the subscribers of `name`. `message` is a RESP array, or
-    /// is empty if it would exceed [`PUBLISHED_MAX`].
+    /// is empty if the log entry's messages would together exceed [`PUBLISHED_MAX`].
     Published {
         topic: u8,
         name: &'a [u8],

@@ -28,7 +28,7 @@ pub use service::Redis;
 const LOG_BYTES_MAX: usize = 64 << 20;
 
 /// Adapts `config` to the Redis service: where a setting still has the general default, applies
-/// this service's own default.
+/// this service's own default. Also clamps `limits.reply_max` to the range that the service needs.
 pub fn configure(config: &mut ClusterConfig) {
     let (limits, default) = (&mut config.limits, LimitsSection::default());
     if limits.request_max == default.request_max {

@@ -284,7 +284,8 @@ impl Sets {
     }
 }
 
-/// Writes all records once, in order. Thread `part` of `parts` writes every `parts`-th record.
+/// Requests that write one load thread's share of the records, in order: record `next`, and every
+/// `step`-th record after it.
 struct Fill {
     next: u64,
     step: u64,

@@ -171,14 +171,14 @@ pub struct Locks {
     /// the claim's timer.
     claims: BTreeMap<u64, Entry>,
     /// For each lock name, the fencing tokens of the clients that hold or wait for that lock,
-    /// oldest first. The first token is that of the holder.
+    /// oldest first. The first token is that of the holder, unless it is in `delayed`.
     queues: BTreeMap<String, BTreeSet<u64>>,
     /// The fencing token of each claim (a client holds a lock or waits for it), by client and lock
     /// name.
     clients: BTreeMap<(ClientId, String), u64>,
-    /// Fencing tokens of the lock requests that are first in their queues but cannot be granted
-    /// yet. After the cluster is restored, recovered or started empty, leases granted earlier may
-    /// still be valid. These requests wait until all such leases have expired.
+    /// Fencing tokens of the claims that are first in their queues but cannot be granted yet. After
+    /// the cluster is restored, recovered or started empty, leases granted earlier may still be
+    /// valid. A timer ends each claim's delay.
     delayed: BTreeSet<u64>,
 }
 
@@ -314,9 +314,10 @@ impl Locks {
         self.is_first(token) && !self.delayed.contains(&token)
     }
 
-    /// Grants a lock to the request at the head of its queue, identified by `token`, or sets a
-    /// timer to grant it later. The grant is delayed just after the cluster was restored, recovered
-    /// or started empty, because an earlier holder may still rely on the lock.
+    /// Makes the claim `token`, which is first in its queue, the holder of the lock, or sets a
+    /// timer to do so later. The caller starts the lease. The grant is delayed just after a
+    /// restore, a recovery or a start without data, because an earlier holder may still rely on the
+    /// lock.
     fn delay_or_admit(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if let Some(left) = delay(self.claims[&token].lease, context) {
             self.delayed.insert(token);
@@ -351,8 +352,9 @@ impl Locks {
         Reply::Held { token }
     }
 
-    /// Ends the claim (a client's request for a lock) with this `token`. If the claim held the
-    /// lock, the next waiting claim gets the lock.
+    /// Ends the claim with this `token`, whether it holds its lock or waits. If it was first in the
+    /// queue, the lock passes to the next claim, unless that one predates the last restore or
+    /// recovery.
     fn end(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if !self.claims.contains_key(&token) {
             return;

@@ -18,9 +18,9 @@ const LEASE: Duration = LEASE_MIN;
 /// lock twice afterwards.
 const PHASE: Duration = Duration::from_secs(20);
 
-/// Five clients compete for one lock. As long as there are faults, two of them must never rely on
-/// it at the same time. After the faults no client may wait for ever: a waiting client asks only
-/// when it is notified.
+/// Five clients compete for one lock. Even under faults, two of them must never rely on it at the
+/// same time. After the faults no client may wait for ever, although a waiting client asks again
+/// only when it is notified.
 #[test]
 fn the_lock_never_has_two_holders_and_no_waiting_client_is_forgotten() {
     let (mut taken, mut lost) = (0, 0);

@@ -37,8 +37,7 @@ pub struct Row {
     pub(super) appends: Option<f64>,
     pub(super) retransmissions: u64,
     pub(super) timed_out: u64,
-    /// Run with one client on one core: µs per operation, and processor time of all nodes per
-    /// operation.
+    /// Elapsed time per operation in µs, in the run with one client and all processes on one core.
     pub(super) single_core_us: Option<Spread>,
     pub(super) single_core_all_us: Option<Spread>,
     pub(super) trials: Vec<Trial>,

@@ -61,9 +61,9 @@ impl<'a> Group<'a> {
         Ok(Self { cluster, options, placement, events, clock, operator, won: BTreeMap::new() })
     }
 
-    /// Undoes the last fault, and waits until the cluster is healthy. Then every node votes, knows
-    /// the leader and has caught up, and the leader has set up the aggregator, if any. Returns the
-    /// leader's id.
+    /// Undoes the last fault, and waits until the cluster is healthy. Then every node is a voter,
+    /// knows the leader and has caught up, and the leader has set up the aggregator, if any.
+    /// Returns the leader's id.
     pub(super) fn heal(&mut self) -> Result<u16, Failure> {
         for node in self.cluster.nodes.values() {
             node.signal(libc::SIGCONT);
@@ -111,7 +111,8 @@ impl<'a> Group<'a> {
         (all_vote && reports.len() == nodes && reports.iter().all(same) && is_armed).then_some(leader.0)
     }
 
-    /// Injects a fault. The caller may extend `until` if the load continues after the fault.
+    /// Injects a fault, and returns its times. The result's `until` equals `done`; the caller may
+    /// raise it to the end of the load.
     pub(super) fn inject(&mut self, kind: Kind, leader: u16, pause: Duration) -> Result<Fault, Failure> {
         let clock = self.clock;
         let victim = match kind {

@@ -23,7 +23,8 @@ use crate::trial;
 const WARM_UP: Duration = Duration::from_millis(100);
 /// Duration of the measured load before the fault, and after it.
 const AROUND: Duration = Duration::from_millis(300);
-/// Number of logical clients: together they can keep the operations of one second in flight.
+/// Number of logical clients. At the default rate, they can together keep the operations of one
+/// second in flight.
 const CLIENTS: usize = 16;
 
 /// Parameters that all repetitions share.

@@ -151,7 +151,8 @@ pub(super) fn increments_summary(all: &[Repetition]) -> String {
     )
 }
 
-/// Chart of the longest time without a reply, for each kind of fault and each other system.
+/// Chart of the longest time without a reply, for each kind of fault. For each other system it
+/// shows the time from the fault to the first reply.
 pub(super) fn chart(title: &str, rows: &[Row], peers: &[Peer]) -> Result<String, ChartError> {
     let peers = peers.iter().filter(|peer| peer.skipped.is_none());
     let peers = peers.map(|peer| peer.until_answered.line(peer.name.clone()));

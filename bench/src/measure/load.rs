@@ -117,7 +117,7 @@ pub enum End {
     Answered,
     /// The client received no reply and gave up.
     TimedOut,
-    /// The client was told that the operation was not executed.
+    /// The operation was not executed, because it was refused or never sent.
     Refused,
     /// Any other response: a service error, an expired session, or a reply that is no longer
     /// cached.

@@ -1,20 +1,20 @@
 //! Decides whether the percentiles of a run are valid.
 //!
 //! [`judge`] applies these checks to the measurements. If a run fails one of them, the caller
-//! repeats the run or marks it as unusable with the reasons. It prints the percentiles of
-//! such a run only with the mark for uncertain values.
+//! repeats the run or marks it as unusable with the reasons. It prints the percentiles of such a
+//! run only with the mark for uncertain values.
 //!
 //! - `rate` (open loop): replies per second match the offered rate, within 2 % plus three standard
-//!   deviations.
+//!   deviations (one operation with fixed gaps).
 //! - `arrivals` (open loop): the gaps between the requests of a client have the requested
 //!   distribution. Exponential gaps must pass an Anderson-Darling test at 1 %. Of fixed gaps, 90 %
 //!   must lie within a quarter of their mean.
-//! - `lag` (open loop): the generator sent in time. The 99th percentile of its delay is at most
-//!   half of the 99th percentile of the latency.
+//! - `lag` (open loop): the generator sent in time, and no client's queue overflowed. The 99th
+//!   percentile of the generator's delay is at most half of the 99th percentile of the latency.
 //! - `stationarity`: the medians of 200 consecutive stretches return to their mean (augmented
 //!   Dickey-Fuller test at 5 %), and the medians of the four quarters lie within a factor of 1.5.
-//! - `independence`: after thinning, no rank correlation remains at any of 10 lags (Spearman at
-//!   1 %), and enough samples are left for the confidence interval.
+//! - `independence`: after thinning, no rank correlation remains at any of 10 lags (Spearman at 1
+//!   %), and enough samples are left for the confidence interval.
 //! - `interval`: the 95 % confidence interval of the percentile is not wider than demanded.
 
 use serde::Serialize;

@@ -51,7 +51,7 @@ pub struct Row {
     /// Replies per second.
     rate: Option<Spread>,
     /// The rate as a multiple of that of the unreplicated server in the same round. `None` if that
-    /// server answered nothing in any round.
+    /// server's rate was zero in every round.
     gain: Option<Spread>,
     limit: Limit,
     #[serde(flatten)]

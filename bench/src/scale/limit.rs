@@ -20,7 +20,8 @@ pub struct Utilization {
     pub link: Option<f64>,
     /// Processor time of the load generator, relative to a core for each of its threads.
     pub generator: f64,
-    /// Busy time of the cores that nodes or load may use, including that of other programs.
+    /// Share of the time in which the nodes' cores or the load's cores were busy, whichever is
+    /// higher. Other programs count too.
     pub machine: f64,
 }
 

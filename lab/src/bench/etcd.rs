@@ -129,7 +129,7 @@ pub(super) struct Puts {
 }
 
 impl Puts {
-    /// Puts to `records` keys, with values of about `value_len` bytes.
+    /// Creates requests that cycle over `records` keys, with values of about `value_len` bytes.
     pub(super) fn new(records: u64, value_len: usize) -> Self {
         // "eHh4" is "xxx" in Base64.
         Self { number: 0, step: 1, records, value: "eHh4".repeat(value_len.div_ceil(3)) }

@@ -63,8 +63,8 @@ pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
     listeners.iter().map(|listener| listener.local_addr().map(|address| address.port()).map_err(cannot)).collect()
 }
 
-/// Reply of a server to one request on a connection of its own; empty if there is none within
-/// `timeout`.
+/// Sends one request on a new connection, and returns the start of the reply: one read of at most
+/// 1024 bytes. The result is empty after an error, or without a reply within `timeout`.
 pub(super) fn exchange_within(server: Address, request: &[u8], timeout: Duration) -> Vec<u8> {
     let ask = || {
         let mut stream = TcpStream::connect(server)?;

@@ -30,11 +30,11 @@ use serde_json::{Value, json};
 
 use super::growth::growth;
 
-/// Maximum number of samples of a run, and the shortest interval between two.
+/// Maximum number of samples of a run. `SAMPLE_MIN` is the shortest interval between two.
 const SAMPLES_MAX: u32 = 1000;
 const SAMPLE_MIN: Duration = Duration::from_secs(2);
-/// Maximum number of printed lines of a run, and the shortest interval between two. Files are
-/// written at the same times.
+/// Maximum number of progress lines that a run prints. `LINE_MIN` is the shortest interval between
+/// two. The files of `--out` are written at the same times.
 const LINES_MAX: u32 = 100;
 const LINE_MIN: Duration = Duration::from_secs(10);
 /// Number of logical clients. Every sample uses new ones, as real clients come and go.
@@ -278,8 +278,9 @@ impl Soak<'_> {
     }
 }
 
-/// Number of leader changes that were not caused by stopping this program and its machine. A new
-/// leader may also be elected in the interval after the stop.
+/// Number of samples with a higher term than the previous sample. Intervals in which this program
+/// was suspended do not count, nor does the interval after each, because the suspension may have
+/// caused the election.
 fn leader_changes(samples: &[Sample]) -> usize {
     let changed = |pair: &&[Sample]| pair[1].term > pair[0].term && pair[0].stopped_s + pair[1].stopped_s == 0.0;
     samples.windows(2).filter(changed).count()
@@ -352,7 +353,8 @@ fn sample(cluster: &LocalCluster, report: &Report, elapsed: Duration, stopped: D
     }
 }
 
-/// Detects when this program was stopped, and when it is asked to end.
+/// Observer that sums the time for which this program was suspended, and ends the load when the
+/// program is asked to stop.
 struct Watch<'a> {
     events: &'a Events,
     clock: Clock,

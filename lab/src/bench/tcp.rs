@@ -30,9 +30,9 @@ pub trait RequestProtocol {
 /// Results of a run.
 #[derive(Debug, Default)]
 pub struct TcpReport {
-    /// Replies that arrived in the measured time.
+    /// Number of requests that were both sent and answered in the measured time.
     pub answered: u64,
-    /// Latencies of these replies.
+    /// Latencies of the requests that `answered` counts.
     pub latencies: Latencies,
 }
 
@@ -40,7 +40,7 @@ pub struct TcpReport {
 /// the warm-up and the measured time.
 ///
 /// # Errors
-/// If a connection fails or the server sends an unexpected reply.
+/// If a connection fails, the server sends an unexpected reply, or `observer` aborts the run.
 pub fn closed_loop(
     servers: &[Address],
     connections: usize,

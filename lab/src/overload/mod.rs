@@ -98,7 +98,8 @@ impl Setup {
         Flow { clients: 0..self.world.clients, kind: self.kind, len: self.len, reply_len: self.reply_len, pace }
     }
 
-    /// Returns about how long a request of `len` bytes takes in an idle cluster, at most.
+    /// Returns an approximate upper bound on the latency of a request of `len` bytes in an idle
+    /// cluster.
     pub fn idle_latency(&self, len: usize) -> Duration {
         let len = len + self.reply_len as usize;
         let on_links = self.world.network.bandwidth.map_or(0.0, |bits| 2.0 * 8.0 * (len + 500) as f64 / bits as f64);

@@ -104,7 +104,8 @@ impl<'a> ClientHandle<'a> {
         done
     }
 
-    /// Submits an operation and waits for its outcome.
+    /// Submits an operation, and returns the outcome of the client's next completion. So the client
+    /// should have no other operation outstanding.
     #[track_caller]
     pub fn call(&mut self, operation: impl Operation) -> Outcome {
         self.begin(operation);

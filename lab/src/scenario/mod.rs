@@ -179,7 +179,8 @@ impl Scenario {
         leader
     }
 
-    /// Returns the result of the first [`elect`](Self::elect) or [`cast`](Self::cast).
+    /// Returns the id of the leader that the first [`elect`](Self::elect) or [`cast`](Self::cast)
+    /// has found.
     ///
     /// # Panics
     /// If the scenario has not waited for a leader.
@@ -221,11 +222,11 @@ impl Scenario {
         self.all().into_iter().for_each(|id| self.start(id));
     }
 
-    /// Waits for a leader and returns the ids of all nodes: the leader first, then the others in
-    /// ascending order.
+    /// Waits for a leader and returns the ids of all running nodes: the leader first, then the
+    /// others in ascending order.
     ///
     /// # Panics
-    /// If there are not `N` nodes.
+    /// If the number of running nodes is not `N`.
     pub fn cast<const N: usize>(&mut self) -> [u16; N] {
         let leader = self.elect();
         let others = self.world.running().into_iter().filter(|id| *id != leader);

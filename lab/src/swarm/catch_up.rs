@@ -50,9 +50,9 @@ const PAYLOAD_MIN: usize = 1_200;
 /// Initial window of a catch-up transfer: the bytes that it has in flight at first (protocol.md
 /// §7.2).
 const FIRST_WINDOW: f64 = 65_536.0;
-/// Number of round trips that a catch-up needs in addition to the data transfer. They are a proof,
-/// a PeerHello, a heartbeat, the search for the end of the log, the offer of a snapshot, and the
-/// last piece.
+/// Number of round trips that a catch-up needs in addition to the data transfer. They are for the
+/// challenge against replayed packets, a PeerHello, a heartbeat, finding the log's end, the
+/// snapshot offer, and the last piece.
 const PREPARATIONS: f64 = 6.0;
 /// Time until the transfer begins: a follower retransmits its PeerHello after 100 ms, and a
 /// heartbeat follows.

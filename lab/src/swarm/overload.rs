@@ -54,8 +54,8 @@ const FAIRNESS_MIN: f64 = 0.55;
 const RECOVERY_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of a burst's operations in flight: one and a half times the initial window.
 const BURST_MAX: usize = 48;
-/// Operations per second of a second, light flow. Its requests are long if the requests that
-/// overload the cluster are short, and vice versa.
+/// Rate of the additional light flow, in operations per second. Its requests are long if the
+/// requests that overload the cluster are short, and vice versa.
 const BESIDE_RATE: f64 = 40.0;
 /// Length of a request of three packets, in bytes.
 const LONG: usize = 3_000;
@@ -91,7 +91,8 @@ pub struct Overload {
     pub load: f64,
     /// Whether the requests read or write.
     pub kind: Kind,
-    /// Whether up to 8 clients also send a few long requests beside short ones, or the reverse.
+    /// Whether the clients also send a few long requests beside short ones, or the reverse. It has
+    /// no effect with more than 8 clients.
     pub mixes_lengths: bool,
     /// One-way delay between the clients and the nodes.
     pub client_distance: Duration,

@@ -39,7 +39,8 @@ const PANICS: u64 = 1 << 59;
 const PANICS_MEAN: usize = 10;
 /// Bit in the tag of a write that changes the table.
 const ROWS: u64 = 1 << 58;
-/// Bit in the tag of a write after which snapshots have [`PADDING`] more bytes.
+/// Bit in the tag of a write after which snapshots have [`PADDING`] more bytes, if its register is
+/// in the first partition.
 const PADS: u64 = 1 << 60;
 /// Bit in the tag of a request that only version 2 knows.
 const NEWER: u64 = 1 << 61;

@@ -23,7 +23,7 @@ const FLOOD: u64 = 1_030;
 pub(super) struct Reminders {
     /// Pending timers by id, each with its time in nanoseconds and the client that it notifies.
     pending: BTreeMap<u64, (u64, ClientId)>,
-    /// Whether timers may never fire, because an operator skips entries.
+    /// Whether a pending timer is allowed to be lost, because an operator skips entries.
     may_lose: bool,
 }
 

@@ -16,8 +16,8 @@ const SHARED_FROM: u64 = 129;
 pub(super) struct Rows(Option<Table<u64, u64>>);
 
 impl Rows {
-    /// Changes two rows as `tag` decides. Now and then it drops the table, or replaces it by a
-    /// clone.
+    /// Writes one row and may delete one, as `tag` decides. Now and then it drops the table, or
+    /// replaces it by a clone.
     pub(super) fn write(&mut self, tag: u64) {
         let (choice, table) = (scramble(tag), self.0.get_or_insert_default());
         let [first, second] = [choice % KEYS, (choice >> 8) % KEYS];

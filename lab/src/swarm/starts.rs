@@ -38,7 +38,8 @@ use simulator::{Flight, Registers, World, WorldConfig};
 
 /// Share of the runs that have this phase.
 const SHARE: f64 = 0.3;
-/// Number of episodes in the phase. An episode is a burst of faults and the repair after it.
+/// Number of episodes after the cluster's first start, without the optional one for lost votes. An
+/// episode is a burst of faults and the repair after it.
 const EPISODES: u32 = 3;
 /// Maximum time in which the cluster must become healthy after a burst of faults.
 const REPAIRED_WITHIN: Duration = Duration::from_secs(10);
@@ -60,7 +61,8 @@ pub struct Starts {
     pub is_durable: bool,
     /// Whether nodes lose their disks. Without disks, every restart loses the data.
     pub wipes: bool,
-    /// Whether a further episode damages stores so that they lose term and vote. Only with disks.
+    /// Whether stores may be rolled back, and a further episode damages stores so that they lose
+    /// term and vote. Only with disks.
     pub loses_votes: bool,
     /// See [`Launch::crashes`].
     pub crashes: f64,
@@ -151,8 +153,9 @@ struct Phase<'a> {
     forgetful: Option<(MemberId, Rc<RefCell<Acceptances>>)>,
     /// The increments that have not ended.
     pending: Vec<Ticket>,
-    /// The value of the register after all increments. `None` from a command that begins a cluster
-    /// until that cluster is healthy, because only then may writes be lost.
+    /// The expected value of the register after all increments. It is `None` between a command that
+    /// begins a cluster and the moment that cluster is healthy, because only then may writes be
+    /// lost.
     value: Option<u64>,
 }
 
@@ -173,7 +176,8 @@ impl Acceptances {
         Self { witnesses, processes: BTreeSet::new(), by: BTreeSet::new() }
     }
 
-    /// Observes a datagram.
+    /// Inspects a datagram, and records a new process of `member` or a witness that accepts such a
+    /// process.
     fn observe(&mut self, member: MemberId, flight: &Flight<'_>) {
         match matches!(flight.what, "members_query" | "peer_hello_ack").then(|| message(flight.packet)).flatten() {
             Some((envelope, Message::PeerHelloAck(peer_hello_ack)))
@@ -319,8 +323,8 @@ impl Phase<'_> {
     /// later state of that node.
     ///
     /// If `runs`, the copy is taken while the node runs. It then lacks the last writes, like a disk
-    /// after a power failure with durability `os`. A copy of a stopped node may lack only the
-    /// node's next start.
+    /// after a power failure with durability `os`. A copy of a stopped node may lack as little as
+    /// the node's next start.
     fn put_back_copy(&mut self, runs: bool) {
         let id = self.any_node();
         let Some(member) = self.world.host(id).member() else { return };
@@ -433,7 +437,9 @@ impl Phase<'_> {
         }
     }
 
-    /// Lets the node with the longest log continue alone, and adds the others again.
+    /// Checks that no write is acknowledged after the loss of a majority. Then lets the node with
+    /// the longest log continue alone, and adds the others again. If that node cannot continue,
+    /// discards all data.
     fn recover(&mut self) {
         let was_lost = !self.quorums().contains(&true);
         self.take_replies();
@@ -523,7 +529,7 @@ impl Phase<'_> {
     }
 }
 
-/// Returns whether a node runs, and the leader has committed its membership.
+/// Returns whether a node runs and belongs to the leader's committed membership.
 fn is_member(world: &World, id: u16) -> bool {
     world.node(id).zip(world.members()).is_some_and(|(node, members)| members.get(node.me()).is_some())
 }

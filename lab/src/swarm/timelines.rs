@@ -374,7 +374,8 @@ impl Phase<'_> {
         }
     }
 
-    /// Ends all partitions, and starts all nodes of the cluster that do not run.
+    /// Ends all partitions, and cancels pending crashes. Starts the cluster's nodes that do not
+    /// run, unless they have stopped by themselves.
     fn repair(&mut self) {
         self.world.reconnect();
         for &id in &self.nodes {
@@ -646,7 +647,8 @@ impl Phase<'_> {
     }
 }
 
-/// Returns a datagram between nodes and clients, with its addresses.
+/// Returns a datagram between two nodes, or between a node and a client, with its addresses. `None`
+/// for an operator's datagrams and a packet protector's own messages.
 fn recorded(flight: &Flight<'_>) -> Option<Recorded> {
     let (from, to) = match (flight.from, flight.to) {
         // The ports of these datagrams do not follow from their parties.

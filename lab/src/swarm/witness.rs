@@ -90,9 +90,9 @@ impl Witness {
     }
 }
 
-/// Runs `call` on the first partition in `parts`, which holds the timers, and mixes the result into
-/// the hashes of all partitions. A timer that `call` sets claims the same partitions. Returns their
-/// combined hash.
+/// Runs `call` on the first partition in `parts`, which holds the timers, and mixes that
+/// partition's new hash into those of the others. A timer that `call` sets claims the same
+/// partitions. Returns their combined hash.
 pub(super) fn across<S>(
     parts: &mut Parts<S>,
     witness: fn(&mut S) -> &mut Witness,

@@ -339,8 +339,8 @@ impl ParallelService for History {
     }
 }
 
-/// A service that begins every write early, and checks that `apply` completes exactly the writes
-/// that were begun.
+/// A service that begins every write early, and checks that `apply` completes the begun writes in
+/// order, without skipping one.
 #[derive(Default)]
 struct Eager(VecDeque<u64>);
 

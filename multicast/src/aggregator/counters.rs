@@ -24,11 +24,13 @@ r2p2::counters! {
     messages_ignored_not_needed,
     /// Accepted Arm requests, with which a leader sets up the aggregator for its term.
     arms_accepted,
-    /// Requests to set up (arm) the aggregator for a leader that were refused, because they came
-    /// from an unknown address while another leader was active.
+    /// Requests to set up (arm) the aggregator for a leader that were refused because they came
+    /// from an unknown address. Such an address is accepted only after no leader has been heard for
+    /// the time `silence`.
     arms_refused_unknown_sender,
-    /// Requests to set up the aggregator for a leader (Arm messages) that were refused because the
-    /// sender is not a voter in the membership that it states.
+    /// Requests to set up the aggregator for a leader (Arm messages) that were refused because
+    /// their membership does not list the sender as a voter. The sender's address and boot id must
+    /// match too.
     arms_refused_not_voter,
     /// Requests to set up the aggregator for a leader (Arm messages) that were refused as stale.
     /// They were late, belonged to an earlier term, or came from a second leader of the same term.
@@ -50,8 +52,8 @@ r2p2::counters! {
     /// Appends that were ignored because they did not come from the leader that set up the
     /// aggregator, although they carry that setup's id (the arm id).
     appends_ignored_not_leader,
-    /// Acknowledgements of Appends that the aggregator has accepted and counted towards the commit
-    /// index.
+    /// Acknowledgements of Appends that the aggregator has accepted on arrival. Those of voters
+    /// count towards the commit index.
     acks_counted,
     /// Acknowledgements from followers that the aggregator ignored because they were meant to go
     /// directly to the leader. They lack the id that the aggregator assigns when a leader activates
@@ -88,10 +90,10 @@ r2p2::counters! {
     /// Current values of an [`Aggregator`](super::Aggregator).
     pub struct Gauges;
 
-    /// Groups whose leader uses this aggregator.
+    /// Groups for which a leader has set up this aggregator, even if that leader no longer uses it.
     armed_groups,
-    /// Groups whose leader uses this aggregator, and whose members get a unicast copy of each
-    /// message instead of multicast.
+    /// Groups for which a leader has set up this aggregator, and whose members get a unicast copy
+    /// of each message instead of multicast.
     groups_without_multicast,
 }
 

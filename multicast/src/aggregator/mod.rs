@@ -92,7 +92,8 @@ pub struct AggregatorConfig {
 pub struct GroupConfig {
     /// Id of the group.
     pub group: GroupId,
-    /// Source addresses of the group's nodes in the configuration.
+    /// Source addresses of the group's nodes. A leader at one of them may arm the aggregator
+    /// without waiting for `silence`.
     pub nodes: Vec<Address>,
     /// Multicast address of all nodes. With `None`, the aggregator sends a copy of each message to
     /// each member, and also relays the leader's Appends.

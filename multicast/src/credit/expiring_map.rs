@@ -65,7 +65,7 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
     }
 
     /// Inserts an entry, and returns the previous value of `key`. The entry expires `ttl` after
-    /// `now`. If the map is full, the value is returned as an error.
+    /// `now`. If the map is full and `key` is new, the value is returned as an error.
     pub(crate) fn insert(&mut self, now: Instant, key: K, value: V) -> Result<Option<V>, V> {
         let before = self.remove(&key);
         if self.is_full() {

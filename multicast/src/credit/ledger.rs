@@ -43,8 +43,8 @@ r2p2::counters! {
     /// Credits given out. A credit permits one request to be in flight behind the gateway or
     /// router.
     credits_charged,
-    /// Credits (permits for one request in flight each) that became free again because their
-    /// request was answered.
+    /// Credits (permits for one request in flight each) released because their request was
+    /// answered, or because a new request with the same RPC id replaced it.
     credits_returned,
     /// Credits (permits for one request in flight each) that were reclaimed at their deadline,
     /// because no answer was reported.

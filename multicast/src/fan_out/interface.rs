@@ -98,8 +98,8 @@ pub struct LocalInterface {
     pub name: String,
     /// Number of the interface in the kernel.
     pub index: u32,
-    /// IP addresses. [`Interface::resolve`] returns at least one, with the preferred address
-    /// first.
+    /// IP addresses, except link-local IPv6 addresses. [`Interface::resolve`] returns at least one,
+    /// with the preferred address first.
     pub addresses: Vec<IpAddr>,
     /// Whether this is the loopback interface.
     pub loopback: bool,

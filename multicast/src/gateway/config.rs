@@ -13,8 +13,8 @@ pub struct GatewayConfig {
     /// address, or one address per node. Per-node addresses are used only until the nodes report
     /// different ones.
     pub receivers: Arc<[Address]>,
-    /// Addresses from which nodes send FEEDBACK (reports of answered requests). Other senders are
-    /// ignored unless a known node reports them as members.
+    /// Addresses from which nodes send FEEDBACK (reports of answered requests). The gateway learns
+    /// further addresses from the nodes' membership reports, and ignores other senders.
     pub nodes: BTreeSet<Address>,
     /// Limit on the admitted requests without a reply (at least 1).
     pub in_flight_max: usize,
@@ -25,8 +25,9 @@ pub struct GatewayConfig {
     /// Time after which an unanswered request no longer counts as in flight, and its credit is
     /// released (at least 1 ms).
     pub credit_deadline: Duration,
-    /// Time for which the gateway remembers an admitted operation. Within this time, its
-    /// retransmissions pass without a new admission.
+    /// Time for which the gateway remembers an admitted operation (at least `credit_deadline`), so
+    /// that its retransmissions pass without a new admission. A request without a session is
+    /// remembered only while it is in flight.
     pub remember: Duration,
     /// Maximum number of admitted operations that the gateway remembers. Beyond it the oldest is
     /// forgotten, and a retransmission of that operation must be admitted again.

@@ -35,12 +35,12 @@ r2p2::counters! {
     /// Admitted operations that the gateway forgot early, because its table of admitted operations
     /// was full.
     operations_forgotten,
-    /// Requests refused because the R2P2 routing policy in their header is not one for replicated
-    /// services.
+    /// Request packets refused because the R2P2 routing policy in their header is not one for
+    /// replicated services.
     packets_refused_wrong_policy,
     /// Packets of requests for another cluster.
     packets_refused_other_cluster,
-    /// Requests whose source cannot receive a reply.
+    /// Request packets refused because their source address cannot receive a reply.
     packets_refused_unusable_source,
     /// Request packets refused because a gateway or router has already forwarded them, or because
     /// their header is too long to forward.

@@ -19,8 +19,8 @@ use r2p2::{Address, Instant};
 use super::GatewayConfig;
 use super::reach::Reach;
 
-/// Limit on the known addresses beyond those of the configuration. Beyond it the address reported
-/// first is forgotten.
+/// Maximum number of node addresses that the gateway remembers besides the configured ones. Beyond
+/// it the least recently reported address is forgotten.
 const LEARNT_MAX: usize = 64;
 /// Time without a confirming report from a node after which the gateway treats the membership that
 /// it knows as outdated. Nodes report their members four times within it.

@@ -17,8 +17,8 @@ use r2p2::Instant;
 const WINDOW: Duration = Duration::from_millis(10);
 /// Number of measurement windows whose reply rates are remembered.
 const WINDOWS: usize = 10;
-/// Lowest value of the adaptive limit on requests in flight. With 0 no request would ever be
-/// answered.
+/// Lowest value of the adaptive limit on requests in flight, unless the configured maximum is
+/// lower. With 0 no request would ever be answered.
 const FLOOR: usize = 16;
 
 /// Limit on the requests in flight: the measured rate of replies times a target delay.

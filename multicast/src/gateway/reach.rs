@@ -19,9 +19,9 @@ pub(super) struct Reach {
 }
 
 impl Reach {
-    /// Handles a node's report that it has received `received` packets from this gateway, which has
-    /// multicast `sent`. Returns whether `needs_copies`, the node's need for unicast copies, has
-    /// changed.
+    /// Handles a node's report that `received` packets of this gateway have reached it by
+    /// multicast. `sent` is the number of packets that the gateway has sent. Returns whether
+    /// `needs_copies`, the node's need for unicast copies, has changed.
     pub(super) fn report(&mut self, received: u64, sent: u64) -> bool {
         let before = self.needs_copies;
         if received != self.received || self.sent.is_none() {

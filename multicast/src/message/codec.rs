@@ -207,8 +207,8 @@ impl<'a> Reader<'a> {
     /// allocation.
     ///
     /// # Errors
-    /// The number exceeds `max`; the error calls the field `name`. Or the rest of the message is
-    /// too short for that number of items of `item_len_min` bytes.
+    /// `BadValue(name)` if the number exceeds `max`. `Truncated` if the rest of the message is too
+    /// short for that many items of `item_len_min` bytes.
     #[inline]
     pub fn count(&mut self, max: usize, item_len_min: usize, name: &'static str) -> Result<usize, MessageError> {
         let count = self.u32()? as usize;

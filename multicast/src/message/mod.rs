@@ -1,6 +1,6 @@
-//! Messages between nodes that the roles read or write (protocol.md §4, §8). They have fixed
-//! layouts in network byte order, with 64-bit terms and indexes. Crate `hovercraft-core` has the
-//! messages that only nodes read.
+//! Messages between nodes, as far as the aggregator reads or writes them (protocol.md §4, §8). They
+//! have fixed layouts in network byte order, with 64-bit terms and indexes. Crate `hovercraft-core`
+//! has the messages that only nodes read.
 //!
 //! Every message is one R2P2 message of type RAFT_MSG and starts with an [`Envelope`]. An
 //! aggregator receives [`Arm`], the head of an Append ([`AppendHead`]) and [`AppendAck`], and sends

@@ -19,8 +19,8 @@ r2p2::counters! {
     /// Packets of requests that the router already knows: later packets of a long request, and
     /// duplicates.
     packets_of_known_requests,
-    /// Requests that had to wait although a server behind the router was free, because too many
-    /// requests were unanswered in total.
+    /// Attempts to forward a request that failed although a server was free, because too many
+    /// requests were unanswered in total. A waiting request can count several times.
     credits_exhausted,
     /// Malformed packets.
     packets_refused_malformed,
@@ -29,10 +29,11 @@ r2p2::counters! {
     /// Request packets refused because the routing policy in their header does not ask for load
     /// balancing.
     packets_refused_wrong_policy,
-    /// Requests whose source cannot receive a reply.
+    /// Request packets refused because their source address cannot receive a reply.
     packets_refused_unusable_source,
-    /// Request packets that the router refused because a gateway or router had already forwarded
-    /// them, or because their header is too long to be forwarded.
+    /// Request packets refused because a gateway or router had already forwarded them, or because
+    /// their header is too long. With plain R2P2 servers, all request packets with header
+    /// extensions.
     packets_refused_not_forwardable,
     /// FEEDBACK packets from addresses that are not workers.
     feedback_ignored_unknown_sender,

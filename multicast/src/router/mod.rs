@@ -3,22 +3,24 @@
 //!
 //! Clients send their requests to a [`Router`], which performs no I/O. It forwards each request to
 //! one worker, with the client's address in the extension *forwarded*. The worker answers the
-//! client directly, and reports the reply to the router by FEEDBACK. All packets of a request go
-//! to the same worker. The router does not read request bodies.
+//! client directly, and reports the reply to the router by FEEDBACK. All packets of a request go to
+//! the same worker. The router does not read request bodies.
 //!
 //! # Choice of the worker
+//!
 //! With [`Choice::Jbsq`] each worker has at most `bound` unanswered requests, and the worker with
 //! the fewest gets the next one. While all workers have `bound` requests, further ones wait in a
-//! single queue *in the router* and go to the first worker that becomes free. So no request waits
-//! behind a long one while another worker is idle.
+//! single queue *in the router* and go to the first worker that becomes free. So with a `bound` of
+//! 1, no request waits behind a long one while another worker is idle.
 //!
 //! The other choices forward every request immediately: to the worker with the fewest unanswered
 //! requests ([`Choice::ShortestQueue`]), in turn, or at random.
 //!
 //! # Workers
+//!
 //! A worker registers with a FEEDBACK that has the flag *registers*, from a permitted address. It
-//! must repeat that within `silence`, or it is evicted. A worker that restarts has another epoch
-//! and no unanswered requests.
+//! is evicted if it sends no FEEDBACK for `silence`. A worker that restarts has another epoch and
+//! no unanswered requests.
 //!
 //! Plain R2P2 servers ([`RouterConfig::servers`]) support neither registrations nor the extension
 //! *forwarded*. The configuration lists them, and they get requests unchanged, with the client as
@@ -26,11 +28,13 @@
 //! body, so requests with extensions are refused.
 //!
 //! # Credits
+//!
 //! Each request holds one credit ([`crate::credit`]). It returns with FEEDBACK of the request's
-//! worker, or at the deadline. A worker that never answers therefore gets at most `bound` requests
-//! per deadline.
+//! worker, or at the deadline. With `Jbsq`, a worker that never answers therefore gets at most
+//! `bound` requests per deadline.
 //!
 //! # Contract
+//!
 //! *Mutate, then drain.* After `handle_packet` and `handle_timeout` call [`Router::poll_transmit`]
 //! until it returns `None`. Call `handle_timeout` at the time that [`Router::next_timeout`]
 //! returns.
@@ -282,8 +286,8 @@ impl Router {
         }
     }
 
-    /// Sends a request to one of the router's backend servers (workers), and returns whether one
-    /// was available.
+    /// Sends a request to one of the router's backend servers (workers). Returns `false` if no
+    /// worker is available, or if too many requests are in flight in total.
     fn send(&mut self, now: Instant, rpc: RpcId, packets: &[Bytes]) -> bool {
         let Some((worker, address)) = self.workers.choose() else { return false };
         // If the request holds a credit already, it was for a worker that is gone.
@@ -325,7 +329,7 @@ impl Router {
     }
 
     /// Refuses the request `rpc` by sending its client a DROP packet. The router has not forwarded
-    /// the request, so it was certainly not executed.
+    /// this copy of the request, so it was certainly not executed.
     fn refuse(&mut self, rpc: RpcId, request: &Extensions) {
         let packet = self.forwarder.write_drop(rpc.rid, request);
         self.transmits.push_back(Transmit { from: None, to: rpc.client, packet });

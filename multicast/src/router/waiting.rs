@@ -55,7 +55,8 @@ impl Waiting {
     /// Queues a packet. `order` is its index in the request.
     ///
     /// A different packet with the same index belongs to a new request: the client has given up the
-    /// waiting one and reused its id. The new request takes the old one's position in the queue.
+    /// waiting one and reused its id. It replaces only that packet, and the position in the queue
+    /// stays the same.
     pub(super) fn push(&mut self, now: Instant, rpc: RpcId, order: u16, packet: Bytes) -> Result<(), Full> {
         let bytes = self.bytes + packet.len();
         let room = if bytes > self.bytes_max { Err(Full::Bytes) } else { Ok(()) };

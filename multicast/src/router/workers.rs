@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use super::Choice;
 
 /// Identifies one registration of a worker, a server to which the router distributes requests. A
-/// later registration of the same address is distinct.
+/// worker that registers after a restart or an eviction gets a different value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WorkerRef {
     pub(super) address: Address,
@@ -198,7 +198,7 @@ impl Workers {
     }
 
     /// Decrements the count of unanswered requests of `worker`, a server behind the router. Has no
-    /// effect if that server has since registered again.
+    /// effect if that server has since left, restarted or been evicted.
     pub(super) fn relieve(&mut self, worker: WorkerRef) {
         if let Some(known) = self.all.iter_mut().find(|known| known.me == worker) {
             verify!(known.unanswered > 0, "each credit returns once");

@@ -80,7 +80,8 @@ pub struct Record {
     pub outcomes: BTreeMap<&'static str, u64>,
     /// One of the operations that ended without a reply.
     pub unanswered: Option<Completion>,
-    /// Errors of the service, and errors of the clients themselves.
+    /// Descriptions of service errors, of requests that the cluster refused, and of failures of the
+    /// clients themselves.
     pub errors: Vec<String>,
     /// Number of replies by the address of their sender.
     pub replies: BTreeMap<Address, u64>,
@@ -88,7 +89,7 @@ pub struct Record {
     pub retransmitted: u64,
     /// Number of operations that were sent in a bundle (one request with several operations).
     pub bundled: u64,
-    /// Number of times that a client was replaced by a new one.
+    /// Number of simulated crashes, each of which replaced a client by a new one.
     pub crashes: u64,
     /// For each client, the epoch (version number) of the membership that it knew when it paused.
     pub epochs: Vec<u64>,

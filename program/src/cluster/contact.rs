@@ -14,7 +14,7 @@ use crate::command::{load_config, within};
 use crate::output::{Failure, say};
 use crate::place::find_config;
 
-/// Options of every `cluster` subcommand.
+/// Options of every `cluster` subcommand except `restore`.
 #[derive(clap::Args, Debug)]
 pub(super) struct Options {
     /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
@@ -95,8 +95,8 @@ pub(super) fn parse_node(text: &str) -> Result<NodeId, String> {
     number.map(NodeId).ok_or_else(|| format!("expected a node id from 1 to {}, such as 3 or n3", NodeId::MAX))
 }
 
-/// Returns a member's display name: its node id, such as `2`. A node that has rejoined with new
-/// storage also shows the number of that storage (its incarnation), as in `2.3`.
+/// Returns a member's display name: its node id, such as `n2`. A node that has rejoined with new
+/// storage also shows the number of that storage (its incarnation), as in `n2.3`.
 pub(super) fn name(id: MemberId) -> String {
     match id.incarnation() {
         Incarnation(1) => id.node().to_string(),

@@ -29,8 +29,8 @@ use crate::output::Failure;
 
 /// Begin a cluster; show and change its members and settings; back it up and restore it.
 ///
-/// Each command but `init` needs one running node of the configuration. It learns the other members and the
-/// leader from that node.
+/// Most commands need only one running node of the configuration. They learn the other members and
+/// the leader from that node.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft cluster init              once, after the first start of the nodes\n  \

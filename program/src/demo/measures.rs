@@ -20,7 +20,7 @@ pub(crate) struct Measures {
     pub(crate) throughput_ops_s: u64,
     pub(crate) latency_us: Histogram<u64>,
     /// Time from the last completion before the leader was killed to the first completion of an
-    /// operation submitted after the kill. `None` if no such operation completed.
+    /// operation submitted after its process was gone. `None` if no such operation completed.
     pub(crate) failover: Option<Duration>,
     /// Number of operations that completed in each interval of [`STEP_MS`] milliseconds.
     pub(crate) replies_by_step: Vec<u32>,

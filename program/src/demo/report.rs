@@ -46,15 +46,15 @@ pub(crate) struct Report {
     pub p50_us: u64,
     /// 99th percentile of the time from submission to completion, in microseconds.
     pub p99_us: u64,
-    /// Highest latency of any operation, from submission to completion, in microseconds. The demo
-    /// kills the leader, so this is the latency of an operation that waited for the failover.
+    /// Highest latency of any operation, from submission to completion, in microseconds. It is
+    /// usually that of an operation that waited for the failover.
     pub max_us: u64,
     /// Node id of the killed leader.
     pub killed: u16,
     /// Node id of the leader at the end.
     pub leader_after: u16,
     /// Milliseconds from the last completion before the leader was killed to the first completion
-    /// of an operation submitted after the kill.
+    /// of an operation submitted after its process was gone. 0 if no such operation completed.
     pub failover_ms: f64,
     /// Time at which the leader was killed, in milliseconds since the start of the load.
     pub killed_at_ms: f64,

@@ -157,7 +157,7 @@ fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -
     Ok(findings)
 }
 
-/// Reports the nodes whose configuration differs from `config`.
+/// Reports the nodes whose mode or durability differs from that in `config`.
 fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Item = Finding> {
     interval.nodes.iter().filter_map(|node| {
         let (id, mode, durability) = (node.now.node, &node.now.mode, &node.now.durability);

@@ -12,8 +12,8 @@ pub struct Interval {
     /// Ids of the nodes that have not answered.
     pub silent: Vec<u32>,
     /// One pair for each auxiliary process (aggregator, gateway or router): its name, and the
-    /// number of requests that it has refused. The number is `None` if that process has not
-    /// answered the status poll.
+    /// number of requests that it has refused during the interval. The number is `None` if that
+    /// process has not answered the status poll.
     pub roles: Vec<(&'static str, Option<u64>)>,
 }
 
@@ -24,8 +24,8 @@ pub struct Activity {
     pub before: StatusReport,
     /// The node's report at the end of the interval.
     pub now: StatusReport,
-    /// Lower bound on the seconds by which the node's clock is ahead of this machine's. It is
-    /// negative if the node's clock is behind.
+    /// Seconds by which the node's clock is ahead of this machine's; negative if it is behind. The
+    /// magnitude is a lower bound on the real difference.
     pub clock_ahead: f64,
 }
 

@@ -81,8 +81,8 @@ impl Observer {
         connected.ne(self.options.nodes.iter().map(|(node, address)| (u32::from(node.0), *address)))
     }
 
-    /// Asks every process for its report once. Fails if the nodes refuse this client's key, because
-    /// running nodes would otherwise be shown as silent.
+    /// Asks every process for its report once. Fails if no node reports and at least one refuses
+    /// this client's key, because running nodes would otherwise be shown as silent.
     fn ask(&mut self) -> Result<Interval, Failure> {
         let (mut interval, last) = (Interval::default(), &self.last);
         let (mut replies, mut forbidden) = (BTreeMap::new(), None);

@@ -39,8 +39,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes a file that records how the service's present version behaves, unless that file exists
-/// and `force` is false. Returns the report for the user.
+/// Writes a file that records how the service's present version behaves. If that file exists and
+/// `force` is false, checks the current code against it instead. Returns the report for the user.
 pub(super) fn record(
     candidate: &Candidate,
     name: &str,

@@ -81,8 +81,8 @@ pub(super) struct Step {
     pub(super) facts: Vec<Fact>,
 }
 
-/// One recorded result of a call to the service: its reply, a message to a client, or a change of a
-/// timer.
+/// One recorded result of a call to the service: its reply, a message to a client, a change of a
+/// timer, or a panic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Fact {
     /// The exact text of this result of a service call, such as `reply 0003`. A replay of the
@@ -155,8 +155,8 @@ impl fmt::Display for Step {
 }
 
 impl Recording {
-    /// Returns a text that counts the recorded requests by their enum variant, and names the
-    /// service's request variants that were never recorded.
+    /// Returns a text that counts the recorded requests (by enum variant, if they have one), timers
+    /// and sessions. It also names the request variants that were never recorded.
     pub(super) fn summary(&self) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for step in self.parts.iter().flat_map(|part| &part.steps) {
@@ -296,7 +296,8 @@ fn parse_bytes(word: &str) -> Option<Vec<u8>> {
     if word == "-" { Some(Vec::new()) } else { from_hex(word).ok() }
 }
 
-/// Formats `at`, the timestamp of a log entry, as seconds without rounding, such as `1.5s`.
+/// Formats `at`, the time of a log entry or of a timer, as seconds without rounding, such as
+/// `1.5s`.
 pub(super) fn time(at: Instant) -> String {
     let text = format!("{}.{:09}", at.as_nanos() / NANOS, at.as_nanos() % NANOS);
     format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))

@@ -44,9 +44,9 @@ impl Course {
         [Self::Whole].into_iter().chain(restored).chain([Self::Restarting]).collect()
     }
 
-    /// Replays `recording`, and calls `execute` for each recorded call of the service. Returns the
+    /// Replays `recording`, and calls `execute` for each replayed call of the service. Returns the
     /// final replica, and the snapshots that the simulated node has written at the end of each
-    /// section of the recording.
+    /// section. With `After`, the first snapshot is that of the restored state.
     pub(super) fn run(
         self,
         trial: &Trial<'_>,
@@ -129,8 +129,8 @@ struct Comparison<'a> {
 
 impl Comparison<'_> {
     /// Runs the current code on the calls that were recorded for a version of the service. Compares
-    /// the results and snapshots with the recorded ones. Returns the replica as it is after the
-    /// last call.
+    /// the results with the recorded ones, and the snapshots too unless the service is a raw
+    /// `StateMachine`. Returns the replica as it is after the last call.
     fn history(&self, course: Course) -> Result<Replica, String> {
         let (replica, written) =
             course.run(&self.old, self.recording, &mut |replica, step| self.step(replica, step))?;
@@ -224,7 +224,7 @@ impl Comparison<'_> {
 }
 
 /// Formats one observed result of a service call, such as a reply or a timer, for an error message.
-/// The exact bytes are shown only if `with_bytes` is set, or if the result has no other text.
+/// With `with_bytes`, the exact recorded form of a reply or message is shown too.
 fn show(fact: Option<&Fact>, with_bytes: bool) -> String {
     let Some(Fact { exact, text }) = fact else { return "nothing more".to_owned() };
     match exact.split(' ').collect::<Vec<_>>()[..] {

@@ -92,7 +92,8 @@ pub struct NodeConfig {
     /// Whether the service's state is split into partitions that execute requests in parallel.
     /// Replicas may then answer log entries out of order.
     pub has_partitions: bool,
-    /// Number of requests that the applier can execute in parallel, in addition to its own thread.
+    /// Number of worker threads on which the applier can execute requests in parallel, in addition
+    /// to its own thread.
     pub workers: usize,
     /// The replicated settings with which a new cluster begins. Settings found in the log override
     /// them. The maximum lengths of requests and replies are taken from `limits` instead.
@@ -336,12 +337,12 @@ pub struct Limits {
     pub request_max: usize,
     /// Maximum length of a reply in bytes.
     pub reply_max: usize,
-    /// Maximum number of unapplied log entries for which one node may be chosen to answer the
-    /// clients (the HovercRaft parameter B). An entry counts until that node reports it as applied.
-    /// Each node's own limit starts at 32 entries and grows up to this number.
+    /// Maximum number of unapplied operations for which one node may be chosen to answer the
+    /// clients (the HovercRaft parameter B). An operation counts until that node reports its log
+    /// entry as applied. Each node's own limit starts at 32 and grows up to this number.
     pub replier_queue_max: usize,
-    /// Maximum number of log entries that the leader has ordered and the group has not applied yet.
-    /// The protocol specification calls this limit P.
+    /// Maximum number of log entries that the leader has ordered and has not applied yet. The
+    /// protocol specification calls this limit P.
     pub window_entries_max: usize,
     /// Maximum total size in bytes of the bodies of the entries that are ordered but not applied
     /// yet.

@@ -10,7 +10,7 @@
 //! | 16 | term and vote (0 for none), if there is a hard state |
 //! | 16 | index and term of the last compacted entry, if there is a compaction |
 //! | 1, 12 each | number of starts, and process and loaded batch of each, if there are starts |
-//! | 2, 37 each | number of hashes, and of each: index, replies, version, build, flags (1 = has a state, 2 = is held), state |
+//! | 2, 37 each | number of hashes, and of each: index, replies, version, build, flags (1 = has a state, 2 = is held, 4 = the state is that of tables), state |
 //! | 16, 8, 4, 16 each | in a summary: base and last index of the log, number of its terms, first index and term of each |
 //! | 16 each | boot ids: member, boot id |
 //! | 20 each | peers: member, process, number of its last batch |

@@ -24,8 +24,8 @@ impl Contents {
     }
 
     /// Returns the index of the last log entry, and the store's revision number. The revision
-    /// counts the written batches, except those that only append entries of the same term as the
-    /// last entry.
+    /// counts the batches whose changes later records do not show, such as a new vote or a
+    /// truncation.
     pub(super) fn position(&self) -> Position {
         Position { revision: self.revision, last: self.stored.log.last() }
     }
@@ -66,9 +66,9 @@ impl Contents {
         Payload { before: self.position(), batch: Cow::Owned(batch), log: Some(log.clone()) }
     }
 
-    /// Whether `batch` makes any change other than appending entries of the log's last term, for
-    /// example a new vote or a truncation. Such a batch begins a new *revision* of the journal. If
-    /// the batch is lost, later records do not show what it changed.
+    /// Whether `batch` begins a new *revision* of the journal: if it is lost, later records do not
+    /// show what it changed. Examples are a new vote and a truncation. Appending entries of the
+    /// log's last term begins none, nor do repairs or updates of `hashes` and `peers`.
     pub(super) fn is_revision(&self, batch: &Persist) -> bool {
         let Stored { hard_state, boot_ids, log, .. } = &self.stored;
         let is_other_log = |term| term != log.last_term() || batch.first != log.last() + 1;

@@ -182,8 +182,8 @@ impl<'a> Record<'a> {
     }
 
     /// Returns the record's position in the journal's sequence of batches, which is normally its
-    /// own batch number. A safety marker (a record that only states which batches are persisted)
-    /// has the number of the next batch.
+    /// own batch number. For a safety marker (a record that only states which batches are
+    /// persisted), it is `safe`, the number of the first batch not known to be persisted.
     pub(super) fn place(&self) -> u64 {
         if self.number == SAFETY_MARKER { self.safe } else { self.number }
     }

@@ -38,8 +38,8 @@ pub(crate) fn release(files: &Files, path: &Path, segment_bytes: u64) -> Result<
     if is_full { remove_file(files, &path.join(BALLAST)) } else { Ok(()) }
 }
 
-/// Writes the ballast file, which reserves disk space for emergencies, if it is missing and the
-/// disk has enough space. A failure only leaves the store without it.
+/// Writes the ballast file, which reserves disk space for emergencies, if it is missing or too
+/// short and the disk has enough space. A failure only leaves the store without it.
 pub(crate) fn replenish(files: &Files, path: &Path) {
     let Some(room) = files.room(path).filter(|room| room.available >= 2 * room.floor()) else { return };
     let (len, ballast) = (room.floor() / 2, path.join(BALLAST));
@@ -53,8 +53,8 @@ pub(crate) fn replenish(files: &Files, path: &Path) {
 
 /// Checks whether a file in `directory`, now `len` bytes long, may keep growing. Fails with
 /// [`StorageError::Full`] if the remaining disk space must be kept for the journal (write-ahead
-/// log). A small snapshot may use the space reserved for the journal (`Room::floor`), because it
-/// allows the journal to be compacted.
+/// log). A small snapshot may use half of the space reserved for the journal (`Room::floor`),
+/// because it allows the journal to be compacted.
 pub(crate) fn check_growth(files: &Files, directory: &Path, len: u64) -> Result<(), StorageError> {
     let left = |room: Room| room.floor() / 2 + if len > room.floor() / 4 { room.floor() } else { 0 };
     let is_full = files.room(directory).is_some_and(|room| room.available < left(room));

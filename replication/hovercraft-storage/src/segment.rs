@@ -182,9 +182,10 @@ impl Segment {
         Ok(false)
     }
 
-    /// Opens a memory-mapped window for the next batches if the segment grows fast enough. Writes a
-    /// safety marker there, which states that all batches before `safe` are persisted. Returns
-    /// whether the next batch can be written without blocking.
+    /// Opens a memory-mapped window for the next batches if the store does not sync, and the
+    /// segment grows fast enough in small batches. Writes a safety marker there, which states that
+    /// all batches before `safe` are persisted. Returns whether the next batch can be written
+    /// without blocking.
     pub(super) fn prepare_nonblocking(&mut self, safe: u64, safety_marker: &Payload<'_>) -> Result<bool, StorageError> {
         if !self.buffer.is_empty() || self.safety == Safety::Synced {
             return Ok(false);

@@ -20,8 +20,8 @@ use r2p2::Instant;
 
 use super::plan::{Age, Plan};
 
-/// Bytes of snapshots that are taken for comparison, on average for each call. So the states are
-/// compared after every call if they are small, and less often if they are large.
+/// Budget for the snapshots that are taken to compare replicas, in bytes per call. So small states
+/// are compared after every call, and large ones less often.
 const COMPARED_BYTES_PER_CALL: usize = 2048;
 
 /// One call of the service.
@@ -176,8 +176,8 @@ pub(crate) enum Finding {
     Migrated { by: [Replica; 2], found: [Bytes; 2] },
     /// Two replicas execute the same call under different service versions.
     Versions { call: Call, by: [Replica; 2], found: [u32; 2] },
-    /// A `Service` has refused a request that the version in force can decode, or has received a
-    /// write in `query`.
+    /// A `Service` has refused a request that the version in force can decode, or a write that it
+    /// wrongly received as a read.
     Refused { call: Call, done: Done, by: Replica },
 }
 
@@ -392,12 +392,12 @@ impl Executed {
         }
     }
 
-    /// Returns whether any replica has refused a request.
+    /// Returns whether any replica has refused `request`.
     pub(crate) fn has_refused(&self, request: &Bytes) -> bool {
         self.refused.contains(request)
     }
 
-    /// Returns all indices at which any replica has executed a request.
+    /// Returns all indices at which any replica has executed `request`.
     pub(crate) fn indices(&self, request: &Bytes) -> impl Iterator<Item = LogIndex> {
         self.indices.get(request).into_iter().flatten().copied()
     }

@@ -20,7 +20,7 @@ const COPIES: usize = 32;
 /// Maximum number of calls that [`last_calls`] returns.
 const CALLS_MAX: usize = 50;
 
-/// Explains a finding, with the fewest calls that show it.
+/// Explains a finding. Where possible, adds a short list of calls that reproduces it.
 pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let mut violation = describe(plan, log, finding);
     if let Violation::InvariantBroken { what }

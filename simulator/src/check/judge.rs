@@ -40,7 +40,8 @@ pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> 
     })
 }
 
-/// Length in bytes up to which a reply certainly has only one packet.
+/// Length in bytes up to which a reply certainly fits into one packet, and so cannot be a mix of
+/// two replies.
 const UNMIXED_MAX: usize = 1024;
 
 /// Returns the last calls in the log that shows a mistake, or else in the first log.

@@ -207,11 +207,12 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Adds a condition that must hold after every write. A panic counts as a violation too, so the
-    /// function may contain assertions.
+    /// Adds a condition that must hold after every write, timer and session callback. A panic
+    /// counts as a violation too, so the function may contain assertions.
     ///
-    /// During an upgrade it is tested on nodes with the new program. With a migration, these have
-    /// the state of the previous service until the version changes, and it is not tested on that.
+    /// During an upgrade it is tested on nodes with the new program. With a migration, it is tested
+    /// only after the version has changed: until then these nodes hold the state of the previous
+    /// service.
     #[track_caller]
     pub fn invariant(mut self, holds: impl Fn(&S) -> bool + Send + Sync + 'static) -> Self {
         let place = Location::caller();

@@ -173,7 +173,7 @@ impl Build {
         self.decodes.is_some()
     }
 
-    /// Returns whether the program is a `Service` and can decode a request.
+    /// Returns whether the program is a `Service` and can decode `request`.
     pub(crate) fn knows(&self, request: &Bytes) -> bool {
         self.decodes.is_some_and(|decodes| decodes(request))
     }
@@ -215,7 +215,8 @@ pub(crate) type Generator = Box<dyn FnMut(&mut SmallRng, &mut SimulatedClient) -
 /// index at which each was executed (if it was), and the budget of the linearizability search.
 pub(crate) type Model = Arc<dyn Fn(&[Operation], &[Option<u64>], u64) -> Verdict + Send + Sync>;
 
-/// A named condition that must hold for the state of the service after every write.
+/// A named condition that must hold for the state of the service after every write, timer and
+/// session callback.
 #[derive(Clone)]
 pub(crate) struct Invariant {
     pub(crate) name: String,

@@ -15,7 +15,8 @@ use super::plan::Plan;
 use super::replay::ServiceCopy;
 use crate::panics;
 
-/// Number of copies of each program that must agree.
+/// Number of copies of each program that are compared, if the bug is a difference in results or
+/// states.
 const COPIES: usize = 6;
 /// Budget of the search, in calls summed over all copies of the service. Creating a copy counts as
 /// ten calls.
@@ -24,7 +25,10 @@ const CALLS_MAX: usize = 60_000;
 const SHOWN_MAX: usize = 30;
 
 /// Describes the shortest list of calls found that reproduces `finding` on new copies of the
-/// service. `None` if the copies do not reproduce it, or if the list is too long to show.
+/// service.
+///
+/// Returns `None` if the copies do not reproduce it, or if the list is too long to show. Makes no
+/// attempt for a `StateMachine`, a log with skipped entries, or a finding without an index.
 pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option<String> {
     let end = finding.index().filter(|_| plan.new.is_typed() && log.skipped.is_empty())?;
     let mut calls = Vec::from_iter(log.calls.range(..=(end, u32::MAX)).map(|(_, (call, ..))| call));

@@ -101,8 +101,8 @@ impl Simulation {
         self.plan.is_deterministic
     }
 
-    /// Returns the same simulation, in which the search for an order of the operations has no budget.
-    /// Its models then accept only the order of the log.
+    /// Returns the same simulation with a budget of 0 for the linearizability search. Its models
+    /// then accept only the order of the log.
     #[must_use]
     pub fn without_search(self) -> Self {
         Self { plan: Arc::new(self.plan.without_search()), ..self }

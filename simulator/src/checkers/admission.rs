@@ -30,7 +30,8 @@ use super::{Result, Violation};
 /// Maximum time by which a gateway may be late in forgetting an operation. It forgets only at its
 /// next wake-up.
 const MARGIN: Duration = Duration::from_millis(5);
-/// Number of admitted operations after which outdated records are removed.
+/// Outdated records are removed whenever the number of records of admitted operations reaches a
+/// multiple of this.
 const TIDY_EVERY: usize = 4096;
 
 /// The checker's records of what one gateway process has admitted and refused.

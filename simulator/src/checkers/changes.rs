@@ -14,7 +14,8 @@ use super::{Result, Violation};
 /// index is a membership.
 ///
 /// # Errors
-/// The entry is no longer in the log, so its membership must not be in force.
+/// The entry has been truncated or overwritten, so its membership must not be in force. A compacted
+/// entry is no error.
 pub fn check_in_force(
     node: NodeId,
     since: LogIndex,

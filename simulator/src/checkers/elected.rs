@@ -22,7 +22,7 @@ pub struct Elected {
 }
 
 impl Elected {
-    /// Records that a node restarts without its state.
+    /// Forgets the votes that `node` has received, because a new process starts.
     pub fn started(&mut self, node: NodeId) {
         self.votes.remove(&node);
     }

@@ -7,10 +7,10 @@ use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::{Result, Violation, bound};
 
-/// Terms of every committed entry: that of the entry itself, and the lowest term of any node that
-/// executed it.
+/// Two terms for every committed entry: the entry's own term, and the lowest current term of any
+/// node that executed it.
 ///
-/// The entry was committed in the second term or earlier, possibly long after its own term. Only
+/// The entry was committed no later than the latter term, possibly long after its own term. Only
 /// leaders of later terms must have it (Raft, figure 8).
 #[derive(Debug, Default)]
 pub struct LeaderCompleteness {

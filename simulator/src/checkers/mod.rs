@@ -684,7 +684,8 @@ struct Seen {
     summary: Option<Summary>,
 }
 
-/// Everything on which [`Checkers::acted`] depends: the role, the vote, and terms and indices.
+/// A node's role, vote, terms and indices. [`Checkers::acted`] skips most of its checks while they
+/// are unchanged.
 type Summary = (Role, Option<MemberId>, [u64; 8]);
 
 fn summary(node: &Node) -> Summary {
@@ -751,7 +752,8 @@ impl Checkers {
         if self.mode == Mode::Unreplicated { Ok(()) } else { self.check_memory(node) }
     }
 
-    /// Checks the entries for which a leader counts its followers.
+    /// Checks a leader's match indices above its commit index: each follower must have persisted
+    /// that entry.
     fn check_followers(&self, node: &Node) -> Result {
         let consensus = node.consensus();
         for &follower in consensus.membership().members.keys().filter(|id| **id != node.me()) {

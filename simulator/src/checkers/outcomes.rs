@@ -3,8 +3,8 @@
 //! - An outcome that a node decides is that of the datagram that has just arrived. This datagram
 //!   names the operation and its cluster.
 //! - A reply of one packet ends its operation at once.
-//! - An operation that was sent never ends as unsent. Only a DROP of a request without a session
-//!   says that it was not executed, so such a request is sent once.
+//! - An operation that was sent never ends as unsent. A DROP proves that it was not executed only
+//!   if it has no session, so such a request is sent once.
 //! - No operation stays in flight when the client has changed to another cluster.
 
 use std::collections::BTreeMap;

@@ -12,14 +12,14 @@ use r2p2::{Digest, Instant};
 
 use super::{Result, Violation, bound};
 
-/// Last execution of every sessionless request.
+/// Last execution of every sessionless write.
 #[derive(Debug)]
 pub struct PlainOnce {
     remembered_for: Duration,
     newer_max: u64,
     executed: LogIndex,
     last: BTreeMap<Digest, Executed>,
-    /// Number of executed requests of every IP address.
+    /// Number of executed sessionless requests from each IP address.
     requests: BTreeMap<IpAddr, u64>,
 }
 
@@ -27,7 +27,7 @@ pub struct PlainOnce {
 struct Executed {
     index: LogIndex,
     time: Instant,
-    /// Position among the requests of the same IP address.
+    /// Position among the sessionless requests from the same IP address.
     number: u64,
 }
 

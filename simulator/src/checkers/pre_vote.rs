@@ -25,7 +25,7 @@ pub struct PreVote {
 }
 
 impl PreVote {
-    /// Records that a node restarts without its state.
+    /// Forgets the pre-votes and candidacies of `node`, because a new process starts.
     pub fn started(&mut self, node: NodeId) {
         self.granted.remove(&node);
         self.campaigned.remove(&node);

@@ -26,7 +26,8 @@ pub fn marked(node: NodeId, index: LogIndex, entry: &Entry, class: Class) -> Res
 }
 
 impl ReadOnly {
-    /// Records that a process starts as this node; the service may be in any state.
+    /// Forgets the state hash of `node`, whose state may have changed without a write: for example
+    /// by a restart, a snapshot or a timer.
     pub fn started(&mut self, node: NodeId) {
         self.hashes.remove(&node);
     }

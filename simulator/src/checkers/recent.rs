@@ -1,4 +1,5 @@
-//! Bounded memory for checkers whose keys do not grow over time: it keeps the newest keys.
+//! Bounded memory for checkers whose keys do not arrive in ascending order: it keeps the keys that
+//! were inserted last.
 
 use std::collections::{BTreeMap, VecDeque};
 

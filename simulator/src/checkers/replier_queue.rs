@@ -31,7 +31,7 @@ struct Leading {
 }
 
 impl ReplierQueue {
-    /// Records that a node restarts without its state.
+    /// Forgets what `node` knew as a leader, because a new process starts.
     pub fn started(&mut self, node: NodeId) {
         self.leaders.remove(&node);
         self.reported.retain(|(leader, _), _| *leader != node);

@@ -258,8 +258,8 @@ fn call_of<'a>(
     Ok(made)
 }
 
-/// Checks that the session table has cached `reply` for a write that was just executed, unless the
-/// cache is full.
+/// Checks that the session table has cached `reply` for a write or a refusal that was just applied,
+/// unless the cache is full.
 fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> Holds {
     let Some(session) = request.session else { return Ok(()) };
     let (table, status) = (applier.sessions(), reply.status);

@@ -19,7 +19,8 @@ pub struct SameLog {
 }
 
 impl SameLog {
-    /// Records that a node restarts without its state.
+    /// Records that a new process starts as `node`. It must execute from index 1, unless it
+    /// installs a snapshot first.
     pub fn started(&mut self, node: NodeId) {
         self.next.remove(&node);
     }

@@ -6,8 +6,8 @@
 //! runs as a direct read sees the state after them, and names the same entry. So such a read may
 //! have two replies.
 //!
-//! The statuses "reply gone" and "not executed" do not count as replies here. Replies of several
-//! packets are not compared, because nodes may split them differently.
+//! Only successes, service errors and refusals count as replies here. Replies of several packets
+//! are not compared, because nodes may split them differently.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::Entry;

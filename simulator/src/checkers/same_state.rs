@@ -59,8 +59,8 @@ impl SameState {
     /// §7.13).
     ///
     /// # Errors
-    /// It has none: no scenario has damaged a state, and a fault has damaged at most one other
-    /// node. Nor has an operator told this node to take that damaged state.
+    /// It has none: no scenario has damaged a state, and faults have spared this node and damaged
+    /// at most one other. Nor has an operator told this node to take that damaged state.
     pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
         let may_differ = !self.exempt.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
         let may_differ = may_differ || !self.damaged.is_empty() && self.deferring.contains(&node);

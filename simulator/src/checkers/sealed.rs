@@ -253,7 +253,7 @@ fn token_of(wire: &[u8]) -> Option<Token> {
 }
 
 /// Returns the address that gets the reply to a request from the address `from`. `None` for a
-/// request for a session or for the members, which needs no token.
+/// request for a session or an admin request, which need no address token.
 fn answered_at(wire: &[u8], from: Address) -> Option<Address> {
     let extensions = Packet::new_checked(wire).and_then(|packet| Header::parse(&packet)).ok()?.extensions;
     let is_short = extensions.admin || extensions.session.is_some_and(|session| session.client == 0);

@@ -286,7 +286,8 @@ impl SessionModel {
     }
 
     /// Evicts one session to make room for a new one of the client key `owner`. The victim is the
-    /// least recently used session of the keys that have the most sessions.
+    /// least recently used session of the keys that have the most sessions. If `owner` is among
+    /// these keys, the victim is one of its own.
     fn evict(&mut self, owner: u32) {
         let count = |of: u32| self.sessions.values().filter(|session| session.owner == of).count();
         let most = self.sessions.values().map(|session| count(session.owner)).max().unwrap_or_default();

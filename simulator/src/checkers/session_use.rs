@@ -37,8 +37,8 @@ pub struct SessionUse {
     /// The latest session update (keep-alive or acknowledgement): header and time of its first
     /// copy, and the number of the last message that it acknowledges.
     update: Option<(Header, Instant, u64)>,
-    /// Whether a session has opened since the application last received `SessionEnded`. The
-    /// application must then be told when this session ends.
+    /// Whether a session has opened since the application last received `SessionEnded`. An
+    /// application that has chosen an expiry time must then be told when this session ends.
     owes_end: bool,
 }
 

@@ -489,7 +489,8 @@ pub enum Violation {
     /// The history that clients saw is not linearizable; see [`history::linearizability`].
     #[error("clients see a linearizable history (protocol.md §6.9): part {part}: {verdict}")]
     NotLinearizable { part: String, verdict: String },
-    /// A client received a reply that the service never gives.
+    /// A client has received a wrong reply or refusal, or a write has taken effect more often than
+    /// it was submitted. Checks of particular services and scenarios report it too.
     #[error("clients receive valid answers (protocol.md §6.9): {what}")]
     InvalidReply { what: String },
     /// A follower has acknowledged an entry that its leader does not have; see [`super::matched`].
@@ -550,16 +551,20 @@ pub enum Violation {
     /// [`super::same_state`].
     #[error("a diverged replica executes nothing (protocol.md §7.13): {node} gives work to its applier")]
     DivergedWorks { node: NodeId },
-    /// A session has begun or ended at the wrong time.
+    /// A session has begun or ended at the wrong time, or the session table or the service has a
+    /// wrong view of it.
     #[error("sessions begin and end as the log demands (protocol.md §5.11): {what}")]
     WrongSession { what: String },
-    /// A client application has received a message of its session twice or out of order.
+    /// A client application has received a message of its session twice or out of order, or has
+    /// missed one that it must not miss.
     #[error("messages arrive once and in order (protocol.md §6.14): {what}")]
     WrongMessage { what: String },
-    /// The time that a service sees has decreased.
+    /// The log time or time of day that a service sees has decreased, or its token has not risen
+    /// with the index.
     #[error("log time and the time of day never decrease, and tokens rise: not so at index {index}")]
     TimeDecreases { index: LogIndex },
-    /// An operator procedure from operating.md has lost more than it states.
+    /// An operator's command or a procedure from operating.md has failed, or has lost more than it
+    /// states.
     #[error("a recipe of operating.md loses no more than it states: {what}")]
     RecipeFails { what: String },
     /// A second cluster on the same multicast addresses was affected by the cluster under test.
@@ -585,7 +590,8 @@ pub enum Violation {
     /// A node has not executed the version of the service that the log has put into force.
     #[error("the log decides the version of the service (protocol.md §7.11): {what}")]
     WrongVersion { what: String },
-    /// A condition that the author of the service has stated does not hold; see [`crate::check()`].
+    /// A condition that the author of the service has stated does not hold, table keys sort
+    /// wrongly, or a failed transaction was not undone; see [`crate::check()`].
     #[error("{what}")]
     InvariantBroken { what: String },
     /// The service cannot write a snapshot, or cannot restore one; see [`crate::check()`].

@@ -21,13 +21,13 @@ const HEADER_LEN: usize = 16;
 /// the length of a key it means that the value lists all tables.
 const NONE: u32 = u32::MAX;
 
-/// A switch that makes the next lookup in a table engine on one disk fail, as a bad sector does.
-/// Scans never fail, because checkers read whole tables.
+/// A switch that makes the next lookup or scrub in a table engine on one disk fail, as a bad sector
+/// does. Scans never fail, because checkers read whole tables.
 #[derive(Clone, Debug, Default)]
 pub struct ReadFault(Arc<AtomicBool>);
 
 impl ReadFault {
-    /// Sets whether the next lookup fails.
+    /// Sets whether the next lookup or scrub fails.
     pub fn set(&self, fails: bool) {
         self.0.store(fails, Ordering::Relaxed);
     }

@@ -13,8 +13,8 @@ pub(super) struct Link {
 
 impl Link {
     /// Adds a datagram of `len` bytes to the queue of a link with `bandwidth` bits per second.
-    /// Returns when it has been transmitted, or `None` if more than `queue_max` bytes would wait.
-    /// The datagram in transmission counts as waiting.
+    /// Returns the time at which its transmission ends, or `None` if more than `queue_max` bytes
+    /// would wait. The datagram in transmission counts as waiting.
     pub(super) fn enqueue(&mut self, now: Instant, len: usize, bandwidth: u64, queue_max: usize) -> Option<Instant> {
         let free = self.free.max(now) + time_of(len, bandwidth);
         if free.since(now) > time_of(queue_max, bandwidth) {

@@ -106,8 +106,8 @@ impl Network {
         self.distances[host] = one_way;
     }
 
-    /// Adds a datagram of `len` bytes to the sender's link, once for all its receivers. Returns
-    /// when it has left, or `None` if the queue is full.
+    /// Adds a datagram of `len` bytes to the sender's link, once for all its receivers. Returns the
+    /// time at which it has left, or `None` if the queue is full.
     pub fn depart(&mut self, now: Instant, from: usize, len: usize) -> Option<Instant> {
         let NetworkConfig { bandwidth, queue_max, .. } = self.config;
         bandwidth.map_or(Some(now), |bandwidth| self.up[from].enqueue(now, len, bandwidth, queue_max))
@@ -134,8 +134,8 @@ impl Network {
         self.config.bandwidth.is_some()
     }
 
-    /// Adds a datagram to the receiver's link. Returns when the receiver has all of it, or `None`
-    /// if the queue is full. Calls must be in the order of arrival.
+    /// Adds a datagram to the receiver's link. Returns the time at which the receiver has all of
+    /// it, or `None` if the queue is full. Calls must be in the order of arrival.
     pub fn arrive(&mut self, now: Instant, to: usize, len: usize) -> Option<Instant> {
         let NetworkConfig { bandwidth, queue_max, .. } = self.config;
         bandwidth.map_or(Some(now), |bandwidth| self.down[to].enqueue(now, len, bandwidth, queue_max))

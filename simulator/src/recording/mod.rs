@@ -57,7 +57,7 @@ pub struct Recording {
     datagrams: VecDeque<Datagram>,
     moments: VecDeque<Moment>,
     operations: VecDeque<Operation>,
-    /// Pending operations, each with its number in the run, counted from 1.
+    /// Pending operations, each with its number in the run, counted from 0.
     open: BTreeMap<(usize, Ticket), u64>,
     left_out: LeftOut,
 }
@@ -73,7 +73,7 @@ pub struct LeftOut {
     pub operations: u64,
 }
 
-/// An event other than the fate of a datagram.
+/// An event that is not about a datagram or a client's operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Moment {
     /// Time of the event.

@@ -75,7 +75,8 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
     }
 }
 
-/// Describes session, rid, entry index and fragment number, as far as the header has them.
+/// Describes session, rid and entry index, as far as the header has them. For a message of several
+/// packets, it also says whether this is the first.
 fn about(header: &Header) -> String {
     let mut text = String::new();
     // Writing to a string does not fail.

@@ -11,8 +11,8 @@ use crate::World;
 /// A run does not wait for timers that are due later than this.
 const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Waits for the next timer, and for all messages that were sent so far. The error says what is
-/// missing.
+/// Runs the world until the next timer has fired, if it is due soon, and the clients have received
+/// all messages that the service has sent them so far. The error says what is missing.
 pub(super) fn finish(options: &Options, world: &mut World, workload: &mut Workload) -> Result<(), String> {
     // The last writes may have sent messages that the record of the sessions lacks so far.
     workload.check_sessions(options, world);

@@ -1,4 +1,5 @@
-//! Flipped bits on disks, and the help for a cluster that has lost too many (protocol.md §7.5).
+//! Flips bits on disks, and restores lost data that no member of the cluster can supply
+//! (protocol.md §7.5).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,11 +1,12 @@
 //! Choice of the seeds of a swarm, guided by coverage.
 //!
-//! A *situation* is a counter of the cores that has counted a few times, or often. The explorer
-//! keeps a seed for each situation that a run has reached. Up to every second run is a variation of
-//! such a seed, and rare situations and short runs are preferred. All other runs have new seeds.
+//! A *situation* is a coverage target: one of the event counters of a run has counted a few times,
+//! or often. The explorer keeps a seed for each situation that a run has reached. Up to every
+//! second run is a variation of such a seed, and rare situations and short runs are preferred. All
+//! other runs have new seeds.
 //!
-//! A seed depends only on the reports of runs well before it, which count in the order of their
-//! numbers. So a swarm has the same runs on any number of threads.
+//! A seed depends only on the reports of runs well before it, which are evaluated in the order of
+//! their numbers. So a swarm has the same runs on any number of threads.
 
 use std::collections::{BTreeMap, VecDeque};
 

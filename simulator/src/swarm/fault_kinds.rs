@@ -17,7 +17,8 @@ pub enum FaultKind {
     OneWay,
     /// Some pairs of nodes cannot reach each other.
     Partial,
-    /// The leader, perhaps with one follower, is cut off from the other nodes for a whole election.
+    /// The leader, perhaps with one follower, is cut off from the other nodes for at least the
+    /// shortest election timeout.
     Isolation,
     /// Some kinds of messages to a node, or copies of them, arrive much later.
     Straggler,
@@ -33,7 +34,7 @@ pub enum FaultKind {
     Jump,
     /// A clock is set back, and stands still.
     Stall,
-    /// A durable node crashes between any two outputs, and restarts.
+    /// A durable node or a router's worker crashes between any two outputs, and restarts.
     Crash,
     /// A durable node crashes between any two changes of its files, and restarts at once.
     FileCrash,
@@ -111,7 +112,8 @@ pub enum FaultKind {
     WrongDate,
     /// A node has no room for snapshots for a while.
     SnapshotStoreFull,
-    /// A bit flips in the newest snapshot of a running node, or in a record of its journal.
+    /// A bit flips in the newest snapshot or a journal record of a running node, or bits flip on
+    /// several disks at their next start.
     BitRot,
     /// Duplicates of the replies to a client arrive much later, after it has reused their request
     /// ids.

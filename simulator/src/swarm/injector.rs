@@ -127,8 +127,7 @@ impl Injector {
         injector
     }
 
-    /// Returns the end of the fault phase. All faults stop then at the latest; only an outage
-    /// extends the phase.
+    /// Returns the end of the fault phase. Only an outage extends the phase beyond `fault_time`.
     pub(super) fn end(&self) -> Instant {
         self.end
     }
@@ -447,7 +446,8 @@ impl Injector {
         }
     }
 
-    /// Ends all faults except the lasting one, and restarts every node that may return.
+    /// Ends the temporary faults, restarts every node that may return, and begins the run's lasting
+    /// fault, if any. The delays of `SlowStep` faults remain.
     pub(super) fn heal(&mut self, options: &Options, world: &mut World) {
         world.heal();
         world.set_network(NetworkConfig::default());
@@ -550,7 +550,8 @@ fn ask_for_snapshots(world: &mut World, rng: &mut SmallRng) {
     }
 }
 
-/// Draws a running node. In half of the draws it is the leader.
+/// Draws a running node. Half of the draws take the leader, if there is one; the others take any
+/// node.
 fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
     let leader = rng.random_bool(0.5);
     let running = world.running();

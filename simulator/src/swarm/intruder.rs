@@ -36,7 +36,7 @@ const BODY_MAX: usize = 512;
 /// They expire soon, which frees their slots for honest clients.
 const TERMS: SessionTerms = SessionTerms { expiry: Duration::from_millis(200), is_anonymous: true };
 
-/// Makes one forbidden attempt as the intruder, or lets the operator revoke the intruder's key.
+/// Sends one request as the intruder, or lets the operator revoke the intruder's key or undo that.
 /// Returns `None` if nothing is sent.
 pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let leader = world.leader()?;

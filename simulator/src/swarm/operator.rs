@@ -37,9 +37,9 @@ const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
 /// Maximum time that the operator waits for the group to refuse a reused identity.
 const REFUSED_WITHIN: Duration = Duration::from_millis(300);
 
-/// Maximum time for which a power loss is postponed until all other members have recorded the
-/// node's latest write batch. A follower reports its batches only every 100 ms, so the power often
-/// fails after the other faults.
+/// Time for which a power loss waits, even beyond the fault phase, until all other members have
+/// recorded a later write batch of the node. A follower reports its batches only every 100 ms, so
+/// the power often fails after the other faults.
 const WITNESSED_WITHIN: Duration = Duration::from_millis(400);
 
 /// Share of the new members that `cluster add` announces before they start.
@@ -156,8 +156,8 @@ impl Operator {
         self.deaths
     }
 
-    /// Queues a task for the operator. Tasks for disk faults go to the front of the queue, because
-    /// few runs have them.
+    /// Queues a task for the operator. `PowerLoss` and `VoteRot` go to the front of the queue,
+    /// because few runs have them.
     pub fn enqueue(&mut self, fault: Fault) {
         match fault.id.kind {
             FaultKind::PowerLoss | FaultKind::VoteRot => self.waiting.push_front(fault),
@@ -462,7 +462,8 @@ impl Operator {
         Some(Task::RollsBack { id, member: world.host(id).member()? })
     }
 
-    /// Starts a node on an empty host. The node asks the group to admit it; see [`Launch::speed`].
+    /// Kills node `id`, empties its disk, and starts it again. The node asks the group to admit it;
+    /// see [`Launch::speed`].
     pub(super) fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, speed: u32) {
         world.kill(id);
         world.replace_disk(id);
@@ -534,8 +535,9 @@ impl Operator {
         members.is_quorum(|id| alive.contains(&id)) && living * 2 > all.count() && voting * 2 > voters + missed
     }
 
-    /// Returns the members if the leader's latest membership is committed and no node knows a later
-    /// one. That includes members that are down and will return with their disks.
+    /// Returns the leader's committed membership, if it is not joint and no node knows a later one.
+    /// Members that are down and will return with their disks count too; nodes with a lasting fault
+    /// do not.
     fn settled<'a>(&self, world: &'a World) -> Option<&'a Membership> {
         let members = world.members()?;
         let later = |id: &u16| world.host(*id).epoch() > members.epoch && !self.affected.contains(id);

@@ -105,10 +105,10 @@ pub struct Options {
     pub one_way: bool,
     /// Whether some pairs of nodes cannot reach each other.
     pub partial: bool,
-    /// Whether leaders are cut off until they are deposed, while clients and operators still reach
-    /// them.
+    /// Whether leaders are cut off from the other nodes, for at least the shortest election
+    /// timeout, while clients still reach them.
     pub isolations: bool,
-    /// Whether some kinds of internal messages arrive much later at times.
+    /// Whether some kinds of messages at times arrive much later, or are all lost.
     pub stragglers: bool,
     /// Whether nodes receive their own multicast.
     pub loopback: bool,
@@ -151,11 +151,12 @@ pub struct Options {
     /// If set, nodes read datagrams in batches during the fault phase, and this is the time between
     /// two batches.
     pub turn: Option<Duration>,
-    /// Whether the limits for bytes in the window, bursts and pending Appends are small.
+    /// Whether several buffer limits of the nodes are small, such as the bytes in the leader's
+    /// window and the number of Appends held back.
     pub small_buffers: bool,
     /// Speed of the nodes' disks; `None` if the nodes are not durable.
     pub disk: Option<DiskConfig>,
-    /// Whether durable nodes crash between any two outputs and restart.
+    /// Whether durable nodes, or a router's workers, crash between any two outputs and restart.
     pub crashes: bool,
     /// How durable nodes keep their files.
     pub storage: StorageConfig,
@@ -165,7 +166,7 @@ pub struct Options {
     pub install_crashes: bool,
     /// Whether all durable nodes lose power at once.
     pub blackouts: bool,
-    /// Whether disks are full or fail.
+    /// Whether disks or snapshot stores are full, disks or syncs fail, and stored bits flip.
     pub disk_faults: bool,
     /// Whether disks become slow.
     pub slow_disks: bool,
@@ -251,7 +252,7 @@ pub struct Options {
     /// If set, the R2P2 routing policy in the headers of all requests, whatever their operation. It
     /// is not used with a gateway or router, because these act on the policy.
     pub policy: Option<Policy>,
-    /// Number of operations that a session accepts beyond the first unacknowledged one.
+    /// Number of sequence numbers that a session accepts, starting at its first unacknowledged one.
     pub seq_window: u64,
     /// Share of operations that are cancelled.
     pub cancels: f64,
@@ -293,7 +294,8 @@ pub struct Options {
     /// If set, clients with sessions have only this many request ids, so they reuse them soon.
     /// Duplicates of replies then arrive late at times.
     pub few_rids: Option<usize>,
-    /// Whether single snapshot steps, journal reads and node starts are sometimes slow.
+    /// Whether single snapshot steps, journal reads, node starts and the clients' applications are
+    /// sometimes slow.
     pub slow_steps: bool,
     /// If set, the run has a long outage, and this is the maximum time without a leader that counts
     /// as log time; see [`Options::outage_min`].
@@ -844,7 +846,8 @@ fn mode(draw: Draw) -> Mode {
     }
 }
 
-/// All modes, weighted by their probability.
+/// The modes, weighted by their probability. `hovercraft++` is missing, because a separate draw
+/// derives it from `hovercraft`.
 const MODES: [Mode; 12] = {
     let mut modes = [Mode::Hovercraft; 12];
     modes[9] = Mode::Raft;
@@ -876,7 +879,7 @@ const CHOICES: [Choice; 6] = {
     choices
 };
 
-/// Maximum clock jumps: mostly none, sometimes longer than every timeout.
+/// Maximum clock jumps: none in half of the draws, sometimes longer than every timeout.
 const JUMPS: [Duration; 6] = [
     Duration::ZERO,
     Duration::ZERO,

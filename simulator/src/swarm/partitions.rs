@@ -34,7 +34,7 @@ pub(super) fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways
 }
 
 /// Adds the operators' hosts to the blocked pairs of a partition. Each host is cut off like one of
-/// the nodes, or reaches all nodes. So an operator may reach only a leader that is itself cut off.
+/// the nodes, or reaches all nodes. So an operator can end up on the side of an isolated leader.
 pub(super) fn with_operators(mut pairs: Vec<(Party, Party)>, world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     for operator in (0..TERMINALS).map(|number| Party::Client(world.operator_client(number))) {
         let beside = [None, world.leader(), Some(rng.random_range(1..=world.hosts()))][rng.random_range(0..3)];
@@ -89,7 +89,8 @@ fn some_directions(connections: impl Iterator<Item = (Party, Party)>, rng: &mut 
     connections.flat_map(cut).collect()
 }
 
-/// Returns the pairs that cut off some of the last running nodes: a minority without the leader.
+/// Returns the pairs that cut off a minority of the running nodes, drawn from the followers with
+/// the highest ids.
 pub(super) fn around_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let running = world.running();
     let followers = running.iter().rev().filter(|id| Some(**id) != world.leader());

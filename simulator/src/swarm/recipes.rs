@@ -104,8 +104,8 @@ impl Recipe {
         Self { nodes: nodes.into(), loses_data, names_nodes, ..Self::replacement(0, operator, rng) }
     }
 
-    /// Makes the procedure end after at most two more nodes. That still includes a stop that relies
-    /// on `cluster wait`.
+    /// Makes the procedure end after at most two more nodes. With two, it still tests a stop that
+    /// follows the `cluster wait` for a restarted node.
     pub(super) fn shorten(&mut self) {
         self.nodes.truncate(2);
     }

@@ -1,10 +1,10 @@
 //! A rolling upgrade while other faults happen (protocol.md §7.11).
 //!
-//! The cluster begins with the old program. Its nodes get the new one in random order, and some go
-//! back. A durable node restarts from its disk, and a node without a disk is replaced. A node that
-//! goes back too late refuses to run, and gets the new program again. The operator may hold the
-//! change back for a while, or release it without dead members. After the faults, all members must
-//! run the new program, and its version must be in force.
+//! The cluster begins with the old program. Its nodes get the new one in random order, and some are
+//! downgraded again. A durable node restarts from its disk, and a node without a disk is replaced.
+//! A node that is downgraded too late refuses to run, and gets the new program again. The operator
+//! may hold the version change back for a while, or tell the leader not to wait for dead members.
+//! After the faults, all members must run the new program, and its version must be in force.
 
 use std::time::Duration;
 

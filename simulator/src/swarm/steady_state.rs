@@ -42,7 +42,7 @@ const SURVIVED_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum time for the first operation after nodes have moved, and for a snapshot.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
 
-/// Number of clients that have an operation in flight when the leader dies.
+/// Maximum number of clients that submit an operation just before the leader dies.
 const AT_DEATH: usize = 3;
 
 /// Runs the steady-state check. `affected` are the nodes with a fault that never ends. The error

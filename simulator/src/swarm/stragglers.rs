@@ -32,7 +32,7 @@ const REPLIES_MAX: usize = 48;
 /// entries to arrive meanwhile.
 const SEAL_DELAY: Duration = Duration::from_millis(8);
 
-/// Groups of message kinds that are always delayed together.
+/// Groups of message kinds. A fault that draws a group delays all kinds in it.
 const KINDS: &[&[&str]] = &[
     &["append"],
     &["append", "heartbeat"],
@@ -60,7 +60,7 @@ pub(super) struct Stragglers(BTreeMap<FaultId, (u64, Rc<RefCell<Held>>)>);
 #[derive(Debug, Default)]
 struct Held {
     datagrams: Vec<Datagram>,
-    /// The node whose messages are held, or `None` for the replies to a client.
+    /// The node whose messages are held; `None` for the replies to a client, and for a filter.
     node: Option<u16>,
     /// Whether the node receives nothing from other nodes until it has verified its received
     /// snapshot.
@@ -171,7 +171,7 @@ impl Stragglers {
         ended.into_iter().for_each(|id| self.end(world, id));
     }
 
-    /// Ends all faults.
+    /// Ends all faults that delay or filter datagrams, and delivers the held messages.
     pub(super) fn heal(&mut self, world: &mut World) {
         while let Some((&id, _)) = self.0.first_key_value() {
             self.end(world, id);

@@ -33,7 +33,8 @@ pub(super) const BRIEFLY: Duration = Duration::from_millis(500);
 /// same time.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose {
-    /// Changes of the membership and of the settings.
+    /// Commands that concern the members, such as membership changes, leader transfers and rolling
+    /// restarts.
     Members,
     /// Backups.
     Backups,

@@ -54,7 +54,8 @@ impl Traps {
         others.flat_map(|other| [(Party::Node(id), other), (other, Party::Node(id))]).collect()
     }
 
-    /// Handles the end of all other faults.
+    /// Ends the fault phase. If nodes crash when they install a snapshot, they keep doing so for
+    /// `INSTALLS_WITHIN`.
     pub(super) fn heal(&mut self, world: &mut World) {
         if self.leaves_behind_until.is_some() {
             self.arm_until(world.now() + INSTALLS_WITHIN, world);

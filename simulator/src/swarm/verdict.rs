@@ -102,7 +102,7 @@ pub struct Report {
     pub failovers: Vec<Duration>,
     /// Number of operations that may have been executed.
     pub operations: u64,
-    /// Number of operations answered.
+    /// Number of operations that ended with a successful reply.
     pub answered: u64,
     /// Most recent events, oldest first.
     pub recent: Vec<String>,

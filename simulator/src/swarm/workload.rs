@@ -43,12 +43,12 @@ pub(super) struct Workload {
     pub(super) operations: Vec<Operation>,
     /// The highest version of the service that a replica has put into force.
     version: u32,
-    /// Whether sessionless clients send nothing. Nodes cannot tell for which interface their
-    /// requests are meant.
+    /// Whether sessionless clients send nothing, because the run's upgrade changes the service's
+    /// interface. Nodes could not tell for which interface their requests are meant.
     needs_sessions: bool,
     /// The lowest limit of the cached replies that the cluster has had, in bytes.
     cache_bytes_min: usize,
-    /// Number of operations that were answered.
+    /// Number of operations that ended with a successful reply.
     pub(super) answered: u64,
     /// Description of the first outcome that refuses an operation, or loses its reply, without a
     /// valid reason.

@@ -123,7 +123,7 @@ impl ClientHost {
 
     /// Returns the next output of the endpoint, whose clock shows `local` at the moment `now` of
     /// the world. Before it returns a timeout, the application takes all pending events, unless it
-    /// ignores them.
+    /// ignores them, or is slow and no new session has opened.
     pub(super) fn poll_output(&mut self, now: Instant, local: Instant) -> EndpointOutput {
         loop {
             let output = self.endpoint.poll_output(local);

@@ -93,7 +93,7 @@ pub struct WorldConfig {
     /// It does not apply to sessionless clients, which would mistake a late reply for that of a new
     /// request.
     pub rid_count: Option<usize>,
-    /// Number after which nodes count their rounds of message retransmission; see
+    /// If set, the initial value of the nodes' counter of message retransmission rounds; see
     /// [`ApplierConfig::rounds_after`](hovercraft_core::applier::ApplierConfig::rounds_after).
     pub rounds_after: Option<u64>,
     /// Whether a node receives its own multicast.

@@ -145,7 +145,8 @@ pub(super) struct Drive {
     damaged: Vec<PathBuf>,
     /// The snapshots that a power loss may have torn, because durability `os` syncs none.
     torn: Vec<String>,
-    /// Whether a bit has ever flipped.
+    /// Whether the data has ever been damaged: by a flipped bit, by an injected read failure, or by
+    /// putting back a damaged copy.
     was_damaged: bool,
     /// Whether the store has lost its term and vote, for example by a [`StoreDamage`].
     is_broken: bool,

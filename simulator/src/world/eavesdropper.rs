@@ -20,7 +20,7 @@ use crate::flight::Party;
 const OWN: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), 9_000);
 /// Maximum number of recorded datagrams. The older half is then dropped.
 const RECORDED_MAX: usize = 1 << 15;
-/// Number of datagrams in one attack.
+/// Maximum number of datagrams in one attack.
 const BURST: usize = 32;
 
 /// The datagrams that the attacker has recorded, oldest first.

@@ -434,8 +434,8 @@ impl Host {
         self.program = self.settings.program;
     }
 
-    /// Prepares the host for a node that a test script has got admitted to the group: empties the
-    /// storage, and stores `identity`.
+    /// Prepares the host for a node whose admission to the group a test script has arranged:
+    /// empties the storage, and stores `identity`.
     pub(super) fn join(&mut self, identity: Identity, world: &WorldConfig) {
         for write in [Write::SetAside(identity.member.incarnation()), Write::Store(identity), Write::RemoveMark] {
             self.write(write, world);
@@ -537,8 +537,8 @@ impl Host {
         started
     }
 
-    /// Ends the process and returns it. Its input is lost, and so is any part of the data that the
-    /// disk has not synced. `reason` says why the node has stopped, if it has done so by itself.
+    /// Ends the process and returns it. Its input is lost, and data that the disk has not synced
+    /// may be lost. `reason` says why the node has stopped, if it has done so by itself.
     pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
         self.is_gone |= self.process.is_some() && self.volume.stored().is_none();
         self.starter = None;
@@ -798,8 +798,9 @@ impl Host {
     }
 }
 
-/// Draws a random number of worker threads for the process `number`. Unless it is 0, creates a
-/// twin: a second applier that uses these workers, and whose results must match the first.
+/// Creates a twin for the process `number`: a second applier with a random number of workers, whose
+/// results must match the first. Returns `None` if that number is 0, `world.workers` is not set, or
+/// the service has no partitions.
 fn new_twin(number: u64, config: &ApplierConfig, world: &WorldConfig, program: &Program) -> Option<Twin> {
     let mut rng = stream(world.seed, "workers", number);
     let workers = *[0, 0, 0, 0, 1, 2, 6, 62].choose(&mut rng).filter(|count| world.workers && **count > 0)?;

@@ -281,7 +281,7 @@ impl World {
             .switched(self.config.checks)
     }
 
-    /// Returns the configuration, with the settings that follow from the others.
+    /// Returns the configuration, including the derived settings.
     pub fn config(&self) -> &WorldConfig {
         &self.config
     }
@@ -317,8 +317,8 @@ impl World {
         self.run_until(duration, |_| false);
     }
 
-    /// Runs until a leader has committed the first settings and an entry of its term, and every
-    /// running node has applied them. Returns the leader.
+    /// Runs until a leader has committed the first settings and an entry of its term. Every running
+    /// node that is not paused must have applied them too. Returns the leader.
     pub fn elect(&mut self) -> u16 {
         let elected = self.run_until(Duration::from_secs(10), |world| {
             world.leader().is_some_and(|leader| {
@@ -418,9 +418,9 @@ impl World {
         self.failovers.durations()
     }
 
-    /// Returns the summed counters of all nodes, appliers, session tables and clients, and the most
-    /// useful ones of aggregators. Processes that have ended are included. Names of client counters
-    /// start with `client_`.
+    /// Returns the summed counters of all nodes, appliers, session tables, disks, packet protectors
+    /// and clients, and the most useful ones of aggregators. The world's own counters and those of
+    /// ended processes are included. Names of client counters start with `client_`.
     pub fn counter_totals(&self) -> CounterTotals {
         let mut totals = self.ended_totals.clone();
         self.hosts.iter().filter_map(Host::process).for_each(|process| process.add_counters(&mut totals));
@@ -518,7 +518,7 @@ impl World {
     }
 
     /// Returns whether the node on this host has lost its term, vote and log, so that it must
-    /// rejoin under a new identity (another incarnation).
+    /// rejoin under a new identity (another incarnation). Always false behind a router.
     pub fn is_gone(&self, id: u16) -> bool {
         // A router's workers make no promises.
         self.host(id).is_gone() && self.config.router.is_none()
@@ -737,8 +737,8 @@ impl World {
         self.drive_node(id);
     }
 
-    /// Kills a node, also during its start. Its memory is lost, and so is any part of the data that
-    /// its disk has not synced.
+    /// Kills a node, also during its start. Its memory is lost, and its disk may lose data that was
+    /// not synced.
     pub fn kill(&mut self, id: u16) {
         let host = &self.hosts[slot(id)];
         if host.node().is_some() {
@@ -1308,8 +1308,8 @@ impl World {
         self.clients[client].take_completions()
     }
 
-    /// Runs until a client has ended the pause in sending with which its congestion control has
-    /// reacted to an overload or an outage.
+    /// Runs until a client may send again after its congestion control has paused it because of an
+    /// overload or an outage.
     ///
     /// # Panics
     /// If the pause is longer than 2 s.
@@ -1364,7 +1364,8 @@ impl World {
         }
     }
 
-    /// Puts a client behind a new NAT, or behind none. Either way it moves to another address.
+    /// Puts a client behind a new NAT, or behind none. Its public address changes, unless it had no
+    /// NAT and gets none.
     pub fn set_nat(&mut self, client: usize, nat: Option<Nat>) {
         self.clients[client].translation().reset(nat);
     }
@@ -2142,8 +2143,8 @@ impl World {
         self.change_clock(party, |clock, now| clock.set_back(now, by));
     }
 
-    /// Restarts all clocks that stand still because they were set back. They continue from the time
-    /// that they show.
+    /// Restarts the clocks of nodes and clients that stand still because they were set back. They
+    /// continue from the time that they show.
     pub fn let_clocks_run(&mut self) {
         for party in self.nodes_and_clients() {
             self.change_clock(party, Clock::go_on);

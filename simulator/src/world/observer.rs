@@ -15,7 +15,7 @@ use crate::recording::Recording;
 pub struct Faults {
     /// Datagrams lost at random.
     pub lost: u64,
-    /// Datagrams lost because of a rule or a partition.
+    /// Datagrams lost because of a rule, a partition, a NAT or a changed address.
     pub cut: u64,
     /// Datagrams that the network duplicated.
     pub duplicated: u64,

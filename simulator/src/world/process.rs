@@ -302,8 +302,9 @@ impl Process {
         }
     }
 
-    /// Flushes the applier's replies, unless more work waits and the current batch is younger than
-    /// its time slice. The node must not learn of an applied entry before its replies have left.
+    /// Flushes the applier's replies if no work waits, the batch has used up its time slice, or
+    /// executed entries are unreported. The node must not learn of an applied entry before its
+    /// replies have left.
     pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
         if self.is_unflushed && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice) {
             self.flush(now, drained);

@@ -90,8 +90,8 @@ struct Machine {
     /// Number of key rotation steps in the key file that the machine's current or last process has
     /// read.
     steps_read: u32,
-    /// Offset of the time that the machine's packet protectors read from its time of day, in
-    /// microseconds.
+    /// Offset in microseconds that is added to the machine's time of day when its packet protectors
+    /// read it.
     clock_error: i64,
     /// The protectors of the current or last process. The first is that of the network thread.
     protectors: Vec<(ProtectorId, PacketProtector)>,

@@ -56,8 +56,8 @@ impl SmallDisk {
     }
 
     /// Returns the size of the disk, and the total bytes that `node` may use; it now uses `used`
-    /// bytes. Unless another program takes space, the total is three times the size of its `state`,
-    /// eight journal segments, and the reserve.
+    /// bytes. Unless another program takes space, the total is three times its `state`, plus eight
+    /// journal segments, plus four times the free-space floor.
     pub(super) fn limits(&mut self, node: Option<&Node>, used: u64, (state, segment): (u64, u64)) -> (u64, u64) {
         let usable = match self.squeeze {
             None => 3 * state + 8 * segment + 4 * Room { available: 0, size: SIZE }.floor(),

@@ -22,11 +22,12 @@ use rand::{Rng, SeedableRng};
 
 use super::disk::DiskConfig;
 
-/// Maximum duration of taking a snapshot. The duration follows from the disk's speed at the start,
-/// and a disk that hangs then may recover soon after. Later jobs must not wait for it much longer.
+/// Cap on the usual duration of writing a snapshot or checkpoint. That duration follows from the
+/// disk's speed when the job begins. A disk that hangs then may recover soon after, and later jobs
+/// must not wait much longer.
 const HANGS_FOR_MAX: Duration = Duration::from_secs(5);
 
-/// A kind of work with snapshots or with the journal, which can be slow by itself.
+/// A kind of work with snapshots or with the journal that can be delayed separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
     /// The snapshot store writes a snapshot.
@@ -257,8 +258,8 @@ impl SnapshotStore {
         self.kept.open(info.id)
     }
 
-    /// Returns the term of the last entry in the snapshot of this index, if the snapshot store has
-    /// that snapshot.
+    /// Returns the term of the last entry in the snapshot or checkpoint at this index, if the
+    /// snapshot store has one.
     pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.kept.list().into_iter().chain(self.checkpoint()).find(|info| info.index == index).map(|info| info.term)
     }

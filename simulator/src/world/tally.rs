@@ -50,8 +50,8 @@ pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
     }
 }
 
-/// Adds the counters of a packet protector that show what it has refused, with names that start
-/// with `protector_`.
+/// Adds a packet protector's counts of opened packets, refused packets and answered challenges,
+/// with names that start with `protector_`.
 pub(super) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCounters) {
     for (name, count) in [
         ("protector_opened", counters.packets_opened),
@@ -65,7 +65,7 @@ pub(super) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCoun
     }
 }
 
-/// Adds the counters of a node.
+/// Adds the counters of a node, and the most useful ones of its applier and session table.
 pub(super) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applier, twin: Option<&Twin>) {
     let sessions = applier.sessions().counters();
     let applier = applier.counters();

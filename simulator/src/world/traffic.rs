@@ -12,7 +12,7 @@ pub struct Fates {
     pub delivered: u64,
     /// Delivered after a later datagram from the same sender to the same receiver.
     pub reordered: u64,
-    /// Lost at random, or because of a rule, a partition or a full queue.
+    /// Lost at random, or because of a rule, a partition, a NAT, a changed address or a full queue.
     pub lost: u64,
     /// Duplicated by the network.
     pub duplicated: u64,

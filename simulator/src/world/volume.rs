@@ -277,8 +277,8 @@ impl Volume {
         std::mem::take(&mut self.was_trapped)
     }
 
-    /// Cuts the power of a machine whose node does not run. Any part of the data that is not synced
-    /// is lost.
+    /// Cuts the power of a machine whose node does not run. With durability `sync`, any part of the
+    /// unsynced data may be lost; otherwise nothing is.
     pub(crate) fn lose_power(&mut self) {
         self.drive.iter_mut().for_each(Drive::lose_power);
     }

@@ -153,8 +153,9 @@ impl Purpose {
     /// Whether a receiver may challenge the sender of a packet of type `kind` to prove that the
     /// packet is not a replay.
     ///
-    /// Replies and FEEDBACK packets are exempt, because the thread that sends them never receives,
-    /// and so could not answer. Their receivers detect replays by sequence number instead.
+    /// Replies, refusals and FEEDBACK about finished requests are exempt: the thread that sends
+    /// them may never receive, and then could not answer. Their receivers detect replays by
+    /// sequence number instead.
     pub(crate) const fn demands_proof(self, kind: u8) -> bool {
         match self {
             Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
@@ -190,8 +191,8 @@ impl KeyName {
         Self { client: None, purpose, epoch, expiry: 0 }
     }
 
-    /// Returns the name of the encryption key for replies to the client `number`. `epoch` is the
-    /// generation of the cluster's secrets from which the key is derived.
+    /// Returns the name of the encryption key for replies or refusals to the client `number`.
+    /// `epoch` is the generation of the cluster's secrets from which the key is derived.
     pub const fn to_client(purpose: Purpose, epoch: u8, number: u32) -> Self {
         Self { client: ClientKey::of_reply(number), purpose, epoch, expiry: 0 }
     }
@@ -239,7 +240,7 @@ impl Key {
         bytes
     }
 
-    /// Decodes a key. `None` if it has an unknown purpose.
+    /// Decodes a key. `None` if it has an unknown purpose, or has rights but no client number.
     pub fn parse(bytes: &[u8; Self::LEN]) -> Option<Self> {
         let (name, rest) = bytes.split_first_chunk()?;
         let (root, gate) = rest.split_first_chunk()?;

@@ -244,7 +244,8 @@ pub(crate) struct Sealed {
 }
 
 /// Error for a packet whose header is not a valid R2P2 header, or whose cryptographic fields are
-/// incomplete.
+/// incomplete or invalid. It is also the error for a packet that was forwarded without the flag
+/// `FORWARDABLE`.
 pub(crate) struct Malformed;
 
 /// Parses the cryptographic header (seal) of an encrypted packet. Returns `None` if the packet has

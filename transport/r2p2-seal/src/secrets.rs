@@ -49,8 +49,8 @@ pub struct ClusterSecrets {
     /// Secrets for messages between nodes, and for traffic with gateways, routers and aggregators.
     /// Never empty.
     members: Epochs,
-    /// Secrets from which the keys for client requests and their replies are derived, one for each
-    /// generation of key rotation. Never empty.
+    /// Secrets from which the keys for client requests and their replies are derived. There is one,
+    /// or two during a key rotation. Never empty.
     clients: Epochs,
     archive: Secret,
 }

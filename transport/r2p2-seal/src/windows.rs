@@ -40,8 +40,8 @@ pub(crate) const NODE_WINDOW: u64 = 65_536;
 #[derive(Debug)]
 pub(crate) struct Known {
     pub(crate) gate: GateKey,
-    /// The key that decrypts this sequence of packets from one sender. `None` in a gateway or
-    /// router, because these proxies cannot decrypt requests.
+    /// The key that decrypts this sequence of packets from one sender. `None` for clients' requests
+    /// in a gateway or router, which cannot decrypt them.
     pub(crate) traffic: Option<Traffic>,
     pub(crate) window: Window,
     /// Packet number of the sender's response to an anti-replay challenge, or 0 if this packet
@@ -115,9 +115,9 @@ impl Windows {
     /// packets report finished requests to a gateway or router. The salt is the value from which
     /// the node derives its encryption keys.
     ///
-    /// The timestamp may differ from `now` by as long as this receiver remembers a salt. After
-    /// either machine's clock jumps, a salt that is already known may stay in use for that long.
-    /// The receiver detects the wrong clock only when the node announces itself with a new salt.
+    /// The timestamp may differ from `now` by `FORGET_AFTER`, the time for which this receiver
+    /// remembers a salt. If a node's announcement with a new salt reveals a wrong clock, any
+    /// timestamp is plausible for that long afterwards.
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
         now.abs_diff(salt.time()) <= FORGET_AFTER
             || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)

@@ -13,8 +13,8 @@ use crate::{Queues, random};
 /// incoming ones. If no encryption is configured, datagrams pass through unchanged.
 ///
 /// [`Queues::receive`] returns only authenticated datagrams, with their authentication data
-/// removed. It also sends the encryption layer's own messages, such as challenges and the responses
-/// to them.
+/// removed, and plain requests if the protector permits them. It also sends the encryption layer's
+/// own messages, such as challenges and the responses to them.
 #[derive(Debug)]
 pub struct Protected<D> {
     inner: D,

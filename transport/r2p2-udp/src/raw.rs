@@ -1,6 +1,6 @@
-//! Datagrams with another sender address. A raw socket sends them, and this module writes the IP
-//! and UDP headers, which the kernel writes otherwise. A server that does not know the extension
-//! *forwarded* then answers the client directly.
+//! Datagrams with a spoofed source address. A raw socket sends them, so this module writes the IP
+//! and UDP headers instead of the kernel. A server then answers a forwarded request directly to the
+//! client, even if it does not know the R2P2 header extension *forwarded*.
 
 use std::net::SocketAddrV4;
 

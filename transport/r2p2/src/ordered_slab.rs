@@ -112,12 +112,13 @@ impl<T> OrderedSlab<T> {
         (self.back != NONE).then_some(Handle(self.back))
     }
 
-    /// Returns a value. Panics if it was removed.
+    /// Returns a value. Panics if it was removed, unless another value has reused its handle.
     pub fn get(&self, handle: Handle) -> &T {
         self.slots[handle.0 as usize].value.as_ref().expect(DANGLING)
     }
 
-    /// Returns a value for modification. Panics if it was removed.
+    /// Returns a value for modification. Panics if it was removed, unless another value has reused
+    /// its handle.
     pub fn get_mut(&mut self, handle: Handle) -> &mut T {
         self.slots[handle.0 as usize].value.as_mut().expect(DANGLING)
     }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 /// Limits the share of a contended resource that clients with the same credential may hold
-/// together. They may hold at most this many times the amount that remains free.
+/// together. They get more only while they hold at most this many times the amount that would
+/// remain free.
 const HELD_PER_FREE: usize = 7;
 
 /// Tracks how much of a limited resource each client key (the credential of a client) holds. Key
@@ -86,9 +87,10 @@ impl Shares {
     /// Returns whether the client credential `key` may take `amount` more of a resource whose total
     /// capacity is `limit`.
     ///
-    /// Once a second credential has asked, each may hold up to seven times the capacity that
-    /// remains free. So a credential with a small demand always finds room, and greedy ones end up
-    /// with equal amounts. This is the dynamic threshold of Choudhury and Hahne (1998).
+    /// Once a second credential has asked, each gets more only while it holds at most seven times
+    /// the capacity that would remain free. That leaves room for credentials with a small demand,
+    /// and greedy ones end up with equal amounts. This is the dynamic threshold of Choudhury and
+    /// Hahne (1998).
     #[inline]
     pub fn admits(&mut self, key: u32, amount: usize, limit: usize) -> bool {
         self.is_contended |= self.first.is_some_and(|(first, _)| first != key);

@@ -159,8 +159,8 @@ impl CheckedClient for Client<'_> {
     }
 }
 
-/// Decodes requests and replies. Also returns an error for each reply that does not match its
-/// request.
+/// Decodes requests and replies. Also returns an error for each reply that is malformed, or is not
+/// a result that the checker knows.
 ///
 /// # Panics
 /// If a request is not one of a [`Load`] or of [`reads_of`].

@@ -54,7 +54,7 @@ pub(super) fn operation(request: &Bytes) -> Result<Op, CodecError> {
 /// Decodes the reply to an operation.
 ///
 /// # Errors
-/// The reply is malformed, or does not match the operation.
+/// The reply is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
 pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, String> {
     let response = Response::decode(body).map_err(|error| error.to_string())?;
     let exists = matches!(op, Op::Key { op: KeyOp::Exists, .. });

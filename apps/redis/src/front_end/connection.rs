@@ -301,7 +301,7 @@ impl Connection {
         self.queue.is_empty()
     }
 
-    /// The oldest command that has not been answered.
+    /// The oldest unanswered command. `None` if there is none, or if it is invalid.
     pub(super) fn first_command(&self) -> Option<&Command> {
         if let Some(Input::Command(command)) = self.queue.front() { Some(command) } else { None }
     }

@@ -46,9 +46,8 @@ pub(super) struct Connections {
     /// Ids of the connections whose output buffer is full, and the time at which they are all
     /// served again.
     stalled: (BTreeSet<u64>, Instant),
-    /// Whether this proxy's published list of client hosts lacks the [`Usage`] of some connection:
-    /// its host and what it uses the proxy for. The list is published to the other Redis proxies
-    /// (front ends).
+    /// Whether the [`Usage`] of some connection is missing from the list of client hosts that this
+    /// front end (Redis proxy) publishes to the other front ends.
     has_unlisted: bool,
     /// Closed connections that [`take_closed`](Self::take_closed) has yet to return.
     closed: VecDeque<Connection>,
@@ -394,8 +393,9 @@ impl Connections {
     }
 
     /// Checks the invariants, and panics if one is violated. The number of connections and their
-    /// memory must be within the limits, and `memory` must equal the sum over all connections. The
-    /// `ready` queue must list exactly the connections that wait to be served, each once.
+    /// memory must be within the limits, and `memory` must equal the sum over all connections. An
+    /// open connection must be in the `ready` queue exactly if it waits to be served, and only
+    /// once.
     pub(super) fn check(&self) {
         assert!(self.by_id.len() <= self.count_max && self.memory <= MEMORY_MAX);
         assert_eq!(self.memory, self.by_id.values().map(|entry| entry.memory).sum::<usize>());

@@ -36,8 +36,8 @@ const PAUSE_MAX: Duration = Duration::from_micros(250);
 /// so few connections, sending requests in parallel is faster than batching them into one log
 /// entry.
 const FEW_PARTS: usize = 4;
-/// Number of queued commands that make a batch large enough for its own log entry, so that it need
-/// not wait for more commands.
+/// Minimum number of queued commands that get their own log entry without waiting for more. They
+/// must also be at least as many as the commands in flight and the expected ones together.
 const ENOUGH_COMMANDS: usize = 64;
 /// Bytes of waiting commands that justify a separate log entry, without waiting for more.
 const ENOUGH_BYTES: usize = 64 << 10;
@@ -110,9 +110,9 @@ pub(super) struct GroupCommit {
     /// Number of connections that got their replies and are expected to send their next commands
     /// soon.
     expected: usize,
-    /// The current deadline of a group commit, and the latest time to which that deadline may be
-    /// extended. Until then, the commit waits for new commands from the `expected` connections,
-    /// which have just been answered. `None` until their replies have been written.
+    /// Deadline for the next commands of the `expected` connections, which have just been answered,
+    /// and the latest time to which that deadline may be extended. `None` until their replies have
+    /// been written.
     expected_until: Option<(Instant, Instant)>,
     /// Whether a part (batch of commands) was queued in this iteration of the event loop.
     has_news: bool,

@@ -59,8 +59,9 @@ pub(super) fn commands(totals: &Counts) -> u64 {
 
 /// Rewrites one Redis server's `INFO` text so that it describes the whole replicated service. A
 /// field takes its value from `own`, which looks up this proxy's own values, or else from the
-/// service-wide `totals`. All other counters are omitted, because they could decrease when a
-/// different server answers the next `INFO`.
+/// service-wide `totals`. Other fields of the statistics and CPU sections are omitted, because they
+/// could decrease when a different server answers the next `INFO`. All remaining fields are
+/// unchanged.
 pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u64>) -> String {
     let (mut amended, mut section) = (String::new(), "");
     for line in text.lines() {

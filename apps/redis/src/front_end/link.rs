@@ -201,12 +201,13 @@ impl Link {
         self.client.last_error() != LastError::NoReply
     }
 
-    /// Gives up on all pending commands if none was answered for [`TIMEOUT`] and no leader is
-    /// reachable. In that case, returns an error reply for the commands that were not sent yet. The
-    /// next [`receive`](Self::receive) reports the outcome of the commands in flight.
+    /// Gives up on the pending commands if none was answered for [`TIMEOUT`], and either no leader
+    /// is reachable or the key is refused. In that case, returns an error reply for the commands
+    /// that were not sent yet. The next [`receive`](Self::receive) reports the outcome of the
+    /// commands in flight.
     ///
-    /// If a leader is reachable, the silence only means that its Redis server is paused. Commands
-    /// then wait for up to [`GIVE_UP`].
+    /// If a leader is reachable and accepts the key, the silence only means that its Redis server
+    /// is paused. Commands then wait for up to [`GIVE_UP`].
     pub(super) fn give_up_if_lost(&mut self, now: Instant) -> Option<News> {
         let is_needed = |part: &Part| !part.job.is_housekeeping();
         if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
@@ -247,9 +248,9 @@ impl Link {
         self.waiting.rotate_right(usize::from(connection != COLLECT));
     }
 
-    /// Whether a request in flight tells the service that a Redis client has disconnected while it
-    /// may be blocked, as in `BLPOP`. No later request may overtake that request. Otherwise the
-    /// service could hand an element to the closed connection.
+    /// Whether a request in flight tells the service that a Redis connection has closed or was
+    /// reset. No later request may overtake that request. Otherwise the service could hand an
+    /// element to a closed connection that was blocked, as in `BLPOP`.
     fn is_leaving(&self) -> bool {
         self.in_flight.values().flat_map(|sent| &sent.leaves).any(|connection| *connection != COLLECT)
     }
@@ -418,8 +419,8 @@ impl Link {
     }
 
     /// Handles the outcome of a request to the cluster, and returns what was noted about the
-    /// request when it was sent. If the request was a piece of a long write, sends the next piece
-    /// instead and returns `None`.
+    /// request when it was sent. If a piece of a long write has succeeded and was not the last,
+    /// sends the next piece instead and returns `None`.
     fn complete(&mut self, ticket: Ticket, outcome: &Outcome, now: Instant) -> io::Result<Option<Sent>> {
         let mut sent = self.in_flight.remove(&ticket).unwrap_or_default();
         self.stalled_since = None;

@@ -108,9 +108,9 @@ impl Listener {
         accepted.ok()
     }
 
-    /// Returns the error reply for a new connection that must be refused, or `None` to serve it. If
-    /// this listener is private, it accepts only connections from this machine and from the
-    /// operating-system user that runs it.
+    /// Returns the error reply for a new connection that must be refused, or `None` to serve it. A
+    /// private listener serves only local clients that run as root or as the same operating system
+    /// user as this process.
     pub(super) fn refusal(&mut self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
         if !self.is_private || socket.local_addr().is_ok_and(|local| is_own_connection(local, peer)) {
             return None;

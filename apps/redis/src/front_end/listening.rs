@@ -18,8 +18,9 @@ pub(super) struct Listening(Vec<(bool, Blob)>);
 
 impl Listening {
     /// Whether `command` subscribes to or unsubscribes from Redis Sentinel events, so that
-    /// [`execute`](Self::execute) handles it. `has_only_sentinel` means that the connection may use
-    /// only Sentinel commands, so all its channel names count as Sentinel channels.
+    /// [`execute`](Self::execute) handles it. A subscription that exceeds `NAMES_MAX` or
+    /// `NAME_LEN_MAX` does not count. `has_only_sentinel` means that the connection may use only
+    /// Sentinel commands, so all its channel names count as Sentinel channels.
     pub(super) fn takes(&self, command: &Command, has_only_sentinel: bool) -> bool {
         fn without_sign(name: &[u8]) -> Option<&[u8]> {
             ["+", "-", "[-+]", "[+-]"].iter().find_map(|sign| name.strip_prefix(sign.as_bytes()))

@@ -132,7 +132,7 @@ impl FrontEnd {
     /// Creates the proxy for Redis clients, and opens all its sockets.
     ///
     /// # Errors
-    /// Fails if the listening address or a file named in `options` cannot be used. Also fails if
+    /// Fails if the listening address, a file or a name in `options` cannot be used. Also fails if
     /// the maximum request length is too small to hold a command.
     pub fn bind(options: Options) -> io::Result<Self> {
         let (limit, least) = (options.client.request_max, 2 * OVERHEAD_MAX);

@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// replicated service. It applies if a memory limit is set, or if the other proxies need an update.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Minimum time between two reports of this Redis proxy's statistics to the replicated service. It
-/// does not apply while a client is waiting for a report.
+/// does not apply while a client's `INFO` is waiting, or while the list of proxies is out of date.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -183,7 +183,8 @@ impl Probe {
     }
 
     /// Stores the `status` that the replicated service has reported, unless the stored status has a
-    /// higher log index. `is_own` is true if `status` is the reply to this proxy's own poll.
+    /// higher log index. If such an older status answers this proxy's own poll (`is_own`), the next
+    /// status is stored whatever its index. A restarted cluster may have lower indices.
     pub(super) fn note_status(&mut self, status: Status, is_own: bool) {
         // The reply to a client's `CONFIG SET` can overtake a reading, and the reverse. A cluster
         // that has started again has lower indices, so the second such reading counts.

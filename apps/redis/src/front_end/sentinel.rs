@@ -124,9 +124,9 @@ impl Sentinel {
     }
 
     /// Whether this Redis proxy already lists a client's `host` in the lists that it shares with
-    /// the other proxies. If `is_user` is set, the host must be in the list of hosts that access
-    /// data. If `is_listener` is set, it must be in the list of hosts that subscribe to master
-    /// changes.
+    /// the other proxies. With `is_user`, it must be among the hosts that access data, and with
+    /// `is_listener` among those that subscribe to Sentinel events. A full list counts as
+    /// containing every host.
     pub(super) fn covers(&self, Usage { host, is_user, is_listener }: Usage) -> bool {
         (!is_user || may_contain(&self.own.users, host)) && (!is_listener || may_contain(&self.own.listeners, host))
     }

@@ -7,7 +7,7 @@ use crate::counters::{CALLS, Counts, ERRORS, FAILED, REJECTED};
 /// A command that has been answered, recorded for the statistics.
 #[derive(Debug)]
 pub(super) struct Answered {
-    /// Name of the command; empty if the command is unknown.
+    /// Name of the command; empty if the command is unknown or has the wrong number of arguments.
     pub(super) name: &'static str,
     /// The first word of the reply, if that is an error.
     pub(super) error: Option<String>,

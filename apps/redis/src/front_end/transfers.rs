@@ -74,9 +74,12 @@ impl Transfers {
     }
 
     /// Performs one batch of socket I/O on the first [`SOCKETS_MAX`] streams, which must be
-    /// distinct. It writes each stream's pending output, or reads its next commands if there is no
-    /// output. Each item is a connection id, its stream, and whether the connection has executed
-    /// all its commands. The caller must then pass the [`results`](Self::results) to the streams.
+    /// distinct. It writes a stream's output of up to `KEPT_MAX` bytes, or reads its next commands
+    /// if the stream is otherwise idle. With fewer than `SOCKETS_MIN` such operations, it does
+    /// nothing.
+    ///
+    /// Each item is a connection id, its stream, and whether the connection has executed all its
+    /// commands. The caller must then pass the [`results`](Self::results) to the streams.
     pub(super) fn run<'a>(&mut self, streams: impl Iterator<Item = (u64, &'a Stream, bool)>) {
         self.operations.clear();
         self.completions.clear();

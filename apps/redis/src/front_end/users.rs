@@ -106,8 +106,9 @@ pub(super) struct Users {
 }
 
 impl Users {
-    /// Creates a user for each name that has a key file, a password file, or both. Without a
-    /// password file, the password is derived from the key.
+    /// Creates a user for each name that has a key file. Without a password file, the password is
+    /// derived from the key. If `keys` is empty, the only user is `default`, whose password is
+    /// optional. A password for any other name without a key is an error.
     pub(super) fn read(
         keys: &[(String, PathBuf)],
         passwords: &[(String, PathBuf)],

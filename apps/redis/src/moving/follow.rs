@@ -41,7 +41,7 @@ pub(super) struct Follower<'a> {
     has_begun: bool,
     /// Whether the user has asked to finish the import.
     is_finishing: bool,
-    /// Addresses of all replicas that the source has had.
+    /// Addresses of the replicas that the source has had, up to `REPLICAS_MAX`.
     replicas: BTreeSet<String>,
 }
 

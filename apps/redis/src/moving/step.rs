@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::resp::Blob;
 
-/// First byte of a write request that carries one [`Step`] of an import from another Redis server.
+/// First byte of a write request that carries one [`Step`] of an import, from an RDB file or a
+/// running Redis.
 pub(crate) const STEP: u8 = 16;
 /// First byte of a read request that makes one node load the uploaded RDB file as a test. The reply
 /// is the number of Redis keys in the file.

@@ -25,8 +25,8 @@ const SHORT: usize = 1024;
 /// numbered.
 #[derive(Clone, Copy, Debug)]
 struct Segment {
-    /// Position in the batch of the first command in this run of commands that comes from a Redis
-    /// client, not from the service itself. It equals `end` if there is none.
+    /// Position in the batch of this segment's first client command, as opposed to the service's
+    /// own commands. It equals `end` if there is none.
     client_start: usize,
     /// Position in the batch of the first Redis command after this run of commands, and after the
     /// `ECHO` that delimits their replies.
@@ -172,8 +172,9 @@ impl Batch {
         all.filter(|command| command != OUTER.command()).collect()
     }
 
-    /// Replaces the commands from position `from` on with the command `refusal`. `all` has the
-    /// batch's current commands, as `split` returns them.
+    /// Replaces the commands from position `from` on with the command `refusal`, except those that
+    /// reset the connection and end the batch. `all` has the batch's current commands, as `split`
+    /// returns them.
     fn refuse_from(&mut self, from: usize, mut all: Vec<Bytes>, refusal: &[u8]) {
         // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
         let resets = [write::array(&[b"hello", b"2"]), write::array(&[b"config", b"set", b"maxmemory", b"0"])];
@@ -190,7 +191,8 @@ impl Batch {
 
     /// Handles a segment (a run of commands in this batch) that crashes the Redis server. Replaces
     /// the client's commands in it with errors, and defers all later commands to another log entry.
-    /// Returns false if the segment has only the service's own commands.
+    /// Returns false if there is no such segment, if it has only the service's own commands, or if
+    /// it was already refused or deferred.
     pub(super) fn refuse_crashing(&mut self, segment: usize) -> bool {
         let crashing = self.segments.get(segment).filter(|it| it.client_start < it.end && it.end < self.cut);
         let Some(&Segment { client_start, end, .. }) = crashing else { return false };
@@ -199,10 +201,10 @@ impl Batch {
         true
     }
 
-    /// Removes from this batch the first write or transaction whose reply did not fit into
-    /// `replies`, and all commands after it. Returns whether there was such a write. The caller
-    /// then undoes the batch's effects and executes the shortened batch. Removing the later
-    /// commands avoids a second undo.
+    /// Finds the first write or transaction whose reply did not fit into `replies`, and replaces it
+    /// and all later commands with errors. Returns whether there was such a write. The caller then
+    /// undoes the batch's effects and executes the changed batch. Replacing the later commands too
+    /// avoids a second undo.
     pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;
@@ -312,8 +314,8 @@ impl Replies {
         Ok(())
     }
 
-    /// Whether the batch was cut short: one of its writes was undone, and the remaining commands
-    /// are deferred to a later log entry.
+    /// Whether the batch was cut short, because a write's reply did not fit or a command crashed
+    /// the server. The remaining commands are deferred to a later log entry.
     pub(crate) fn is_cut(&self) -> bool {
         self.cut != usize::MAX
     }

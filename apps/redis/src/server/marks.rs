@@ -41,8 +41,8 @@ impl Mark {
         Self { command: write::array(&[b"echo", &secret]), reply: Finder::new(&write::bulk(&secret)).into_owned() }
     }
 
-    /// The encoded `ECHO` command that makes the Redis server output this mark. A mark is a secret
-    /// string that separates the replies for different client connections.
+    /// The encoded `ECHO` command that makes the Redis server output this mark, a secret string
+    /// that delimits replies.
     pub(super) fn command(&self) -> &[u8] {
         &self.command
     }
@@ -106,10 +106,10 @@ impl<R: Read> Reader<R> {
         Ok(is_empty)
     }
 
-    /// Reads the Redis server's reply to the last of one connection's commands, and appends it to
-    /// `to`. Like [`read::reply`], returns `false` if the reply is longer than `len_max` bytes.
-    /// `has_inner_marks` says that the command is an `EXEC`, and that `ECHO` delimiters separate
-    /// the elements of its reply.
+    /// Reads the Redis server's reply to the last command before a mark (a delimiter), and appends
+    /// it to `to`. Like [`read::reply`], returns `false` if the reply is longer than `len_max`
+    /// bytes. `has_inner_marks` says that the command is an `EXEC`, and that `ECHO` delimiters
+    /// separate the elements of its reply.
     pub(super) fn read_last(&mut self, to: &mut Vec<u8>, len_max: usize, has_inner_marks: bool) -> io::Result<bool> {
         if !has_inner_marks && !self.fill_buf()?.starts_with(b"-") {
             return read::reply(self, to, len_max);

@@ -12,8 +12,8 @@ use super::journal::Journal;
 use super::marks::{OUTER, Reader};
 use crate::resp::{read, write};
 
-/// Time after which a silent Redis server counts as dead. The work budget of scripts does not limit
-/// the Lua functions that are implemented in C.
+/// Time after which a silent Redis server counts as dead. A script can hang despite its work
+/// budget, which does not limit the Lua functions that are implemented in C.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// Configuration of the Redis server: no persistence, no eviction and no TCP port. `RESTORE`

@@ -33,8 +33,8 @@ struct Session {
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct FrontEnds {
     by_session: BTreeMap<ClientId, Session>,
-    /// Log index at which any front end (a proxy for Redis clients) last changed its advertised
-    /// address or client hosts.
+    /// Log index at which a front end (a proxy for Redis clients) last appeared, disappeared, or
+    /// changed its advertised address or client hosts.
     changed_at: u64,
 }
 
@@ -42,9 +42,9 @@ impl FrontEnds {
     /// Records that the session `client` belongs to the process `origin`, a proxy for Redis
     /// clients. `key` is the id of the credential with which the session has authenticated.
     ///
-    /// Returns all sessions of the predecessors of `origin`, including the sessions that they
-    /// opened for their Redis users. A predecessor is an earlier proxy process at the same address
-    /// that used the same credential to announce itself to the other proxies.
+    /// If the session is new, returns all sessions of the predecessors of `origin`, including those
+    /// that they opened for their Redis users. A predecessor is an earlier proxy process at the
+    /// same address that used the same credential to announce itself to the other proxies.
     pub(super) fn note(&mut self, client: ClientId, origin: Origin, key: Option<u32>) -> Vec<ClientId> {
         if self.by_session.contains_key(&client) {
             return Vec::new();
@@ -58,7 +58,8 @@ impl FrontEnds {
 
     /// Stores `listing`, in which a Redis proxy publishes its address and the hosts of its clients.
     /// `client` is the proxy's session, and `index` is the current log index. Returns the listings
-    /// of the other proxies that authenticate with the same key.
+    /// of up to `PEERS_MAX` other proxies with the same key, to which this proxy's clients can fail
+    /// over.
     pub(super) fn list(&mut self, client: ClientId, listing: &Listing, index: u64) -> Vec<Listing> {
         let Some(own) = self.by_session.get_mut(&client) else { return Vec::new() };
         if own.listing.as_ref() != Some(listing) {

@@ -11,8 +11,8 @@ use crate::resp::Command;
 use crate::table::Kind;
 
 /// Number of commands after which the service recomputes its estimate of the longest Redis value.
-/// While values are long, commands that return them run one at a time instead of in batches. Only
-/// those commands are counted.
+/// If the replies to a write request may be too long together, its commands run one at a time. Only
+/// commands that run this way are counted.
 const PERIOD: usize = 1024;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]

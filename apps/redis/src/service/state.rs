@@ -93,7 +93,7 @@ impl State {
 
     /// Returns the status for the front ends, the proxies to which Redis clients connect, and
     /// labels it with the log index `index`. It contains the memory and time limits, the number of
-    /// scripts, and the time of the last change to the list of front ends.
+    /// scripts, and the log index of the last change to the list of front ends.
     pub(super) fn status(&self, index: u64) -> Status {
         let [memory_max, busy_millis] = self.settings.limits();
         let (scripts, listings_changed_at) = (self.scripts.len() as u64, self.front_ends.changed_at());

@@ -383,7 +383,8 @@ impl Turn<'_> {
         self.done(connection, all.len() - commands.len(), &output);
     }
 
-    /// Returns an error for the client if the reply to the command would not fit.
+    /// Returns an error for the client if the command would remove or replace data, and its reply
+    /// would not fit.
     fn refuse_long_reply(&mut self, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let probes = reply_size::probes(command);
         if probes.is_empty() {
@@ -506,7 +507,7 @@ impl Turn<'_> {
     }
 
     /// Registers `origin` as the Redis proxy (front end) that sent the current request. Ends the
-    /// sessions of any earlier proxies at the same address.
+    /// sessions of any earlier proxies with the same address and client key.
     fn introduce(&mut self, origin: Origin) {
         let Some(client) = self.context.client() else { return };
         for earlier in self.state.front_ends.note(client, origin, self.context.client_key()) {
@@ -730,8 +731,8 @@ enum Stop {
 /// The steps of an import, during which clients cannot write. [`import`](super::import) explains the
 /// design.
 impl Turn<'_> {
-    /// Executes one step of an import of data from another Redis, and writes the reply. Only an
-    /// operator may send such a request.
+    /// Executes one step of an import of Redis data, and writes the reply. Only an operator may
+    /// send such a request.
     pub(super) fn import(mut self, request: &[u8], reply: &mut Reply) {
         if !self.context.is_operator() {
             return reply.refuse(NOT_OPERATOR);
@@ -793,8 +794,9 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// Executes commands as a read batch, so that the module does not make them read all keys. The
-    /// caller must use only results that are equal on all replicas.
+    /// Executes commands as a read batch. In a write batch, the Redis module would replace commands
+    /// such as `RANDOMKEY` with deterministic versions that read all keys. The caller must use only
+    /// results that are equal on all replicas.
     fn inspect<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
         let mut batch = Batch::new(self.state.micros, 0, false);
         let positions = fill(&mut batch);
@@ -907,9 +909,9 @@ impl Turn<'_> {
         self.state.import.end();
     }
 
-    /// Enforces read-only mode during an import. A part (one connection's commands) that begins
-    /// with a forbidden write gets errors and is removed. Other parts are cut before such a write,
-    /// and the front end sends their remaining commands again.
+    /// Enforces read-only mode during an import. A part (one connection's commands) gets errors and
+    /// is removed if it begins with a forbidden write, or is a transaction that contains one. Other
+    /// parts are cut before such a write, and the front end sends their remaining commands again.
     pub(super) fn refuse_during_import(&mut self, parts: &mut Vec<Part>) {
         parts.retain_mut(|part| {
             let (commands, import) = (part.job.commands(), &self.state.import);

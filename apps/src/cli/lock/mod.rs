@@ -401,9 +401,9 @@ fn ignore_sent_faults() {
     }
 }
 
-/// Starts a thread that catches this process's signals while a child command runs under the lock,
-/// and sends them to the returned channel. After each signal, `waker` interrupts the cluster
-/// client's wait.
+/// Starts a thread that catches this process's signals and sends them to the returned channel.
+/// After each signal, `waker` interrupts the cluster client's wait. From now on, the process
+/// ignores SIGTSTP, SIGTTIN and SIGTTOU.
 fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
     // A stopped command would keep the lock unnoticed, and this process would stop renewing the lease.
     for signal in [SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {

@@ -99,7 +99,8 @@ struct System {
     children: Vec<(Process, ChildStdout)>,
     port: u16,
     /// Ids of the server processes, in groups whose processor time is measured together. The first
-    /// group is the front end (the proxy for Redis clients), followed by one group per node.
+    /// group is the front end (the proxy for Redis clients), and is empty for plain Redis. One
+    /// group per node follows.
     groups: Vec<Vec<u32>>,
     /// Samples at the start and at the end of a measurement: (number of answered operations,
     /// processor time of each process group).

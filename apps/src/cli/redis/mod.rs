@@ -1,4 +1,5 @@
-//! `hovercraft redis`: the front end of the service `redis`.
+//! `hovercraft redis`: the front end of the service `redis`, a proxy between Redis clients and the
+//! cluster.
 
 #[cfg(feature = "bench")]
 mod bench;

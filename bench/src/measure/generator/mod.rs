@@ -204,7 +204,8 @@ pub struct Report {
     pub processor_time: Duration,
     /// Number of replies by source address, over the whole run.
     pub replies: BTreeMap<Address, u64>,
-    /// First service error that a client received, if any.
+    /// First service error that a client received, or the reason why a server refused a request, if
+    /// any.
     pub failure: Option<String>,
 }
 
@@ -220,7 +221,7 @@ pub enum GeneratorError {
     /// A socket could not be set up.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// A socket failed, or a thread could not be pinned to its cores.
+    /// A socket failed, or a thread could not be pinned to its cores or get realtime priority.
     #[error("a load thread failed: {0}")]
     System(#[from] io::Error),
     /// A client rejected the submission of a request.
@@ -249,7 +250,8 @@ struct Shared<'a> {
 /// Puts load on the target, and returns when all operations have ended.
 ///
 /// # Errors
-/// If the run could not start or was aborted.
+/// If the run could not start, a thread failed, the target stayed silent for too long, or the
+/// observer aborted the run.
 ///
 /// # Panics
 /// If there are no threads, or fewer clients than threads.

@@ -55,12 +55,12 @@ pub(crate) struct Setting {
     pub(crate) runs: bool,
 }
 
-/// Result of a measurement. Processor times are per datagram sent, in µs.
+/// Result of a measurement. Each processor time is in µs per datagram that the thread has handled.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Floor {
     /// Name of the measurement, with its parameters.
     pub(crate) name: String,
-    /// Datagrams per second that were sent (and echoed, or received by every receiver).
+    /// Echoes received per second or, in a measurement without echoes, datagrams sent per second.
     pub(crate) rate: f64,
     /// Processor time of the sender or client.
     pub(crate) sender_us: f64,
@@ -304,7 +304,8 @@ impl Station {
         self.datapath.local_address(SOCKET)
     }
 
-    /// Receives datagrams, and forwards each to the address that `next` returns.
+    /// Receives datagrams until the run is over, and forwards each to the address that `next`
+    /// returns, if any.
     fn run(
         mut self,
         cores: &[usize],

@@ -1,5 +1,5 @@
-//! `hovercraft bench scale`, with [`standard`] and [`paper`]. Both run several experiments, each
-//! with a [`preset`] load.
+//! `hovercraft bench scale`, extended with the options [`standard`] and [`paper`]. Both run several
+//! experiments, each with a [`preset`] load.
 
 mod estimate;
 mod paper;

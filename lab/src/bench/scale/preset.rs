@@ -7,7 +7,7 @@ use hovercraft_bench::scale::resources::Resources;
 use hovercraft_bench::workload::WorkloadOptions;
 use hovercraft_program::output::Failure;
 
-/// Share of a core without `--cpu`, in percent.
+/// Share of a core for each node, in percent, if a load needs a CPU limit but `--cpu` is `none`.
 const CPU_PERCENT: u32 = 15;
 /// Rate of a link without `--link`, in Mbit/s. It is a hundredth of that in the paper.
 const LINK_MBIT: u32 = 100;
@@ -76,7 +76,8 @@ impl Preset {
 }
 
 impl Bottleneck {
-    /// Keeps the limit of this resource from the command line, and removes the other limit.
+    /// Keeps the command line's limit on this resource, or sets a default if it has none. Removes
+    /// the limit on the other resource.
     fn resources(self, given: Resources) -> Resources {
         match self {
             Self::Processor => Resources { cpu_percent: given.cpu_percent.or(Some(CPU_PERCENT)), link_mbit: None },

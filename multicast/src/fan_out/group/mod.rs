@@ -33,8 +33,7 @@ pub enum Group {
     /// one datagram per member.
     Unicast {
         /// For each member, the address at which it receives its copy of datagrams meant for the
-        /// whole group. Datagrams meant only for that member go to a different port, so the member
-        /// can tell the two kinds apart.
+        /// whole group.
         members: Vec<Address>,
     },
 }

@@ -46,7 +46,8 @@ pub enum AdminCommand {
     },
     /// Transfer leadership.
     Transfer {
-        /// The new leader. If `None`, the leader chooses the node with the most complete log.
+        /// The new leader. If `None`, the leader chooses the follower with the longest log among
+        /// those that keep up and may lead.
         to: Option<NodeId>,
     },
     /// Change a setting of the cluster (see [`crate::log::settings::Settings::with`]).
@@ -136,7 +137,7 @@ pub struct Applicant {
     /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
     pub learner: bool,
     /// Whether the node may join as a newcomer. If false, the node is added only if the membership
-    /// already lists its id with this address or host name.
+    /// awaits its id, or already lists that id with this address or host name.
     pub join: bool,
 }
 

@@ -14,8 +14,8 @@ pub struct SnapshotsReport {
     pub snapshots: Vec<SnapshotInfo>,
 }
 
-/// A chunk of a snapshot: the snapshot's identification, the chunk's number and checksum (u64
-/// each), and the chunk.
+/// A chunk of a snapshot. It is encoded as the byte 0xff, the snapshot's identification, the
+/// chunk's number and checksum (u64 each), and the chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkReport {
     /// The snapshot to which the chunk belongs.

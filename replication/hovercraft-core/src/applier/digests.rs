@@ -54,7 +54,8 @@ impl StateDigest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     /// A quorum has the same hashes as this replica. The value holds those hashes. Its `state`
-    /// field is `None` if too few members run a program that can hash the service's state.
+    /// field is `None` if this replica has no hash of the service's state, or too few voters have
+    /// reported a comparable one.
     Confirmed(StateHash),
     /// A quorum agrees on a hash that differs from this replica's.
     Diverged,
@@ -138,12 +139,11 @@ impl StateDigests {
     }
 
     /// Checks whether a software upgrade can explain why some members' state hashes at `index`
-    /// differ from that of `me`. If so, returns one such member and the program version that it
-    /// runs.
+    /// differ from that of `me`. If so, returns one such member and the program (service version
+    /// and build) that it runs.
     ///
     /// An upgrade explains the difference in two cases. Either a quorum has both a different hash
-    /// and a different program version, or every member with a different hash runs a different
-    /// version.
+    /// and a different program, or every member with a different hash runs a different program.
     pub(crate) fn other_program(
         &self,
         me: MemberId,
@@ -176,8 +176,8 @@ enum Vote {
     Lost,
     /// No hash has a quorum, and at least one voter's hash differs from this replica's.
     Split,
-    /// The comparison of state hashes is undecided: too few voters have reported theirs, and none
-    /// of those differs from this replica's.
+    /// Undecided: this replica has no such hash, or too few voters have reported theirs and none of
+    /// those differs.
     Open,
 }
 

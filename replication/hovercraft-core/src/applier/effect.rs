@@ -10,7 +10,8 @@
 pub enum Effect {
     /// The first entry of a term, which has no effect.
     TermStart,
-    /// An entry that sets the membership. It does not concern the service.
+    /// An entry has set the membership, or the node has raised the membership epoch that responses
+    /// report. Neither concerns the service.
     Membership,
     /// The cluster's settings were set by a log entry. This variant also reports other work that
     /// changes how later entries are executed or answered, such as an order to skip an entry.
@@ -26,8 +27,8 @@ pub enum Effect {
     Queried,
     /// The entry is a read that another node executes.
     ReadElsewhere,
-    /// The request was refused without a call of the service. Its client is incompatible with the
-    /// active version of the service, or lacks the right to write.
+    /// The request was refused without being executed. Its client is incompatible with the active
+    /// version of the service or lacks the right to write, or `classify` has panicked on it.
     Refused,
     /// The write was already executed by an earlier entry.
     Duplicate,
@@ -45,8 +46,9 @@ pub enum Effect {
     Halted,
     /// A retransmitted request was answered from the session table, without being executed again.
     ReplyRetransmitted,
-    /// A retransmitted request gets no reply: the write has not been executed, or the client no
-    /// longer waits for it.
+    /// A retransmitted request gets no reply, because none is cached or the client no longer waits
+    /// for it. Also the result of a read that bypasses the log, if its session can neither admit
+    /// nor answer it.
     NoCachedReply,
     /// The applier did retransmission work. It probed clients for missing acknowledgements, resent
     /// messages that the service had pushed, or sent requested packets of a long reply.
@@ -98,8 +100,8 @@ r2p2::counters! {
     /// Messages from the service to clients that were dropped because they were longer than
     /// `reply_max`. Their clients learn that they miss one.
     messages_too_long,
-    /// Messages from the service that were discarded because the client to which they were
-    /// addressed has no session.
+    /// Messages from the service that were discarded because their client has no session, or one
+    /// that is hidden from the service.
     messages_without_session,
     /// Requests refused without execution. The cluster's active service version does not know them,
     /// their client belongs to another service or may only read, or `classify` has panicked on
@@ -128,7 +130,7 @@ r2p2::counters! {
     /// had ended.
     retransmissions_answered,
     /// Requests that this node did not answer. This counts retransmissions for which no reply is
-    /// cached. It also counts reads that bypass the log, if their client was built for a different
+    /// cached. It also counts reads that bypass the log, if their client is incompatible with the
     /// service.
     retransmissions_unanswered,
     /// Queries that panicked.

@@ -11,7 +11,8 @@ use crate::log::settings::Skip;
 use crate::service::LOCAL_FAILURE;
 use crate::table::UNREADABLE;
 
-/// The service panicked while it applied an entry. It would do so on every replica.
+/// The service panicked while it applied an entry. It would do so on every replica, unless it has
+/// called `stop_node` or a disk read has failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub struct ApplyPanic {
     /// Index of the log entry on which the service panicked.
@@ -20,7 +21,8 @@ pub struct ApplyPanic {
     pub identity: Digest,
     /// Address of the client that sent the request.
     pub client: Address,
-    /// The first bytes of the request; empty if a timer or a session callback has panicked.
+    /// The first bytes of the request; empty if a timer, a session callback or an upgrade has
+    /// failed.
     pub body_start: Box<[u8]>,
     /// Message of the panic.
     pub message: Box<str>,

@@ -87,7 +87,8 @@ pub(super) struct Sections {
     pub(super) clock: AgreedClock,
     pub(super) timers: Timers,
     pub(super) unacknowledged: Unacknowledged,
-    /// Sum of the hashes of all replies to writes since the first entry.
+    /// Running sum of the hashes of all replies to writes, and of the service's messages to
+    /// clients, since the first entry.
     pub(super) replies_hash: u64,
 }
 

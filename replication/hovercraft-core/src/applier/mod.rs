@@ -670,11 +670,13 @@ impl Applier {
         Ok(Effect::Tick)
     }
 
-    /// Executes a read that bypasses the log against the current state, and sends the reply.
+    /// Executes a read that bypasses the log against the current state, and sends the reply. If the
+    /// session has ended or has recorded this operation, the read is handled like a retransmission
+    /// instead.
     ///
-    /// A read that would be rejected gets no reply at all, because a session caches rejections only
-    /// for requests in the log. The client then retransmits the read to all nodes. The same happens
-    /// if a new version of the service classifies the request as a write.
+    /// A read that would be refused gets no reply, because a session caches refusals only for
+    /// requests in the log. The client then retransmits the read to all nodes. The same happens if
+    /// a new version of the service classifies the request as a write.
     fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
         let (index, sessions) = (self.applied(), self.sessions());
         if !sessions.may_read_directly(request) {
@@ -797,7 +799,8 @@ impl Applier {
     /// snapshot.
     ///
     /// # Panics
-    /// After an error of this applier, or if the service panics.
+    /// After an error of this applier, or while scheduled work is pending or an entry is partly
+    /// executed.
     pub fn freeze(&self) -> Frozen {
         assert!(self.health.is_sound(), "there is no state to snapshot after an error");
         assert!(self.is_at_index(), "a snapshot waits for all scheduled work, and for the end of a bundle");
@@ -807,7 +810,7 @@ impl Applier {
     /// Returns the present state as bytes, as [`Applier::freeze`] would write it.
     ///
     /// # Panics
-    /// After an error of this applier, or if the service panics.
+    /// As for `freeze`, and if the service panics or fails to write its state.
     pub fn snapshot(&self) -> Vec<u8> {
         let mut to = Vec::new();
         Box::new(self.freeze()).write(&mut to).expect("writing to a vector cannot fail");

@@ -37,8 +37,7 @@ impl Numbering {
         self.timeline
     }
 
-    /// Increments the number of the last executed operation, after the service has executed one
-    /// more.
+    /// Advances the numbering by one operation, executed or not, or by one entry without a request.
     #[inline]
     pub(super) const fn advance(&mut self) {
         self.last += 1;

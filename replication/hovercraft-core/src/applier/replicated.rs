@@ -82,10 +82,11 @@ pub(super) struct Replicated {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Turn {
     pub(super) index: LogIndex,
-    /// Timestamp that the leader has written into the entry.
+    /// Timestamp that the leader has written into the entry, or that of an earlier entry if it is
+    /// later.
     pub(super) time: Instant,
-    /// Whether an operator has told the cluster to skip this log entry. The service's timers and
-    /// session callbacks that are due at the entry are then dropped.
+    /// Whether an operator has told the cluster to skip the service's timers and session callbacks
+    /// that are due at this log entry.
     pub(super) is_skipped: bool,
 }
 
@@ -347,7 +348,7 @@ impl Replicated {
     }
 
     /// Runs `callback`, which notifies the service of a timer or of the start or end of a session.
-    /// Does nothing if an operator has ordered the log entry to be skipped. A panic of the service
+    /// Does nothing if an operator has chosen to skip the entry's callbacks. A panic of the service
     /// is returned as an error with `cause`.
     fn run(
         &mut self,

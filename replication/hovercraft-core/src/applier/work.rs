@@ -15,9 +15,9 @@ use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 /// Time for which a driver executes work without a pause. It then sends the buffered replies and
 /// handles network I/O, even if more work is waiting.
 pub const SLICE: Duration = Duration::from_micros(50);
-/// Time for which a node executes log entries that each carry several writes, before it sends the
-/// buffered replies. It is longer than `SLICE`, because a client that gets many replies at once can
-/// pack more operations into its next request.
+/// Time for which a node executes bundles (entries with several operations) that contain a write,
+/// before it sends the buffered replies. It is longer than `SLICE`, because a client that gets many
+/// replies at once can pack more operations into its next request.
 const SLICE_OF_BUNDLES: Duration = Duration::from_micros(500);
 
 /// A committed log entry with its body, ready for execution. If the entry holds several client
@@ -175,7 +175,7 @@ impl Operations<'_> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
     /// Execute the next committed log entry. If the entry holds several operations (a bundle),
-    /// execute the next of them.
+    /// execute the remaining ones that this value covers.
     Apply(Committed),
     /// Do not execute these parts of the entry at this index, which comes next. The client of a
     /// skipped operation gets an error reply. This is how an operator gets a cluster past an entry

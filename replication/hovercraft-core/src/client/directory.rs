@@ -38,7 +38,8 @@ pub(super) struct Directory {
     nodes: Vec<(NodeId, Address)>,
     group: Receivers,
     group_stays: bool,
-    /// The addresses in the client's configuration. They are the last resort, and never removed.
+    /// The addresses in the client's configuration. They are the last resort: only `set_seeds`
+    /// replaces them, and no membership does.
     seeds: Vec<Address>,
     /// Node addresses that are not among `seeds`, in the order in which the client learnt them.
     learnt: VecDeque<Address>,
@@ -137,8 +138,8 @@ impl Directory {
         &self.group
     }
 
-    /// Returns one address out of all nodes that the client has ever known. Successive values of
-    /// `turn` visit each address once, the latest first, and then start again.
+    /// Returns one of the learnt and configured node addresses. Successive values of `turn` visit
+    /// each address once, the latest learnt first, and then start again.
     pub(super) fn known(&self, turn: usize) -> Option<Address> {
         let turn = turn.checked_rem(self.known_len())?;
         self.learnt.iter().rev().chain(&self.seeds).nth(turn).copied()

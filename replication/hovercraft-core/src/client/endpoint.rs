@@ -298,7 +298,8 @@ impl Endpoint {
         self.directory.nodes()
     }
 
-    /// Epoch of the membership that this client uses; 0 while it only knows its initial contacts.
+    /// Epoch of the membership that this client uses. It is that of the initial contacts, possibly
+    /// 0, until the client learns a newer one.
     pub fn epoch(&self) -> u64 {
         self.directory.epoch()
     }

@@ -36,9 +36,9 @@ impl KeyChange {
         self.drained_at.unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Returns whether the client may now switch to its new cryptographic key. Switching ends the
-    /// current session, so the client first waits for its operations in flight, up to a time limit.
-    /// On `true`, the caller installs the new key and calls [`Endpoint::end_key_change`].
+    /// Returns whether the client may now switch to its new cryptographic key. Switching may end
+    /// the current session, so the client first waits for its operations in flight, up to a time
+    /// limit. On `true`, the caller installs the new key and calls [`Endpoint::end_key_change`].
     ///
     /// If `keeps_session` is true, the switch does not begin while the session is alive.
     pub fn is_drained(&mut self, now: Instant, client: &mut Endpoint, keeps_session: bool) -> bool {

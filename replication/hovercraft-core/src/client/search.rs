@@ -2,8 +2,9 @@
 //! node.
 //!
 //! The replies also name the cluster (protocol.md §3.4). A client adopts the first cluster that has
-//! a leader, before it sends any operation to all nodes. It changes to another cluster only if no
-//! node of its own cluster answers any longer.
+//! a leader, before it sends any operation to all nodes. It changes to another cluster only if its
+//! own no longer answers its requests. It waits longer for that if its own still answers membership
+//! queries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

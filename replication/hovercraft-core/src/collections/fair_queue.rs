@@ -16,9 +16,9 @@ pub(crate) struct FairQueue<T> {
     /// operations. This holds the whole queue as long as every item fits one packet and all come
     /// from the same client credential.
     front: VecDeque<(u8, T)>,
-    /// The id of the client credential, while all queued items are single-packet items sent with
-    /// that same credential. `None` once a multi-packet item or an item with another credential
-    /// arrives.
+    /// The id of the client credential, while all queued items were sent with it and are in arrival
+    /// order. `None` once a multi-packet item or an item with another credential joins a non-empty
+    /// queue.
     sole: Option<u32>,
     /// The items that have not moved to `front` yet, in one queue per client credential (key
     /// number). None of these queues is empty.

@@ -515,7 +515,8 @@ impl Consensus {
         alone && !self.is_leader() && self.persisted() < self.log().last()
     }
 
-    /// Starts an election now, with a pre-vote first.
+    /// Starts an election now, with a pre-vote first. Does nothing on a learner, or on a sole voter
+    /// whose log is not yet persisted.
     pub fn campaign(&mut self) {
         // The crate would let a learner start an election.
         if !self.is_voter() || self.would_win_unpersisted() {

@@ -391,12 +391,12 @@ const BUNDLE_BIT: u32 = 1 << 30;
 
 /// The bit of an entry's encoded body length that stores [`RequestHead::is_refused`]: the service
 /// panicked when classifying the operation, so all replicas refuse it. In an entry with several
-/// operations, the bit means that at least one of them is refused.
+/// operations (a bundle), the bit means that at least one of them is refused.
 ///
-/// Such an entry reuses the eight-byte field of the first unacknowledged sequence number for one
-/// number in base 3. Its low digits describe one operation each: 0 for a write, 1 for a read, 2 if
-/// refused. The higher digits hold the distance between the entry's own sequence number and the
-/// first unacknowledged one.
+/// A bundle with this bit reuses the eight-byte field of the first unacknowledged sequence number
+/// for one number in base 3. Its low digits describe one operation each: 0 for a write, 1 for a
+/// read, 2 if refused. The higher digits hold the distance between the entry's own sequence number
+/// and the first unacknowledged one.
 const REFUSED_BIT: u32 = 1 << 28;
 
 /// Maximum amount by which the sequence number of a bundle (a request with several operations) may

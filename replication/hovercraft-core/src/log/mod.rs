@@ -43,7 +43,7 @@ const RAFT_ENTRIES_MAX: u64 = 1024;
 /// Limits on the applied entries that stay in memory. Beyond either limit the oldest are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// Maximum number of log entries that stay in memory (R).
+    /// Maximum number of log entries that stay in memory.
     pub entries_max: usize,
     /// Maximum total size in bytes of the log entries that stay in memory, including their request
     /// bodies.

@@ -82,8 +82,8 @@ pub struct Settings {
     pub reply_max: usize,
     /// Maximum length of a request in bytes.
     pub request_max: usize,
-    /// Base seed for the service's random numbers. The seed for each entry is derived from it and
-    /// the entry's index.
+    /// Base seed for the service's random numbers. The seed for each operation is derived from it
+    /// and the operation's serial number in the log.
     pub seed: u64,
     /// The log entries that no node executes in full. Maps the index of each such entry to the
     /// parts of it that are skipped (protocol.md §7.9).

@@ -217,7 +217,8 @@ impl Membership {
         voters == Some(3)
     }
 
-    /// Whether this identity was a member and no longer is.
+    /// Whether the member id `id` has been retired: its node was removed, or has rejoined with a
+    /// later incarnation number.
     pub fn was_removed(&self, id: MemberId) -> bool {
         match self.of_node(id.node()) {
             Some((now, _)) => id.incarnation() < now.incarnation(),

@@ -124,9 +124,9 @@ pub struct Heartbeat {
     /// Whether this is a unicast copy of the heartbeat, for a follower that multicast may not
     /// reach.
     pub is_copy: bool,
-    /// Whether a follower may omit its reply to this heartbeat, provided that it has acknowledged
-    /// entries since the previous one. Always false if this heartbeat is a unicast copy of a
-    /// multicast one.
+    /// Whether a follower may omit its reply. It does so only if it has acknowledged entries since
+    /// the previous heartbeat, has all entries up to `commit`, and buffers no Append. Always false
+    /// in a unicast copy of a multicast heartbeat.
     pub is_optional: bool,
     /// The leader's last index. A follower that is behind answers with the index up to which its
     /// log matches.
@@ -190,7 +190,8 @@ pub struct MembersQuery {
     pub starts: Starts,
 }
 
-/// Tells a process that has introduced itself (with a PeerHello) that the sender accepts it.
+/// Tells a process that has introduced itself with a `MembersQuery` (its PeerHello) that the sender
+/// accepts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerHelloAck {
     /// Boot id of the accepted process: the random id that a node draws when it starts without
@@ -237,8 +238,8 @@ pub enum Refusal {
     /// back. It lacks writes that the sender knows it once had.
     StaleStore = 4,
     /// The sender rejects a durable node's messages because it remembers a different process of
-    /// that node, for example from before a restart. The new process must first introduce itself by
-    /// sending a membership query (Members).
+    /// that node, for example from before a restart. The new process must first introduce itself
+    /// with a `MembersQuery`.
     NoPeerHello = 5,
 }
 

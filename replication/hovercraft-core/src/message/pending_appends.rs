@@ -52,7 +52,7 @@ impl PendingAppends {
         Self { limits, term: 0, held: BTreeMap::new(), entries: 0, bytes: 0, unreported: VecDeque::new() }
     }
 
-    /// Adds an Append of `term`, and drops those of an earlier term. Returns false if an Append was
+    /// Adds an Append of `term`, and drops those of any other term. Returns false if an Append was
     /// dropped for lack of room.
     pub fn hold(&mut self, now: Instant, term: Term, append: Append) -> bool {
         if self.term != term {

@@ -41,8 +41,9 @@ pub enum Holding {
     /// The node has the requested log entry. These are the next bytes of its journal record and of
     /// the following records; at most [`PIECE_LEN`].
     Records(Bytes),
-    /// The answering node offers a snapshot instead of log records. Either it has a snapshot that
-    /// covers the requested index, or it was asked for a snapshot and can create one.
+    /// The answering node offers a snapshot instead of log records. It has a snapshot that covers
+    /// the requested index, or can take one. It offers to take one if the requester has lost a
+    /// snapshot, or if the entry is no longer in memory.
     Compacted,
     /// The node had the entry, and cannot read it.
     Unreadable,

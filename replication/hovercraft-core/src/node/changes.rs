@@ -56,11 +56,12 @@ pub enum CommandError {
         /// The leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// The leader has only just been elected, or is transferring leadership.
+    /// The leader cannot carry out the command now. For example, it has only just been elected, is
+    /// transferring leadership, or has an uncommitted change of the settings.
     #[error("this node has only just been elected, or is transferring leadership; try again")]
     NotNow,
-    /// This node's log is incomplete, because the entry with the given index is damaged on its
-    /// disk.
+    /// This node's disk is damaged at the given log index. It has lost that entry, or the snapshot
+    /// or on-disk tables that end there.
     #[error(
         "the disk of this node is damaged at entry {0}, and no other member has replaced that yet; use another node, \
          or restore a backup"
@@ -467,8 +468,8 @@ impl Changes<'_> {
     }
 
     /// Allows upgrades of the service again, after an operator has put them on hold. `without`
-    /// lists unresponsive nodes that the upgrade should not wait for. If the list is not empty, the
-    /// service's version changes at once.
+    /// lists unresponsive nodes that the upgrade should not wait for. If the list is not empty and
+    /// an upgrade is pending, the version changes at once or the command fails.
     pub(super) fn release_upgrade(&self, without: &[NodeId]) -> Result<Change, CommandError> {
         let (leader, membership) = (self.must_lead()?, self.raft().membership());
         let is_known = |node: NodeId| membership.of_node(node).is_some() || membership.awaited.contains(&node);

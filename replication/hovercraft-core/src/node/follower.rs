@@ -469,7 +469,8 @@ impl Follower {
 /// Handling of the leader's heartbeats and commit index.
 impl Follower {
     /// Whether this node must answer a heartbeat of its leader. It skips an optional heartbeat if
-    /// it lacks no entries and has acknowledged entries since the last heartbeat.
+    /// it has all committed entries, buffers no Append, and has acknowledged entries since the last
+    /// heartbeat.
     pub(super) fn must_answer(&mut self, heartbeat: &Heartbeat, raft: &Consensus) -> bool {
         let matched = raft.verified().min(raft.persisted());
         let has_acknowledged = std::mem::replace(&mut self.term.matched_at_heartbeat, matched) < matched;
@@ -537,7 +538,8 @@ impl Follower {
     }
 
     /// Handles the commit index that the aggregator announces, like a commit notice of the leader.
-    /// Ignores it unless it has the current term and the epoch of this node's membership.
+    /// Ignores it during joint consensus, or unless it has the current term and the epoch of this
+    /// node's membership. An index that cannot be verified yet is kept for another attempt.
     pub(super) fn handle_agg_commit(
         &mut self,
         term: Term,

@@ -41,7 +41,8 @@ use crate::message::AppendAck;
 
 /// Length of the periods in which evidence of overload is collected.
 const PERIOD: Duration = Duration::from_millis(250);
-/// Number of recent periods whose evidence counts for the overload verdict.
+/// Number of recent periods whose evidence counts for the overload verdict. Periods in which a disk
+/// stalled are kept in addition.
 const PERIODS_KEPT: u32 = 8;
 /// Points that one measurement period adds to the overload score if it showed congestion.
 /// Congestion means that requests met a standing queue, were refused, or were held back by clients.
@@ -56,8 +57,8 @@ const WEIGHT_OF_REPORTS: u32 = 1;
 /// half of this.
 const WEIGHT_MIN: u32 = 6;
 /// Minimum number of congestion signals in one measurement period that can indicate overload; fewer
-/// may be chance. The minimum applies separately to requests marked as congested and to clients'
-/// reports of congestion.
+/// may be chance. The minimum applies separately to requests that were marked or refused, and to
+/// clients' reports of a congested link.
 const REQUESTS_MIN: u64 = 4;
 /// Minimum percentage of requests that must be refused or marked as congested for a measurement
 /// period to indicate overload. Clients slow down after the first congestion marks and the queue
@@ -69,8 +70,8 @@ const SLOWED_PERCENT: u64 = 1;
 /// busy group is overloaded.
 const REPORTS_PERCENT: u64 = 10;
 /// Percentage of the received requests that counts as "most" when the leader looks for the
-/// bottleneck. The leader blames the network if most requests report a congested link, and most
-/// were not flagged as delayed by a queue in the nodes.
+/// bottleneck. If no node is slow, it blames the network when most requests report a congested
+/// link, unless most were also marked or refused.
 const MOST_PERCENT: u64 = 50;
 /// Minimum mean time that requests must wait for a resource, such as the disk, for that resource to
 /// count as a cause of overload.

@@ -443,8 +443,8 @@ impl Node {
 
 /// The beginning and the end of leadership.
 impl Node {
-    /// Starts an election now, without waiting for the election timeout. Used by tests, and when a
-    /// node continues as the only member of its group.
+    /// Starts an election now, without waiting for the election timeout. Used by tests and
+    /// benchmarks.
     pub fn campaign(&mut self, now: Instant) {
         if self.repair().is_none() && self.takes_input(now) {
             self.parts.step(Consensus::campaign);
@@ -635,7 +635,7 @@ impl Node {
     /// removed, and are told so if they come back.
     ///
     /// # Errors
-    /// [`CommandError::NotLost`] if this node follows a leader.
+    /// [`CommandError::NotLost`] if this node knows a leader, or is the leader itself.
     pub fn recover(&mut self, now: Instant) -> Result<(), CommandError> {
         self.change(now, |changes| changes.recover())
     }
@@ -691,7 +691,8 @@ impl Node {
         self.parts.execution.defer_to_leader();
     }
 
-    /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new.
+    /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new, or if
+    /// the node is unreplicated or is repairing its storage.
     pub fn take_snapshot(&mut self) -> bool {
         matches!(self.state, State::Running) && commands::want_snapshot(&mut self.parts, LogIndex::MAX)
     }
@@ -842,14 +843,15 @@ impl Node {
     }
 
     /// Whether this node has received a message from `member`. If so, this node remembers the
-    /// sender's boot id, a random id of its process or stored data. It rejects any other process
-    /// that claims to be the same member (protocol.md §7.5).
+    /// sender's boot id, a random id of its process or stored data. It rejects a process that
+    /// claims to be the same member with another boot id (protocol.md §7.5).
     pub fn has_heard(&self, member: MemberId) -> bool {
         self.parts.peers.boot_id(member).is_some()
     }
 
-    /// Whether this node does not hear from some member, so that the driver should resolve host
-    /// names more often.
+    /// Whether this node is out of contact with some member, so that the driver should resolve host
+    /// names more often. It is if it knows no leader, has never heard a member, or leads and has a
+    /// silent follower.
     pub fn misses_a_member(&self, now: Instant) -> bool {
         self.report().misses_a_member(now)
     }
@@ -922,9 +924,9 @@ impl Node {
         self.parts.steady.is_some()
     }
 
-    /// The load of this node: the mean time that datagrams have recently waited in its sockets,
-    /// encoded in 6 bits. The code that does the node's I/O [writes](r2p2::wire::stamp) it into the
-    /// replies to clients.
+    /// The load of this node: the geometric mean of the times that datagrams have recently waited
+    /// in its sockets, encoded in 6 bits. The code that does the node's I/O
+    /// [writes](r2p2::wire::stamp) it into the replies to clients.
     pub fn load(&self) -> Mark {
         self.parts.load.stated()
     }

@@ -136,8 +136,8 @@ impl Report<'_> {
     }
 
     /// Returns the time until which the node counts as ready, unless something changes; `None` if
-    /// it is not ready. A node is ready if it may vote and has executed the committed log, apart
-    /// from a small lag.
+    /// it is not ready. A ready node is healthy, knows a leader, and has executed the committed
+    /// log, apart from a small lag.
     pub(super) fn ready_until(&self) -> Option<Instant> {
         if self.config.mode == Mode::Unreplicated {
             return Some(Instant::FAR_FUTURE);

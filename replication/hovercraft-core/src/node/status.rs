@@ -156,8 +156,9 @@ pub struct StatusReport {
     /// this long ago. Absent if it has not caught up since its start.
     #[prost(uint64, optional, tag = "40")]
     pub behind_us: Option<u64>,
-    /// Why the node is not ready, that is, may not vote or lacks committed data. Absent if there is
-    /// no such reason. Lag in execution is not reported here, but in `behind_us`.
+    /// Why the node is not ready: for example, it has no vote yet, knows no leader, or its state
+    /// has diverged. Absent if there is no such reason. Lag in execution is not reported here, but
+    /// in `behind_us`.
     #[prost(string, optional, tag = "41")]
     pub not_ready: Option<String>,
     /// Whether the log has a membership or settings that are not committed yet.
@@ -263,8 +264,9 @@ impl StatusReport {
         self.clock_jump_s.or(self.median_jump_s).is_some()
     }
 
-    /// Returns the reason why the node is not ready, or `None` if it is ready. A node is ready if
-    /// it is allowed to vote, is the leader or follows one, and has executed the committed entries.
+    /// Returns the reason why the node is not ready, or `None` if it is ready. A ready node is a
+    /// voter or permanent learner, knows a leader, and has intact state. It also executes committed
+    /// entries with little lag. An unreplicated node is always ready.
     pub fn unready(&self) -> Option<String> {
         match (self.leader, self.behind_us) {
             _ if self.role == "unreplicated" => None,

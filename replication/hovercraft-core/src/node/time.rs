@@ -166,9 +166,9 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Queues a session's keep-alive or close for the log, or merges it with a queued update of the
-    /// same session. Returns false if the queue already has `count_max` updates, or if the client's
-    /// credential has used up its fair share of them.
+    /// Queues a session update, such as a keep-alive, for the log, or merges it with a queued
+    /// update of the same session and client key. Returns false if it cannot be merged, and the
+    /// queue already has `count_max` updates or the key has used up its fair share of them.
     fn add(&mut self, now: Instant, update: SessionUpdate, count_max: usize) -> bool {
         if !self.updates.contains_key(&(update.client, update.key)) {
             if !self.shares.admits(update.key, 1, count_max) {
@@ -309,7 +309,8 @@ impl Timekeeper {
 /// cluster agrees.
 impl Timekeeper {
     /// Records `time`, the reading of this machine's wall clock. If that clock has jumped relative
-    /// to `uptime`, the node logs a warning and its own time of day continues without the jump.
+    /// to `uptime`, the node logs a warning and its own time of day continues without the jump. A
+    /// jump that lands near the cluster's agreed time is accepted.
     pub(super) fn set_time_of_day(
         &mut self,
         now: Instant,
@@ -367,7 +368,8 @@ impl Timekeeper {
         Some(seconds_ahead(self.agreed_time(now, leader)?, self.own.time(now)))
     }
 
-    /// Whether the members have agreed on a time of day, so that requests can be executed.
+    /// Whether this leader has checked the cluster's time of day in its term, or has proposed a
+    /// correction of it. Until then it orders no requests.
     pub(super) fn knows_time_of_day(&self) -> bool {
         self.proposed.is_some() || self.is_checked
     }
@@ -599,7 +601,8 @@ impl Timekeeper {
     /// request. Returns `None` unless such an entry is due and may be proposed now.
     ///
     /// If the entry causes replies or messages to clients, the leader assigns a node to send them.
-    /// If every node's reply queue is full, it tries again at the next timer tick.
+    /// If every node's reply queue is full, the entry waits. Once a session update has waited for
+    /// `OVERDUE_AFTER`, the leader assigns itself.
     pub(super) fn next_entry(
         &mut self,
         now: Instant,

@@ -10,7 +10,7 @@ use crate::admin::{Refusal, RefusalReason};
 use crate::id::NodeId;
 use crate::storage::StorageError;
 
-/// Reason why a command or query failed. Every message says what to do.
+/// Reason why an operator's command or query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OperatorError {
     /// No node answered.
@@ -156,7 +156,8 @@ pub enum TransferError {
     Diverged(NodeId),
 }
 
-/// Reason why a backup failed. The partial copy is discarded.
+/// Reason why a backup failed. The snapshot store discards the partial copy, unless it keeps it for
+/// `--resume`.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The node that should supply the backup does not answer, or it refuses the request.

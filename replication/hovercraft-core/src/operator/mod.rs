@@ -59,7 +59,8 @@ use crate::service::Descriptor;
 use crate::snapshot::{ChunkWindow, Sealed, SnapshotInfo, SnapshotStore};
 use pace::Pace;
 
-/// Time after which the operator asks further nodes if one has not answered.
+/// Time for which the operator waits for the nodes' replies to one query or one attempt of a
+/// command.
 const TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after which an admin command is sent again if its effect is not visible yet. It is longer
 /// than an election takes.
@@ -253,8 +254,9 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Asks `nodes` once which version of the service the cluster runs. Returns the description of
-    /// the newest version that any of them reports within `timeout`; `None` if none reports one.
+    /// Asks `nodes` once which version of the service the cluster runs. Waits until shortly after
+    /// the first reply, for at most `timeout`. Returns the description of the newest reported
+    /// version; `None` if no node reports one.
     ///
     /// # Errors
     /// [`OperatorError::Forbidden`] if the nodes refuse the operator's key.
@@ -399,7 +401,7 @@ impl<T: Transport> Operator<T> {
     }
 
     /// Sends `command` to the leader, and waits until `done` returns true for the leader's status
-    /// report. A report counts only if the leader has committed all changes of the cluster
+    /// report. A report counts only if the leader has committed all changes of membership and
     /// settings.
     ///
     /// # Errors
@@ -512,9 +514,10 @@ impl<T: Transport> Operator<T> {
         self.settle(&AdminCommand::Skip { index, position }, end.since(self.now()), is_done).await
     }
 
-    /// Lets the cluster switch to a new service version again, after upgrades were put on hold.
-    /// Returns when the version has changed, or when the leader reports that the change waits for a
-    /// member. The version changes even if the nodes in `without` are down.
+    /// Lets the cluster switch to a new service version again, after upgrades were put on hold. The
+    /// version changes even if the nodes in `without` are down. Returns when the version has
+    /// changed. If `without` is empty, it also returns when the leader reports that the change
+    /// waits for a member.
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
@@ -528,7 +531,8 @@ impl<T: Transport> Operator<T> {
     }
 
     /// Returns the status of the node at `address`, once its view of the leader has stayed
-    /// unchanged for a second. Returns `None` if that does not happen within `timeout`.
+    /// unchanged for a second, or half of `timeout` if that is shorter. Returns `None` if that does
+    /// not happen within `timeout`.
     ///
     /// Call this before [`Operator::recover`]. A single status can mislead: a node also knows no
     /// leader during an election, and it follows a dead leader for a moment.
@@ -1055,7 +1059,8 @@ impl<T: Transport> Operator<T> {
     ///
     /// If `from` names a node, the snapshot has everything that this node has executed so far. With
     /// `None` it comes from the leader, and has every write that was acknowledged before this call.
-    /// If the leader fails, the next leader takes over.
+    /// If the leader fails, the next leader takes over. If `snapshot_store` has part of a snapshot
+    /// that the node still keeps, that older snapshot is completed instead.
     ///
     /// Every chunk is checked when it arrives, and the whole snapshot at the end. `progress` is
     /// called with the number of copied chunks and the total. The node continues to work.

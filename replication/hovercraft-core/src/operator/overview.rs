@@ -181,8 +181,7 @@ impl Overview {
         members.filter(|other| !other.is_waiting()).any(|other| other.build != status.build)
     }
 
-    /// Returns why the member `id` is not ready, as a text that begins with its name; `None` if it
-    /// is ready.
+    /// Returns why the member `id` is not ready, as a text that names it; `None` if it is ready.
     fn unready_member(&self, id: MemberId) -> Option<String> {
         if let Some(alarm) = self.alarm(id) {
             return Some(alarm);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Pause before the next attempt after a temporary refusal.
+/// Shortest pause between two polls, or between two attempts of a command.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Longest pause between two polls.
 const PAUSE_MAX: Duration = Duration::from_millis(500);

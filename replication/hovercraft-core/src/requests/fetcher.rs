@@ -187,8 +187,8 @@ struct Question {
     len: usize,
     /// For each attempt to fetch this piece of a request body: the member that was asked, and when.
     asked: Vec<(MemberId, Instant)>,
-    /// Time to wait for the node that was last asked for this piece of a request body. `None` if it
-    /// has answered that it lacks the body.
+    /// Round-trip timeout of the node that was last asked for this piece of a request body. `None`
+    /// if that node has answered that it lacks the body, or has sent a later piece.
     timeout: Option<Duration>,
 }
 

@@ -19,9 +19,10 @@ use serde::{Deserialize, Serialize};
 use crate::flow::Queueing;
 use crate::id::{LogIndex, NodeId};
 
-/// Initial and lowest value of the limit on how many pending operations the leader assigns to one
-/// node to answer. The configured maximum (B) takes precedence if it is lower. Several writes in
-/// one request count as one operation here, because all nodes execute them anyway.
+/// Initial and lowest value of the adaptive limit on the pending operations that the leader assigns
+/// to one node to answer. The configured maximum (B) and the limit for a slow service take
+/// precedence if they are lower. Several writes in one request count as one operation here, because
+/// all nodes execute them anyway.
 pub const QUEUE_MIN: usize = 32;
 
 /// Limit on the total execution time of the pending requests that the leader assigns to one node to
@@ -49,11 +50,10 @@ pub struct Repliers {
     /// The node that is chosen to reply while the group is idle, because its reply would reach the
     /// client first.
     first: NodeId,
-    /// Maximum number of outstanding log entries for each node: entries whose client it must
-    /// answer, and which it has not yet reported as applied. The protocol specification calls this
-    /// limit B.
+    /// Maximum number of operations that one node must answer and has not yet reported as applied.
+    /// The protocol specification calls this limit B.
     queue_max: usize,
-    /// Maximum number of pending log entries that one node may be assigned to answer, derived from
+    /// Maximum number of pending operations that one node may be assigned to answer, derived from
     /// how fast the service executes requests.
     work_max: usize,
     queues: Vec<Queue>,
@@ -125,8 +125,8 @@ struct Owed {
     index: LogIndex,
     operations: u8,
     /// Weight of this log entry for the node that has to answer it. Each read in the entry counts
-    /// 1, and all its writes together count 1. [`QUEUE_MIN`] is the total weight of unanswered
-    /// entries that a node may always be assigned.
+    /// 1, and all its writes together count 1. The adaptive limit of a queue applies only once its
+    /// total weight reaches [`QUEUE_MIN`].
     weight: u8,
     has_reads: bool,
 }
@@ -160,8 +160,8 @@ impl Queue {
     }
 
     /// Whether the leader may choose this node to send the client's reply for another log entry.
-    /// `operations_max` is the hard limit on the number of replies that the node may owe. The
-    /// caller derives it from `queue_max` and the speed of the service.
+    /// `operations_max` is the hard limit on the node's unanswered operations. The caller derives
+    /// it from `queue_max` and the speed of the service.
     fn has_room(&self, operations_max: usize) -> bool {
         let is_within_bound = self.operations < self.bound || self.weight < QUEUE_MIN;
         is_within_bound && self.operations < operations_max || mutated!(QueueUnbounded)
@@ -253,17 +253,19 @@ impl Repliers {
         self.first = node;
     }
 
-    /// Chooses the node that will reply to the client for the next log entry. It is the node with
-    /// the shortest queue of outstanding replies, among those that `eligible` accepts and whose
-    /// queue has room. `None` if there is no such node.
+    /// Chooses the node that will reply to the client for the next log entry, among those that
+    /// `eligible` accepts and whose queue has room. `None` if there is no such node. The policy
+    /// `Random` picks any of them. The default policy picks the shortest queue of outstanding
+    /// replies, with the following rules.
     ///
     /// If the queues of all eligible nodes are empty, the node whose reply would reach the client
     /// [first](Self::first) is chosen. Other ties go to the least recently chosen node.
     ///
     /// `writer` is the client's address for a write, and `None` for a read. Unless all queues are
-    /// empty, successive writes of one client go to the same node. Their replies then pass through
-    /// the kernels of both hosts as one buffer. This puts no extra load on that node, since all
-    /// nodes execute writes. Only the chosen node executes a read, so reads are spread one by one.
+    /// empty, up to `RUN_MAX` successive writes of one client go to the same node. Their replies
+    /// then pass through the kernels of both hosts as one buffer. This puts no extra load on that
+    /// node, since all nodes execute writes. Only the chosen node executes a read, so reads are
+    /// spread one by one.
     pub fn choose(
         &mut self,
         now: Instant,
@@ -346,8 +348,8 @@ impl Repliers {
     }
 
     /// Adapts each node's limit on outstanding replies to the measured latency of its entries. The
-    /// limit counts the log entries that the node must answer and has not applied yet. The leader
-    /// calls this after each batch.
+    /// limit counts the operations that the node must answer and has not reported as applied. The
+    /// leader calls this after each batch.
     ///
     /// `in_step` is the number of followers that have been sent all entries. When that number
     /// changes, the measured delays are reset.
@@ -361,9 +363,9 @@ impl Repliers {
         self.queues.iter_mut().for_each(|queue| queue.measure(now, commit));
     }
 
-    /// Sets how many unanswered log entries the leader may assign to one node, which must send
-    /// their replies. The limit is the number of requests that the service can execute in a time of
-    /// 50 ms plus the commit latency. `capacity` converts that time into a number of requests.
+    /// Sets how many unanswered operations the leader may assign to one node, which must send their
+    /// replies. The limit is the number that the service can execute in 50 ms plus the commit
+    /// latency. `capacity` converts that time into this number.
     ///
     /// The limit bounds latency, because a request cannot be dropped once it is in the log. Suppose
     /// that three nodes each had 32 entries assigned, and each entry took 10 ms. Every reply and
@@ -386,14 +388,14 @@ impl Repliers {
         }
     }
 
-    /// Records that `node` has acknowledged the log up to `matched`. This affects which node the
-    /// leader chooses to answer the next request.
+    /// Records that `node` has acknowledged the log up to `matched`. Has an effect only if `node`
+    /// is the preferred replier of an idle group (`first`).
     ///
     /// Some followers can commit an entry without waiting for the leader, and so execute it right
     /// after acknowledging it. The leader learns of the execution only from their next
-    /// acknowledgement, which is expected by `due`. If such a follower has only one write to
-    /// answer, the leader assumes until `due` that it has done so. Otherwise the follower would
-    /// look busy, and a lone client's next write would always be assigned to another node.
+    /// acknowledgement, which is expected by `due`. If `node` has only one entry to answer, without
+    /// reads, the leader assumes until `due` that it has done so. Otherwise the follower would look
+    /// busy, and a lone client's next write would always be assigned to another node.
     pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
         let is_first = node == self.first;
         if let Some(queue) = self.queue(node).filter(|queue| is_first && queue.owed.len() == 1)

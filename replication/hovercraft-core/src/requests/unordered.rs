@@ -74,8 +74,9 @@ pub struct Waiting {
     /// Serial number that the request got when it entered the set of requests without a log entry.
     /// A request that is removed and inserted again gets a new number.
     pub stay: u64,
-    /// Whether a leader has already assigned the request a log entry, and this node has fetched the
-    /// request's body in order to append that entry.
+    /// Whether a leader has already assigned the request a log entry. Either this node has fetched
+    /// the body to append that entry, or the entry names the request by another hash, as can happen
+    /// behind NAT.
     pub is_ordered: bool,
     /// Whether a retransmission of the request has arrived.
     pub is_retransmitted: bool,
@@ -269,8 +270,9 @@ impl UnorderedSet {
         self.expire_older(now, self.limits.age_max)
     }
 
-    /// Removes waiting requests, oldest first, while they are older than `age_max` or their clients
-    /// have given up. Returns the number removed.
+    /// Removes waiting requests, oldest first, while they are older than `age_max` or abandoned. A
+    /// request is abandoned `GIVEN_UP_KEPT` after its client has given up, unless a received entry
+    /// names it. Returns the number removed.
     ///
     /// Without this, a burst of abandoned requests would fill the set of requests that wait for a
     /// log entry. Followers would then have to fetch every request body for 3 s.

@@ -267,9 +267,9 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    /// Returns the hash of the service's state. `None` while the cluster still runs an older
-    /// version of the service than this program's. Until the upgrade, fields that the new version
-    /// adds differ between replicas.
+    /// Returns the hash of the service's state, if it has one. `None` while the cluster still runs
+    /// an older version of the service than this program's. Until the upgrade, fields that the new
+    /// version adds differ between replicas.
     fn state_hash(&self) -> Option<u64> {
         let is_own = matches!(self.2, InForce::None | InForce::Own);
         is_own.then(|| self.0.state_hash().or_else(|| Some(self.tables(true)?.hash)))?

@@ -144,9 +144,9 @@ impl QueryContext {
         self.index
     }
 
-    /// Returns a number that increases with every operation. It keeps increasing even after the
-    /// cluster is restored from a backup, recovered, or started empty. Use it for fencing tokens,
-    /// versions and ids.
+    /// Returns a number that increases with every operation in the log. It keeps increasing even
+    /// after the cluster is restored from a backup, recovered, or started empty. Use it for fencing
+    /// tokens, versions and ids.
     ///
     /// It stays below 2^53 until the year 2255, so JSON represents it exactly. It relies on roughly
     /// correct clocks whenever the cluster is initialized, restored or recovered, which begins a
@@ -370,7 +370,8 @@ impl<'a, E> Context<'a, E> {
     }
 
     /// Sends a message to a client. See [`send_bytes`](Self::send_bytes) for what the client
-    /// receives. It cannot decode an event of more than [`NESTING_MAX`](super::NESTING_MAX) levels.
+    /// receives. The client cannot decode an event that is nested deeper than
+    /// [`NESTING_MAX`](super::NESTING_MAX) levels.
     pub fn send(&mut self, client: ClientId, event: &E)
     where
         E: Serialize,

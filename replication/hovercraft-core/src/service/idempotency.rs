@@ -32,7 +32,8 @@ pub const KEYS_MAX: usize = 65_536;
 /// idempotency keys.
 pub const KEY_BYTES_MAX: usize = 64 << 20;
 
-/// Error message for a write whose idempotency key was used with another request before.
+/// Error message for a write whose idempotency key was used with another request before, or is tied
+/// to another session.
 pub const KEY_REUSED: &str = "this idempotency key belongs to another request or session";
 
 /// Prefix that ties an idempotency key to the session that first uses it. The prefix is no part of
@@ -75,8 +76,8 @@ pub(super) struct IdempotencyTable {
 struct Share {
     /// For each idempotency key, the number of its write in `IdempotencyTable::executed`.
     by_key: BTreeMap<String, u64>,
-    /// Serial numbers of this client's remembered writes in `IdempotencyTable::executed`, oldest
-    /// first.
+    /// Serial numbers of this client key's remembered writes in `IdempotencyTable::executed`,
+    /// oldest first.
     numbers: VecDeque<u64>,
     bytes: usize,
 }

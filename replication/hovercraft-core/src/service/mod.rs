@@ -310,7 +310,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a summary, with a hash, of the key-value tables of a [`Service`]. It covers only the
     /// tables that exist in the service version that the cluster runs. Returns `None` if the
-    /// service computes its own state hash and `is_needed` is false.
+    /// service has no tables, or if it computes its own state hash and `is_needed` is false.
     #[doc(hidden)]
     fn tables(&self, is_needed: bool) -> Option<Summary> {
         let _ = is_needed;

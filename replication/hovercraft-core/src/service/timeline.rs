@@ -110,9 +110,9 @@ impl Timeline {
         Self { first_index, first_token, ..self }
     }
 
-    /// Returns the fencing token of the log entry at `index`. Tokens increase by one per entry,
-    /// starting with the first token of this timeline (the part of the log that one cluster has
-    /// written).
+    /// Returns the fencing token for `index`, counting up from the timeline's first token. `index`
+    /// is a log index or, in the applier, the number of an operation, since one entry may hold
+    /// several operations.
     pub(crate) const fn token(&self, index: u64) -> u64 {
         self.first_token.saturating_add(index.saturating_sub(self.first_index))
     }

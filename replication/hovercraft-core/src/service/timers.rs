@@ -15,7 +15,8 @@ pub const TIMERS_MAX: usize = 1 << 20;
 /// timer, so its own timer ids cannot collide with it.
 pub const MIGRATION_TIMER: u64 = u64::from_be_bytes(*b"\xffmigrate");
 
-/// [`TIMERS_MAX`] timers are pending, or the id is [`MIGRATION_TIMER`]. The timer was not set.
+/// The timer was not set: [`TIMERS_MAX`] timers or a partition's share of them are pending, or the
+/// id is [`MIGRATION_TIMER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
     "the id is `MIGRATION_TIMER`, or {TIMERS_MAX} timers are pending, or a partition's share of them; take another id, \

@@ -75,7 +75,8 @@ pub struct AgreedClock {
     /// The wall-clock time that corresponds to zero on the monotonic clock that timestamps log
     /// entries.
     pub zero: UnixTime,
-    /// Lower bound on this clock's readings: its time of day when a log entry last corrected it.
+    /// Lower bound on this clock's readings: its time of day just before a log entry last corrected
+    /// it. It is the epoch if that entry first set the clock, or let it go back.
     pub floor: UnixTime,
 }
 

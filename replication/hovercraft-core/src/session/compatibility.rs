@@ -118,8 +118,8 @@ impl Compatibility {
         matches!(self.verdict, Verdict::Covered | Verdict::Ahead)
     }
 
-    /// Whether the client's request type has variants that the cluster's active service version
-    /// does not know.
+    /// Whether the client's request, reply or event types have variants that the cluster's active
+    /// service version does not know.
     pub(crate) fn is_ahead(self) -> bool {
         self.verdict == Verdict::Ahead
     }

@@ -52,9 +52,10 @@ const FORMAT: u16 = 3;
 pub struct SessionCounters {
     /// Sessions opened.
     pub opened: u64,
-    /// Sessions that ended because nothing used them for `session_expiry`.
+    /// Sessions that ended because nothing used them for `session_expiry`, or for their own expiry
+    /// time.
     pub expired: u64,
-    /// Sessions that ended because `sessions_max` was reached.
+    /// Sessions that ended because `sessions_max` was reached, or because `seq_window` was changed.
     pub evicted: u64,
     /// Replies evicted or not cached because of `cache_bytes_max`.
     pub replies_evicted: u64,
@@ -82,7 +83,8 @@ pub struct SessionTable {
     sessions: OrderedSlab<SessionState>,
     cache: ReplyCache,
     own_expiries: OwnExpiries,
-    /// The sessions that have ended since the last call of [`SessionTable::take_ended`].
+    /// The sessions that have ended and that [`SessionTable::take_ended`] has yet to return.
+    /// Sessions hidden from the service are left out.
     ended: VecDeque<(u64, SessionEnd)>,
     /// Sum of the hashes of all sessions, and of the sequence numbers of their executed operations;
     /// see [`SessionTable::hash`].
@@ -212,8 +214,8 @@ impl SessionTable {
     }
 
     /// Like [`Self::open`], with the client's own `terms`. The session expires when it is unused
-    /// for the time in `terms`, or for the cluster's expiry time if that is shorter. A time of zero
-    /// stands for the cluster's expiry time.
+    /// for the time in `terms` (at least 100 ms), or for the cluster's expiry time if that is
+    /// shorter. A time of zero stands for the cluster's expiry time.
     pub fn open_with_terms(
         &mut self,
         index: LogIndex,
@@ -281,9 +283,10 @@ impl SessionTable {
     /// Chooses the session to evict when the table is full and a client with the credential `owner`
     /// opens a new session.
     ///
-    /// The victim is the least recently used session of the credentials that have the most
-    /// sessions. So a client cannot push out the sessions of a credential with fewer sessions by
-    /// opening its own (protocol.md §3.5).
+    /// The victim belongs to a credential with the most sessions, preferably `owner`. So a client
+    /// cannot push out the sessions of a credential with fewer sessions by opening its own
+    /// (protocol.md §3.5). The search takes the least recently used such session. If there is none
+    /// among the first `LOOKED_AT_MAX` sessions, it takes the credential's oldest one.
     fn victim(&self, owner: u32) -> Option<Handle> {
         let (most, oldest) = self.owners.most()?;
         if self.owners.count(owner) >= most {
@@ -482,7 +485,8 @@ impl SessionTable {
         }
     }
 
-    /// Takes the next session that has ended since the last call, with the reason.
+    /// Takes the next session that has ended, with the reason. Sessions hidden from the service are
+    /// not reported.
     pub fn take_ended(&mut self) -> Option<(u64, SessionEnd)> {
         self.ended.pop_front()
     }

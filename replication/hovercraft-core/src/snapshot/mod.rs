@@ -1,11 +1,11 @@
-//! Snapshots: their format, the store in which a node keeps them, and their transfer between
-//! nodes (protocol.md §7.4).
+//! Snapshots: their format, the store in which a node keeps them, and their transfer between nodes
+//! (protocol.md §7.4).
 //!
 //! # Format
 //! A snapshot is a stream: the length of the metadata (u32, network byte order), the metadata, the
 //! state. The node core defines the metadata, and [`crate::applier::Frozen`] the state. The stream
-//! is divided into chunks of [`CHUNK_LEN`] bytes, the last one shorter. Each chunk has a checksum
-//! that also covers its number.
+//! is divided into chunks of [`CHUNK_LEN`] bytes; the last one may be shorter. Each chunk has a
+//! checksum that also covers its number.
 //!
 //! A [`SnapshotInfo`] identifies the whole. Its `id` is a hash over index, term, length and all
 //! checksums. Equal snapshots of different nodes have equal ids, so a transfer from one node can
@@ -20,13 +20,15 @@
 //!   node's durability policy demands. After a crash during either call, the snapshot is there
 //!   completely or not at all.
 //! - The snapshot store receives at most one snapshot at a time. Its chunks may arrive in any order
-//!   and repeatedly, but a [`DurableSnapshotStore`](crate::table::DurableSnapshotStore) takes none
-//!   that is 1024 chunks behind a missing one. A chunk that does not match its checksum or does not
-//!   fit is refused at once. [`SnapshotStore::seal`] checks whether all chunks together are the
-//!   announced snapshot. Until then the snapshot is not listed, and a restart discards it.
+//!   and repeatedly. However, a [`DurableSnapshotStore`](crate::table::DurableSnapshotStore) takes
+//!   none that is 1024 or more chunks past the first missing one. A chunk that does not match its
+//!   checksum or does not fit is refused at once. [`SnapshotStore::seal`] checks whether all chunks
+//!   together are the announced snapshot. Until then the snapshot is not listed, and a restart
+//!   discards it.
 //! - Reading checks each chunk, and the whole at the end. Damage that has occurred meanwhile is an
 //!   error.
-//! - A view of a checkpoint lasts only as long as its process. A received one is then a checkpoint.
+//! - A snapshot that is served from a checkpoint (the tables saved on disk) is listed only until
+//!   the process ends. After a restart, a received snapshot with tables is such a checkpoint.
 //! - The memory used does not depend on the size of a snapshot, except for [`MemorySnapshotStore`],
 //!   and for one bit per chunk while receiving.
 
@@ -115,7 +117,8 @@ pub enum Received {
 pub enum Refusal {
     /// No snapshot is being received.
     NothingBegun,
-    /// The snapshot has no chunk with this number, or that chunk has another length.
+    /// The snapshot has no chunk with this number, or that chunk has another length. Also used if
+    /// the snapshot is too long, or the chunk is too far past the first missing one.
     Mismatch,
     /// The chunk does not match its checksum.
     Checksum,
@@ -130,8 +133,8 @@ pub enum Sealed {
     /// Chunks are missing, and the value is the number of the first of them. The snapshot store
     /// continues to receive.
     Missing(u64),
-    /// All chunks have arrived, but their hash does not match the id of the expected snapshot. They
-    /// were discarded.
+    /// All chunks have arrived, but their hash does not match the id of the expected snapshot, or
+    /// its tables are malformed. The chunks were discarded.
     Another,
     /// No snapshot is being received.
     NothingBegun,

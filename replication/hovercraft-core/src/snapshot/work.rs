@@ -174,8 +174,8 @@ pub enum SnapshotStoreEvent {
         /// it.
         received: Received,
     },
-    /// The snapshot store has finished verifying a snapshot received from another node. It has
-    /// checked that the snapshot is complete, and that it is the one that the sender announced.
+    /// The snapshot store has finished verifying a snapshot received from another node. `sealed`
+    /// says whether the snapshot is complete and is the one that the sender announced.
     Sealed {
         /// Result of verifying the snapshot that was received from another node.
         sealed: Sealed,

@@ -55,8 +55,8 @@ use listener::Listener;
 pub use refusal::Refusal;
 use refusal::Wait;
 
-/// Time limit for each of the two searches in an attempt to join: for the members, and then for
-/// their leader.
+/// Time limit for each of the two searches in an attempt to join: for the members, and then for the
+/// service version that their leader reports.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time for which one attempt asks a leader to add the node.
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);

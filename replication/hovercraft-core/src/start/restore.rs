@@ -55,8 +55,8 @@ pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
 }
 
 /// Chooses the backup to restore: the latest one, if all belong to one timeline (the history of one
-/// cluster). Otherwise it chooses the one that was written last, if the operator has asked for that
-/// (`takes_last`).
+/// cluster). Otherwise it chooses the one that was written last, if `takes_last` is set and all
+/// candidates have a time of writing.
 ///
 /// # Errors
 /// The latest backup of each timeline, among which the operator has to choose. The list is empty if

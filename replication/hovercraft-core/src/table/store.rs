@@ -44,8 +44,8 @@ pub struct Store {
     /// the conversion in progress, if any. The threads that execute log entries need this lock only
     /// to install a snapshot.
     views: Mutex<(Vec<View>, Option<Box<Export>>)>,
-    /// Log index of the saved state whose summary (label) is currently on the disk, beside the
-    /// files of the tables. The lock is held while a summary is written.
+    /// Log index of the last checkpoint whose summary (label) this process has written beside the
+    /// files of the tables; 0 if none. The lock is held while a summary is written.
     labelled: Mutex<LogIndex>,
 }
 
@@ -126,8 +126,8 @@ impl Store {
     /// service, and so looks like a panic.
     ///
     /// # Errors
-    /// The error of the failed read. The node must stop, and its next start fetches the state from
-    /// another member.
+    /// The error of the failed read. The node must stop. If the file was damaged, its next start
+    /// fetches the state from another member.
     #[inline]
     pub fn check(&self) -> Result<(), StorageError> {
         self.directory.failure.get().map_or(Ok(()), |error| Err(error.clone()))
@@ -228,9 +228,9 @@ impl Store {
             .for_each(|old| old.file().set_obsolete(true));
     }
 
-    /// Saves a summary (label) of the on-disk state that `record` describes, unless a newer summary
-    /// is already saved. The summary is kept outside the file that holds the service's tables, so
-    /// it survives damage to that file.
+    /// Saves a summary (label) of the on-disk state that `record` describes, unless this process
+    /// has already saved one that is at least as new. The summary is kept outside the file that
+    /// holds the service's tables, so it survives damage to that file.
     ///
     /// If the disk is full, the old summary stays and no error is returned. The only consequence is
     /// that the node cannot vote if its tables get damaged.
@@ -292,8 +292,8 @@ impl Store {
         Ok((tables, rest))
     }
 
-    /// Closes the current table file, because a snapshot file replaces the replicated state. The
-    /// next checkpoint (save of the tables) begins a new file.
+    /// Stops saving to the current table file, because a snapshot file replaces the replicated
+    /// state. The next checkpoint (save of the tables) begins a new file.
     pub(crate) fn detach(&self) {
         let _committing = lock(&self.committing);
         let mut state = self.state();

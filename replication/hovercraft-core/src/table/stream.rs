@@ -64,7 +64,8 @@ pub(crate) enum Destination {
     Nowhere,
 }
 
-/// The contents of a table at one moment, which another thread can write.
+/// A frozen copy of a table's contents, which another thread can save to a snapshot or a
+/// checkpoint.
 pub(crate) struct Image {
     /// The service's live table, which continues to change.
     pub(super) origin: ByteTable,

@@ -170,8 +170,9 @@ fn head(saved: &Saved) -> Vec<u8> {
 /// is a table row, and the item's encoded bytes. It returns whether to continue.
 type Visitor<'a> = dyn FnMut(usize, Option<(&[u8], &[u8])>, &[&[u8]]) -> bool + 'a;
 
-/// Serializes the saved tables in the snapshot format, starting at the position `from`. Passes each
-/// header and each key-value pair to `each`, and stops when `each` returns false.
+/// Serializes a checkpoint in the snapshot format, starting at the position `from`. Passes each
+/// header, each key-value pair and each piece of the remaining state to `each`, until that returns
+/// false.
 fn walk((saved, version): (&Saved, &dyn Version), from: &Place, each: &mut Visitor<'_>) -> Result<(), StorageError> {
     let (record, mut goes_on) = (saved.record(), from.section > 0 || each(0, None, &[&head(saved)]));
     for (section, (id, totals)) in (1..).zip(record.tables()).skip(from.section.saturating_sub(1)) {

@@ -10,8 +10,9 @@ use crate::storage::{Journal, StorageError, Stored};
 /// its data on disk.
 ///
 /// # Errors
-/// The node must stop after any error. A full disk and a failed read are reported as events, not as
-/// errors.
+/// The node must stop after any error. A full disk while receiving a snapshot is an event, not an
+/// error. So is a failure to read a requested chunk or the journal, or to scrub a snapshot or the
+/// journal.
 pub fn carry_out(
     snapshot_store: &mut dyn SnapshotStore,
     (journal, store): (&mut dyn Journal, Option<&Store>),

@@ -36,8 +36,9 @@ const GARBAGE_IGNORED: u64 = 256 << 10;
 /// Minimum disk space that one step of a merge needs to write its file, in bytes.
 const STEP_BYTES_MIN: u64 = 64 << 10;
 
-/// Returns the space amplification: the size of all runs in per cent of the size of the live
-/// entries. It is 0 if the live size is unknown, or if there is at most one run.
+/// Returns the space amplification: the size of all runs, less `GARBAGE_IGNORED`, in per cent of
+/// the size of the live entries. It is 0 if the live size is unknown, or if there is at most one
+/// run.
 fn amplification(runs: &Runs) -> u64 {
     let all = runs.runs.iter().map(Run::weight).sum::<u64>().saturating_sub(GARBAGE_IGNORED);
     runs.live.as_ref().filter(|_| runs.runs.len() > 1).map_or(0, |live| all * 100 / live.weight.max(1))

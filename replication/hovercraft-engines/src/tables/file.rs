@@ -226,7 +226,7 @@ impl SortedFile {
     }
 
     /// Runs `read`, a call of `lsm-tree` on this file. Every failure counts as damage of the file,
-    /// except a lack of resources.
+    /// except a lack of resources or of permission.
     fn call<T>(&self, read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
         guarded(read).map_err(|error| match error {
             StorageError::Damaged(what) => StorageError::Damaged(format!("{}: {what}", self.path().display())),

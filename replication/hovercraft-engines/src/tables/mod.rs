@@ -310,7 +310,7 @@ impl Tree {
     }
 
     /// Throttles the compaction: while reads are waiting for the disk, blocks until its write
-    /// budget permits the next step.
+    /// budget permits the next step. It does not block while a commit waits for the compaction.
     fn await_credit(&self) {
         let mut progress = self.progress();
         while progress.credit < 0

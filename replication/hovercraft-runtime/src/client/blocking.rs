@@ -37,9 +37,9 @@ impl<S: Interface> Client<S> {
     /// Sends a request that only reads, and waits for the outcome.
     ///
     /// The service alone decides whether a request is a read; this method only gives a hint to
-    /// gateways and routers. If direct reads are enabled, the request first goes to a single node,
-    /// which answers without a log entry. A request that turns out to be a write then takes one
-    /// timeout longer.
+    /// gateways and routers. If direct reads are enabled and the group is busy, the request first
+    /// goes to a single node, which answers without a log entry. A request that turns out to be a
+    /// write then takes one timeout longer.
     pub fn read(&mut self, request: &S::Request) -> Outcome<S::Reply> {
         self.outcome(Kind::Read, request)
     }

@@ -32,7 +32,8 @@ const SOCKET: SocketId = SocketId(0);
 
 /// A client endpoint with its socket and its clock. Requests and replies are bytes.
 ///
-/// It sends and receives only while the caller is in `wait`, `poll` or `flush`.
+/// It has no thread of its own, so it sends and receives only during calls such as `wait`, `poll`
+/// or `flush`.
 #[derive(Debug)]
 pub struct Connection {
     core: Endpoint,

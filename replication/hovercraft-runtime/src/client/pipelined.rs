@@ -66,8 +66,10 @@ impl<S: Interface> PipelinedClient<S> {
     }
 
     /// Cancels an operation, and returns whether it was still in flight. The operation still gets a
-    /// completion, which says whether it may have been executed. Once the cluster has processed
-    /// this client's next request, it will no longer execute the cancelled operation.
+    /// completion, which says whether it may have been executed.
+    ///
+    /// The cluster may still execute it until it has processed a further request of this client,
+    /// sent after all earlier operations have ended.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
         self.connection.cancel(ticket)
     }
@@ -92,7 +94,7 @@ impl<S: Interface> PipelinedClient<S> {
     /// Waits for at most `timeout` until the service has sent a message, and returns it.
     /// Completions that arrive meanwhile are returned by the next [`wait`](Self::wait).
     ///
-    /// The wait also ends without an event after a call of [`PipelinedClient::waker`].
+    /// The wait also ends without an event when the handle from [`PipelinedClient::waker`] is used.
     ///
     /// # Errors
     /// If the socket has failed.

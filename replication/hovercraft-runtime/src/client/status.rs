@@ -119,7 +119,7 @@ pub enum StatusError {
         /// The address to which the status request was sent.
         address: Address,
     },
-    /// The client cannot open a socket.
+    /// The client cannot open a socket, or cannot use its key file.
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// The client did not accept the request.

@@ -135,7 +135,7 @@ section! {
         /// The nodes.
         #[serde(deserialize_with = "super::node_entry::list_or_name")]
         pub nodes: Vec<NodeEntry> = (0..3).map(|index| LocalPorts::default().node(index)).collect();
-        /// The host names behind the addresses.
+        /// The host names from which the addresses in this configuration were resolved.
         #[serde(skip)]
         #[doc(hidden)]
         pub names: Names = Names::default();
@@ -190,7 +190,8 @@ pub enum Threads {
     #[default]
     Auto,
     /// One thread for both the network and the execution of requests, without any hand-off. Suits
-    /// services whose operations take microseconds.
+    /// services whose operations take microseconds. A durable node with tables uses two threads
+    /// anyway.
     One,
     /// One thread for the network and one for executing requests. Operations of any length do not
     /// delay heartbeats.
@@ -594,7 +595,8 @@ impl ClusterConfig {
         }
     }
 
-    /// Names the first address that processes on other machines can reach, for an error message.
+    /// Describes, for an error message, the first address that other machines can reach, or else a
+    /// multicast interface that leads to them.
     fn exposed(&self) -> Option<String> {
         let of_nodes = self.nodes.iter().enumerate().flat_map(|(index, entry)| {
             let addresses = [
@@ -640,7 +642,8 @@ impl ClusterConfig {
         ConfigError::NoSuchNode { node: node.0, known: self.nodes.iter().map(|entry| entry.id).collect() }
     }
 
-    /// The durability in effect: the key `durability`, or else `sync` if there is a `data_dir`.
+    /// The durability in effect: the setting `durability` if present, else `sync` with a `data_dir`
+    /// and `memory` without one.
     pub fn durability(&self) -> Durability {
         self.durability.unwrap_or(if self.data_dir.is_some() { Durability::Sync } else { Durability::Memory })
     }
@@ -655,7 +658,8 @@ impl ClusterConfig {
     }
 
     /// Where the processes of this configuration find their key: the file `key_file`, or `key` in
-    /// the data directory of a durable cluster, or `key` in the runtime directory.
+    /// the data directory of a durable cluster, or `key` in the runtime directory. With `insecure`
+    /// there is no key.
     #[doc(hidden)]
     pub fn key_source(&self) -> KeySource {
         if self.insecure {

@@ -1,7 +1,8 @@
-//! Nodes that the file states by one name: a headless service, or SRV records.
+//! Discovery of all nodes through one DNS name in the configuration: a headless service, or SRV
+//! records.
 //!
 //! A client needs only some addresses, and asks there for the members. Nodes must agree on the ids
-//! and the number of the first members. Otherwise two of them that see different records would
+//! and the number of the initial members. Otherwise two of them that see different records would
 //! found two clusters. So they need `initial_nodes`, and SRV targets with their ids in the names.
 
 use std::collections::BTreeMap;

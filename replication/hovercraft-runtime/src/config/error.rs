@@ -8,7 +8,7 @@ use r2p2::Address;
 
 use super::node_entry::NODES_MAX;
 
-/// Reason why a configuration cannot be used. Every message names the key, its value and a remedy.
+/// Reason why a configuration cannot be used. Most messages name the key, its value and a remedy.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {

@@ -22,7 +22,7 @@ use crate::network::host;
 /// One hour in milliseconds, the upper bound of most times.
 pub(super) const HOUR_MS: u64 = 3_600_000;
 
-/// Lowest and default value of `limits.memory_bytes`.
+/// Lowest permitted value of `limits.memory_bytes`.
 const MEMORY_MIN: usize = 128 << 20;
 const MEMORY_DEFAULT: usize = 512 << 20;
 /// Bytes of a node's memory that do not depend on `limits.memory_bytes`: program, threads, sockets,

@@ -33,8 +33,9 @@ impl Expiry {
         format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
     }
 
-    /// Records a warning about the key with this `number`, and returns whether it is this process's
-    /// first one today. One process may have thousands of clients with the same key.
+    /// Records a warning about the key with this `number`. Returns whether it is this process's
+    /// first in the current 24 hours, which are counted from the expiry. One process may have
+    /// thousands of clients with the same key.
     pub(super) fn take_turn(self, number: u32) -> bool {
         static WARNED: Mutex<BTreeMap<(u32, u64), i64>> = Mutex::new(BTreeMap::new());
         // Days count from the expiry, so that the expiry itself is reported at once.

@@ -36,7 +36,8 @@ pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
 }
 
 /// Creates a client's key file at `path` from the cluster's key file at `cluster`, and returns the
-/// number of the new key. `rights` are those of [`ClientKey`](r2p2::wire::ClientKey).
+/// numeric id of the new key. `rights` are its permission bits, as in
+/// [`ClientKey`](r2p2::wire::ClientKey).
 ///
 /// # Errors
 /// If one of the files cannot be used.

@@ -194,7 +194,7 @@ impl Keys {
     /// is the gateway or router to which the client sends, if any.
     ///
     /// # Errors
-    /// If the key file is that of a gateway, or if the key has expired.
+    /// If the key file is that of a gateway or an aggregator, or if the key has expired.
     pub fn client(&self, frontend: Option<Address>) -> Result<ProtectorConfig, KeyError> {
         self.check_expiry()?;
         let missing = || self.wrong("client", "a key file from `hovercraft key client`");
@@ -259,7 +259,7 @@ impl Keys {
     /// authenticates packets.
     ///
     /// # Errors
-    /// If the key file is that of a client.
+    /// If the key file is that of a client or an aggregator.
     pub fn gateway(&self, address: Address, permits_plain: bool) -> Result<ProtectorConfig, KeyError> {
         let missing = || self.wrong("gateway or router", "a key file from `hovercraft key gateway`");
         Ok(self
@@ -345,7 +345,8 @@ impl Keys {
         self.cluster.iter().flat_map(ClusterSecrets::clients).map(number).collect()
     }
 
-    /// Token that other users and other machines need to read metrics.
+    /// Bearer token that other users and other machines need to read metrics. `None` for the key
+    /// file of a client.
     pub fn metrics_token(&self) -> Option<String> {
         let (_, secret) = self.roles()?.first()?;
         Some(file::to_hex(&secret.derive("metrics").bytes()[..16]))

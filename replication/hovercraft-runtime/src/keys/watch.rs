@@ -25,8 +25,9 @@ impl KeyWatch {
         Ok(Some((Self { file, is_outdated: false }, keys)))
     }
 
-    /// Returns the keys and the result of `adopt` for them, if the file has changed since the last
-    /// call. An unchanged file costs one system call.
+    /// Reads the key file again if it has changed since the last call, or if the last attempt has
+    /// failed. Returns the keys and the result of `adopt` for them. Otherwise it costs one system
+    /// call.
     ///
     /// A file that cannot be read or adopted is logged once, and the caller keeps its old keys.
     pub fn replaced<T>(&mut self, adopt: impl FnOnce(&Keys) -> Result<T, KeyError>) -> Option<(Keys, T)> {

@@ -47,7 +47,8 @@ pub(super) struct Connections {
 
 struct Connection {
     stream: TcpStream,
-    /// Whether the client is a process of this user or of root.
+    /// Whether the client may omit the bearer token: the server listens on loopback, and the client
+    /// is a process of this user or of root.
     is_exempt: bool,
     received: Vec<u8>,
     /// The rest of the reply, once the request is complete.
@@ -56,8 +57,8 @@ struct Connection {
 }
 
 impl Connections {
-    /// Creates a server on `listener`. With `keys`, only clients that know the token derived from
-    /// them get the metrics.
+    /// Creates a server on `listener`. With `keys`, clients need the token derived from them to get
+    /// the metrics. On a loopback address, this user and root are exempt.
     pub(super) fn new(poll: Poll, mut listener: TcpListener, keys: Option<(KeyWatch, Keys)>) -> io::Result<Self> {
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         Ok(Self {

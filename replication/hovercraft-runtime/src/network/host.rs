@@ -1,8 +1,9 @@
 //! Addresses in the configuration: `10.0.0.1:7400`, `[fd00::1]:7400`, or with a host name,
 //! `node-1:7400`.
 //!
-//! A name server forgets the name of a container that is down, and the others must still start. So
-//! such a name gets a [placeholder], and the node counts as one that has moved when it appears.
+//! A name server forgets the name of a container that is down, and the other nodes must still
+//! start. So such a name gets a [placeholder] address. When the node appears, it is treated as a
+//! node that has changed its address.
 
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 
@@ -89,7 +90,8 @@ pub(crate) fn optional<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Addr
     one(from).map(Some)
 }
 
-/// Deserializes an address or a host name of this machine. Without a port, the result has port 0.
+/// Deserializes the address at which a socket is bound: an IP address, or a host name with a port.
+/// An IP address without a port gets port 0.
 pub(crate) fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
     let text = String::deserialize(from)?;
     text.parse::<IpAddr>()

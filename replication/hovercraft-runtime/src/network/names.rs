@@ -97,7 +97,7 @@ impl Names {
     }
 
     /// The addresses of nodes, aggregator, gateway and router as the configuration file spells
-    /// them, before any look-up.
+    /// them, before any look-up. Processes that have only IP addresses are left out.
     fn all(&self) -> impl Iterator<Item = &String> {
         let nodes = self.nodes.iter().flat_map(|of| [&of.requests, &of.peers].into_iter().chain(&of.group_requests));
         nodes.chain(&self.aggregator).chain(&self.gateway).chain(&self.router)

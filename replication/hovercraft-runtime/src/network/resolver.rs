@@ -25,8 +25,9 @@ thread_local! {
     static LIMITED: RefCell<Option<LookUps>> = const { RefCell::new(None) };
 }
 
-/// Runs `work` with a total time limit of `timeout` for its name look-ups. Each name is looked up
-/// once. If calls are nested, the limit of the outer call applies.
+/// Runs `work` with a total time limit of `timeout` for its name look-ups, or half of it once any
+/// host has resolved. Each name is looked up once. If calls are nested, the limit of the outer call
+/// applies.
 pub fn within<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
     if LIMITED.with_borrow(Option::is_some) {
         return work();

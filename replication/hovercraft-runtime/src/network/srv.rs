@@ -1,6 +1,7 @@
 //! SRV records (RFC 2782), which the standard library cannot look up.
 //!
-//! The resolver of the C library asks, so name servers and search domains are those of host names.
+//! The query goes through the resolver of the C library, so it uses the same name servers and
+//! search domains as look-ups of host names.
 
 use std::ffi::{CString, c_char, c_int};
 

@@ -151,8 +151,8 @@ pub struct RoleChanges {
 }
 
 impl RoleChanges {
-    /// Waits until the node's Raft role changes, and returns the new role. Returns `None` if the
-    /// node has stopped.
+    /// Waits until the node's Raft role changes, and returns the new role. The first call returns
+    /// the present role at once. Returns `None` if the node has stopped.
     ///
     /// This method is cancel safe: dropping the future loses no change.
     pub async fn changed(&mut self) -> Option<Role> {

@@ -7,12 +7,12 @@
 //! written data. The copy does not block if the page is in memory and has been made writable since
 //! the system last wrote it to the disk.
 //!
-//! So a window consists of pages behind the end of the file that a thread which may block has
-//! prepared. It is valid for [`FRESH_FOR`], because the system writes the pages of a file to the
-//! disk about every 30 s or when a process requests it. A copy to such a page can still block like
-//! any write during the rest of that second. If the file system has meanwhile shut down because of
-//! a broken disk, the process receives SIGBUS and ends. A window is opened only if it is likely to
-//! be filled in time ([`Pace`]), because its pages are written to the disk whether they are used or
+//! So a window consists of pages beyond the end of the file, prepared by a thread that may block.
+//! It is valid for [`FRESH_FOR`], because the system writes the pages of a file to the disk about
+//! every 30 s or when a process requests it. If that happens while the window is valid, a later
+//! copy to it can block like any write. If the file system has meanwhile shut down because of a
+//! broken disk, the process receives SIGBUS and ends. A window is opened only if it is likely to be
+//! filled in time ([`Pace`]), because its pages are written to the disk whether they are used or
 //! not.
 
 use std::fs::File;
@@ -86,7 +86,7 @@ impl Window for MappedWindow {
 }
 
 /// Decides whether a memory-mapped window is worthwhile: whether the file has lately grown fast
-/// enough to fill a window before it expires.
+/// enough to fill half of a window before it expires.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// Offset at which the file ended at the time `since`.

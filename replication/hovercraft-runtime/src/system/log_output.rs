@@ -74,7 +74,8 @@ pub fn is_started() -> bool {
     QUEUE.get().is_some()
 }
 
-/// Writes `line`, which ends with a newline. Never blocks.
+/// Queues `line`, which ends with a newline, for standard error. Never blocks. The line is dropped
+/// if the queue is full or `start` was not called.
 pub fn write(mut line: Vec<u8>) {
     if line.len() > LINE_LEN_MAX {
         line.truncate(LINE_LEN_MAX - 1);

@@ -130,8 +130,9 @@ pub struct DiskStorage {
     /// state, as a safeguard against damage. `None` if no recent change, such as a new vote, needs
     /// to be repeated in a summary.
     summary_due: Option<u64>,
-    /// Offset in the current journal segment at which the last revising batch of writes ends. A
-    /// batch is revising if it does anything other than append log entries of the latest term.
+    /// Offset in the current journal segment at which the last revising batch ends, or 0 if there
+    /// is none. A batch is revising if later records do not show its change, such as a new vote or
+    /// a truncation.
     revised_at: u64,
     index: IndexWriter,
     /// Lock on the directory. It is the last field, so it is released after the database has closed its
@@ -783,8 +784,8 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Prepares the file of the next segment in the background, so that no write has to wait for
-    /// it.
+    /// Once the current segment is half full, prepares the file of the next one in the background,
+    /// so that no write has to wait for it.
     fn prepare_next(&mut self) -> Result<(), StorageError> {
         if self.prepared.is_none() && self.current_mut().len() >= self.config.segment_bytes() / 2 {
             let (path, spare) = (segment_path(&self.path, self.number + 1), spare_path(&self.path));

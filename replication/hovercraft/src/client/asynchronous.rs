@@ -295,7 +295,7 @@ impl Feed {
 }
 
 /// Handle of the background task that sends and receives for an `AsyncClient`. The task ends when
-/// the last clone of the client and its last operation are dropped.
+/// all clones of the client, and all their futures and subscriptions, are dropped.
 #[derive(Debug)]
 struct Driver {
     shared: Arc<Shared>,

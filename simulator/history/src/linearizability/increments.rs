@@ -38,8 +38,8 @@ pub struct Totals {
     /// Difference between the last and the initial value of the counter.
     pub counted: i128,
     /// Part of the acknowledged sum that is missing from the counter. Either two replies cover the
-    /// same range of counter values, or the counter ended too low. It must reach the acknowledged
-    /// sum, and every value that a reply reported.
+    /// same range of counter values, or the counter ended too low. The counter must grow by the
+    /// acknowledged sum, and reach every value that a reply reported.
     pub lost_acknowledged: i128,
     /// Amount by which the counter moved beyond all requested increments.
     pub duplicated: i128,
@@ -101,7 +101,7 @@ impl Totals {
     }
 
     /// Checks that acknowledged <= counted <= acknowledged + unknown, and that no two replies cover
-    /// the same range of counter values.
+    /// the same range of counter values. No reply may report more than the counter's last value.
     ///
     /// # Errors
     /// The violation found. A loss is reported before a duplicate.

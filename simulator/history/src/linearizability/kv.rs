@@ -145,7 +145,8 @@ impl Op {
 }
 
 /// Checks the history of a key-value store that was empty at first. `budget` is the number of
-/// states that the search may explore for each key, and again for the whole map.
+/// states that the search may explore for each key. A search over the whole map gets `budget`
+/// divided by the number of keys.
 pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
     let scans = operations.iter().filter(|operation| matches!(operation.input, Op::Scan { .. })).count();
@@ -216,7 +217,7 @@ pub fn increments(history: &History<Op, Ret>, key: &[u8]) -> Result<Vec<Incremen
     Ok(increments)
 }
 
-/// An operation other than a positive increment may have changed the key.
+/// An operation other than a non-negative increment may have changed the key.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the key is not only incremented: {0:?} may have changed it")]
 pub struct NotACounter(pub KeyOp);

@@ -150,7 +150,8 @@ pub enum Verdict {
     Linearizable,
     /// The history is not linearizable: no order explains the replies.
     NotLinearizable(Violation),
-    /// The search ran out of budget. This says nothing about the history, and is not a pass.
+    /// The search ran out of budget, or the scans cover too many keys. This says nothing about the
+    /// history, and is not a pass.
     Undecided(Undecided),
 }
 

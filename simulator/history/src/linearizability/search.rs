@@ -130,8 +130,8 @@ struct Search<'t, 'a, M: Model> {
     deepest_starved: Option<u32>,
 }
 
-/// The merits found for one configuration of the search, of which none dominates another. Usually
-/// there is only one.
+/// The merits (options left for later operations) with which the search has reached one
+/// configuration. None of them dominates another. Usually there is only one.
 struct Merits {
     first: Merit,
     more: Vec<Merit>,

@@ -10,7 +10,8 @@
 use super::Model;
 use super::sequence::{NONE, Sequence};
 
-/// The system was in one state from the event `from` to the event `to`.
+/// An interval in which the system must have been in one state: from the event `from` to the event
+/// `to`.
 struct Zone {
     from: u32,
     to: u32,

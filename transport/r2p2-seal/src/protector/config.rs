@@ -82,8 +82,8 @@ pub struct ProtectorConfig {
     /// Wall-clock time at which the thread that encrypts and decrypts packets with this
     /// configuration has started.
     pub started: WallTime,
-    /// The kind of traffic that each socket carries, by socket index. The list is needed only to
-    /// authenticate and decrypt client requests or messages between nodes.
+    /// For each socket, by index: its unicast address, and the socket that sends its challenges.
+    /// The list is needed only to receive requests or messages between nodes.
     pub sockets: Vec<SocketRole>,
     /// Rules that say which keys a received packet may be encrypted with. Packets that match no
     /// rule are refused.
@@ -108,7 +108,8 @@ pub struct ProtectorConfig {
     /// each with its key rotation number.
     pub clients: Option<(Purpose, Vec<(u8, Source)>)>,
     /// Secret for address tokens, with which a client proves that it receives packets at its
-    /// address. If set, the protector accepts requests only from such validated addresses.
+    /// address. If set, a request needs a valid token, unless it only opens a session or asks for
+    /// the members.
     pub addresses: Option<Secret>,
     /// Address of the gateway or router to which this client sends. Encrypted requests to this
     /// address are not cryptographically bound to one receiver, because the gateway or router

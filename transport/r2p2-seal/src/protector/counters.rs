@@ -5,18 +5,19 @@ r2p2::counters! {
     /// stated otherwise.
     pub struct ProtectorCounters;
 
-    /// Incoming packets that were authenticated and decrypted.
+    /// Incoming packets that were authenticated and passed on to the caller.
     packets_opened,
     /// Outgoing packets that were encrypted and authenticated.
     packets_sealed,
-    /// Packets refused because their authentication data (the seal) is missing or incomplete.
+    /// Packets refused because their header is invalid, or their authentication data (the seal) is
+    /// missing or malformed.
     packets_refused_unsealed,
     /// Packets refused because they name a cryptographic key that this process does not accept.
     packets_refused_unknown_key,
     /// Packets refused because their authentication tag is not valid under the key that they name.
     packets_refused_forged,
-    /// Packets refused as duplicates or replays of packets that were already authenticated and
-    /// decrypted.
+    /// Packets refused as duplicates or replays, or because this process cannot rule out that they
+    /// are.
     packets_refused_copies,
     /// Packets refused because they were meant for an address that does not belong to this process.
     packets_refused_other_receiver,
@@ -29,14 +30,15 @@ r2p2::counters! {
     /// Packets refused because their sender has not answered a challenge correctly yet. The
     /// challenge proves that the sender is active, or that it receives packets at its address.
     packets_refused_unproved,
-    /// Packets not sent, because this process has no key for them.
+    /// Packets not sent, because this process has no key for them, or their header is invalid or
+    /// too long.
     packets_unsealable,
     /// Decryption keys derived for other senders. A sender's packets carry a salt, and each new
     /// salt needs a new key.
     keys_derived,
     /// Challenges sent.
     challenges_sent,
-    /// Authentication challenges, responses to them, and retransmitted requests that were dropped
+    /// Challenges, responses to them, and retransmitted requests or announcements that were dropped
     /// because their send queue was full.
     control_dropped_full,
     /// Challenges answered.

@@ -169,9 +169,9 @@ impl PacketProtector {
         self.windows.len()
     }
 
-    /// Returns the encryption state for sending to a peer. `purpose` is the type of key that the
-    /// peer uses for its own packets, and so tells what kind of peer it is. Returns `None` if this
-    /// process has no key for sending to such a peer.
+    /// Returns the encryption state for sending to a peer whose own packets use a key of type
+    /// `purpose`. Returns `None` if this process lacks the key, and always for `Request` and
+    /// `Feedback`.
     const fn sealer_towards(&mut self, purpose: Purpose) -> Option<&mut Sealer> {
         match purpose {
             Purpose::Members => self.messages.as_mut(),
@@ -492,7 +492,8 @@ impl PacketProtector {
     }
 
     /// Authenticates a packet whose salt (the id of its sender's packet sequence) is unknown, or
-    /// whose source address is not validated. May refuse it, and challenge the sender instead.
+    /// whose source address is not validated. Also handles a forwarded request that its client's
+    /// proof has overtaken. May refuse the packet, and challenge the sender instead.
     #[cold]
     fn authenticate_unproved(
         &mut self,
@@ -658,7 +659,7 @@ impl Challenges {
 /// meanwhile.
 impl PacketProtector {
     /// Returns whether [`Self::poll_control`] has a packet to send: an authentication challenge,
-    /// the response to one, or a retransmitted request.
+    /// the response to one, or a retransmitted request or announcement.
     pub fn has_control(&self) -> bool {
         !self.control.is_empty()
     }

@@ -160,7 +160,8 @@ pub struct SocketId(pub usize);
 pub enum Wake {
     /// At least one socket is readable, and no wake-up was consumed.
     Readable,
-    /// Another thread used the waker. Sockets may be readable too, which the next `wait` reports.
+    /// Another thread used the waker, or the wait ended early, for instance after a signal. Sockets
+    /// may be readable too, which the next `wait` reports.
     Woken,
     /// The deadline has passed and no event has occurred.
     Deadline,

@@ -22,8 +22,8 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Creates the settings for a packet I/O backend, with no sockets yet. A wait busy-polls for 20
-    /// µs before it blocks.
+    /// Creates the description of a datapath, with no sockets yet. By default, a wait busy-polls
+    /// for at most 20 µs before it blocks.
     pub fn new(clock: Clock) -> Self {
         Self { clock, spin: Duration::from_micros(20), sockets: Vec::new() }
     }

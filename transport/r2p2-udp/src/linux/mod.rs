@@ -1,5 +1,5 @@
-//! The datapath `linux`: UDP sockets with batched system calls. It adapts its waiting, and counts
-//! every loss.
+//! The datapath `linux`: UDP sockets with batched system calls. It adapts how long it spins before
+//! blocking, and counts every loss.
 
 mod alarm;
 mod poller;

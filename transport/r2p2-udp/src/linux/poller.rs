@@ -69,7 +69,7 @@ impl Poller {
         }
     }
 
-    /// Returns whether a descriptor is readable, without waiting.
+    /// Returns whether any watched descriptor is readable, without waiting.
     pub(super) fn poll(&mut self) -> io::Result<bool> {
         Ok(self.wait_once(Some(Duration::ZERO))?.unwrap_or(false))
     }

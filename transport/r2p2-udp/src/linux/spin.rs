@@ -38,7 +38,8 @@ impl Spin {
         if self.contention.paused { Duration::ZERO } else { self.now }
     }
 
-    /// Returns whether waits block immediately, because no core is free for spinning.
+    /// Returns whether waits block immediately, because spinning is disabled or no core is free for
+    /// it.
     pub(super) fn is_paused(&self) -> bool {
         self.max == Duration::ZERO || self.max < Duration::MAX && self.contention.paused
     }

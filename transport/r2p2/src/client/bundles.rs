@@ -76,9 +76,10 @@ pub(super) struct Bundles {
     /// Temporary limit on the operations per request, set after a request with several operations
     /// got no reply. Holds the limit, and the number of further requests to which it applies.
     cap: (usize, u16),
-    /// Number of requests for which the latest `cap` was imposed. `cap` temporarily limits the
-    /// operations per request after a request got no reply. This field is reset to 0 once a request
-    /// that exceeds the limit is answered.
+    /// Number of requests for which the latest `cap`, the temporary limit on the operations per
+    /// request, was imposed. It is reset to 0 if the request that caused the cap gets a late
+    /// bundled reply. It is also reset if, after the cap has expired, a request with at least twice
+    /// as many operations as the cap is answered.
     capped_for: u16,
     /// Wire id of the unanswered multi-operation request that made the client set `cap`, its
     /// temporary limit on the operations per request.
@@ -206,9 +207,9 @@ impl Bundles {
         (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), self.capped_for), rid, 0);
     }
 
-    /// Records that the request `rid`, a batch of several operations, was answered. If the client
-    /// limited its batch size because this request seemed lost, lifts that limit, since the reply
-    /// was only late.
+    /// Records that the request `rid` got a bundled reply, one packet for several operations. If
+    /// the client limited its batch size because this request seemed lost, lifts that limit, since
+    /// the reply was only late.
     ///
     /// Otherwise, after a few stalls, a client with a small congestion window would send its
     /// operations one by one for minutes.

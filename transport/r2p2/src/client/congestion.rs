@@ -314,8 +314,8 @@ impl Congestion {
     }
 
     /// Updates the congestion windows from the delays and congestion signals of a reply (`sample`).
-    /// `claim` is the space that the request occupied in the windows; a request that opens a
-    /// session has none.
+    /// `claim` is the space that each operation of the request occupied in the windows; a request
+    /// that opens a session has none.
     #[inline]
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
         let Sample { from, sent, arrived, timing, operations, len, was_retransmitted, copies } = sample;
@@ -347,9 +347,9 @@ impl Congestion {
         self.pause(now, claim, operations, rng);
     }
 
-    /// Returns how many more packets of long replies the client may request, while `pulled` packets
-    /// are in flight. Returns 0 until a quarter of the window is free, so that the client needs few
-    /// pulls.
+    /// Returns how many packets of long replies the client may request with its next pull, while
+    /// `pulled` packets are in flight. That is a quarter of the network window, but no more than
+    /// one pull can name. Returns 0 until that much is free, so that the client needs few pulls.
     pub(super) fn room_to_pull(&mut self, now: Instant, pulled: usize) -> usize {
         let window = (self.network.size() / PACKET).max(1);
         let least = window.div_ceil(4).min(Pull::PACKETS_MAX);
@@ -456,9 +456,8 @@ impl Congestion {
         }
     }
 
-    /// Frees the space in the congestion windows that a request has reserved with `claim`.
-    /// `operations` is the number of the request's operations that have ended, and so are no longer
-    /// in flight.
+    /// Frees the space in the congestion windows that ended operations have occupied. `operations`
+    /// is their number, and `claim` their combined share.
     #[inline]
     pub(super) const fn release(&mut self, claim: Claim, operations: usize) {
         self.operations -= operations;

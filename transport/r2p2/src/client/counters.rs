@@ -12,7 +12,8 @@ crate::counters! {
     /// Operations and admin requests accepted.
     submitted,
     /// Submissions refused because the client had too many unsent operations (`held_max`), admin
-    /// requests in flight (`admin_max`), or results that the caller has not taken.
+    /// requests in flight (`admin_max`), queued outgoing packets, or results that the caller has
+    /// not taken.
     refused_full,
     /// Operations that the client refused to send because they were longer than `request_max`
     /// bytes.
@@ -107,10 +108,10 @@ crate::counters! {
     /// group.
     not_leader,
     /// NOT LEADER replies that the client ignored because it had already sent the operation to all
-    /// nodes, including the leader.
+    /// nodes, or had already scheduled a retry.
     not_leader_ignored,
-    /// ACKs with which a server told the client to send the remaining packets of a multi-packet
-    /// request.
+    /// ACKs that the client has used. They ask for the remaining packets of a multi-packet request,
+    /// or say which of its packets a server lacks.
     acks,
     /// ACKs for requests that do not wait for one.
     acks_ignored,

@@ -159,8 +159,8 @@ impl Inbox {
         first <= last && self.gaps.range(..=last).next_back().is_some_and(|(_, end)| *end > first)
     }
 
-    /// Returns a SACK (selective acknowledgement) that lists the gaps in the messages up to
-    /// `newest`. Its `label` is 0, which means none.
+    /// Returns a SACK (selective acknowledgement) that lists the first `Sack::GAPS_MAX` gaps in the
+    /// messages up to `newest`. Its `label` is 0, which means none.
     pub(super) fn sack(&self, newest: u64) -> Sack {
         let gaps = self.gaps.range(..=newest).take(Sack::GAPS_MAX).map(|(start, end)| *start..(newest + 1).min(*end));
         let room = INBOX_BYTES.saturating_sub(self.bytes) as u64;
@@ -186,7 +186,7 @@ impl Inbox {
         self.taken
     }
 
-    /// Whether the session has received a message.
+    /// Whether a message of this session has been queued for the application or reported as missed.
     pub(super) const fn is_used(&self) -> bool {
         self.next > 1
     }

@@ -207,10 +207,11 @@ pub struct Client {
     /// Whether new operations are held back, because the client is about to switch to another
     /// cryptographic key.
     is_changing_key: bool,
-    /// Start of the current silence. This is the time of the latest reply, or the time when the
-    /// client sent an operation while none was in flight, whichever is later.
+    /// Start of the current silence. This is the time of the latest reply or DROP, or the time when
+    /// the client sent a request while none was in flight, whichever is later. Admin requests do
+    /// not count, and a new cluster id resets it.
     heard: Instant,
-    /// Time of the latest reply to an operation.
+    /// Time of the latest reply to an operation that was sent in a session.
     answered: Option<Instant>,
     counters: ClientCounters,
 }
@@ -360,9 +361,9 @@ impl Client {
     /// Replaces the addresses of the nodes. The caller must also send packets for [`Target::Group`]
     /// to the new nodes.
     ///
-    /// The client immediately resends all operations in flight with the same rid and seq, because
-    /// the nodes that received them may be gone. Operations that a server has refused keep their
-    /// retry time. The call has no effect if the nodes are the same as before.
+    /// With sessions, the client immediately resends all operations in flight with the same rid and
+    /// seq, because the nodes that received them may be gone. Operations that a server has refused
+    /// keep their retry time. The call has no effect if the nodes are the same as before.
     pub fn set_nodes(&mut self, now: Instant, nodes: &[Address]) {
         if self.config.nodes == nodes {
             return;
@@ -441,7 +442,7 @@ impl Client {
 
     /// Ends the session, if there is one. [`Event::SessionEnded`] follows when the servers know it,
     /// or after `give_up`. Operations in flight may end as [`Outcome::Expired`]. The next operation
-    /// opens another session.
+    /// opens another session, except with `ActsFor::OneCaller`.
     pub fn close(&mut self, now: Instant) {
         self.end_session(now, Fate::Closed);
     }
@@ -579,8 +580,8 @@ impl Client {
         self.congestion.window()
     }
 
-    /// Returns the time until which the client sends no new operations, because it is backing off
-    /// from an overload. That time is at most 1.5 s after its last operation has ended.
+    /// Returns the time until which the client holds back some or all new operations, because it is
+    /// backing off from an overload. That time is at most 1.5 s after its last operation has ended.
     pub fn paused_until(&self) -> Instant {
         self.congestion.resume(Length::Short).max(self.congestion.resume(Length::Long))
     }
@@ -627,8 +628,8 @@ impl Client {
         self.cluster
     }
 
-    /// Returns whether the client holds operations back because it has not learnt the cluster's id
-    /// yet.
+    /// Returns whether the client holds back operations or a renewal of its session, because it has
+    /// not learnt the cluster's id yet.
     pub fn waits_for_cluster(&self) -> bool {
         let is_waiting = self.held.len() > 0 || self.is_renewing();
         self.config.sessions && self.config.needs_cluster && self.cluster == 0 && is_waiting
@@ -955,7 +956,8 @@ impl Client {
         Some(head)
     }
 
-    /// Resends the requests in flight, oldest first, because the nodes have changed.
+    /// Resends the session requests in flight, oldest first, because the nodes have changed. Skips
+    /// those that are backing off after a refusal.
     fn redirect(&mut self, now: Instant) {
         let wait = self.rtt.timeout();
         let is_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
@@ -1021,8 +1023,9 @@ impl Client {
         }
     }
 
-    /// Handles a request whose reply is overdue. If the congestion windows permit, retransmits the
-    /// whole request or its missing packets, or asks the server which packets are missing.
+    /// Handles a request whose reply is overdue. Retransmits the whole request or its missing
+    /// packets, or asks the server which packets are missing. Defers that if the congestion windows
+    /// are overfull, or if retransmitting the oldest request suffices to detect a loss.
     fn handle_missing_reply(&mut self, now: Instant, id: RequestId) {
         // One stall of a process times out all requests at once. The copy of the oldest one finds out
         // whether any is lost.
@@ -1099,8 +1102,8 @@ impl Client {
     }
 
     /// Returns whether unsent operations wait because of overload, and not because of an outage.
-    /// That is so if the client has seen signs of queueing after `since`, or has recently got
-    /// replies.
+    /// That is so if the client has seen signs of queueing since `since` or within the last
+    /// `OVERLOAD_LASTS`, or has recently got replies.
     ///
     /// Replies count too, because no queue forms while the congestion window grows. Old operations
     /// would otherwise be sent and then time out, which keeps the window small.
@@ -1549,8 +1552,8 @@ impl Client {
         self.end(id, None, None, |_| end.take());
     }
 
-    /// Completes all operations of the request `id` with `outcome`, when the request ends without
-    /// having received a reply.
+    /// Ends all operations of the request `id` with the same `outcome`. Their completions name no
+    /// node and no log entry.
     fn end_request(&mut self, id: RequestId, outcome: &Outcome) {
         self.end(id, None, None, |request| request.operations().front().map(|_| (0, outcome.clone())));
     }
@@ -1612,7 +1615,9 @@ impl Client {
 
     // The life of a session.
 
-    /// Requests a session, because none is open, or because the open one has been idle for too long.
+    /// Requests a session, because none is open, or because the open one has been idle for too
+    /// long. If `session_expiry` is set, an idle session gets a keep-alive instead of being
+    /// replaced.
     #[cold]
     fn obtain_session(&mut self, now: Instant) {
         match self.sessions.current() {

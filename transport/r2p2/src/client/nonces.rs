@@ -23,7 +23,7 @@ impl Nonces {
         self.last
     }
 
-    /// Returns the number of the next session update.
+    /// Returns the serial number of the next session update or SACK.
     pub(super) const fn take_update(&mut self) -> u32 {
         self.last_update = (self.last_update + 1) & Session::UPDATE_NUMBER_MAX;
         self.last_update

@@ -11,9 +11,9 @@ use crate::{Address, Instant};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
-/// Whether the application expects an operation to have side effects. This only sets the `policy`
-/// field of the request's header. The service itself decides from the request's body whether it is
-/// a read or a write (protocol.md §6.3).
+/// Whether the application expects an operation to have side effects. It sets the `policy` field of
+/// the request's header, and affects how the client routes and bundles the operation. The service
+/// itself decides from the request's body whether it is a read or a write (protocol.md §6.3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// The operation has no side effects.
@@ -60,9 +60,10 @@ pub enum Outcome<R = Bytes> {
     Ok(R),
     /// The operation was not executed and never will be.
     NotExecuted(NotExecuted),
-    /// The operation was given up, by timeout or by `cancel`. The servers may have executed it.
-    /// Without sessions they may still execute it later. With a session, the client's next request
-    /// makes them ignore late copies.
+    /// The operation was given up: by timeout, by `cancel`, or because the client's key was refused
+    /// or replaced. The servers may have executed it. Without sessions they may still execute it
+    /// later. With a session, the client's next request in that session makes them ignore late
+    /// copies.
     Unknown,
     /// The session has expired or is unknown to the servers, so they rejected the operation. They
     /// may still have executed an earlier transmission of it before the session expired. Later

@@ -24,7 +24,8 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// Returns the number of outgoing packets that the caller has yet to take and send.
+    /// Returns the number of outgoing packets that are ready for the caller to take and send.
+    /// Packets that pacing still holds back do not count.
     pub(super) fn packets(&self) -> usize {
         self.transmits.len()
     }

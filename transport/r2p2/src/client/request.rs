@@ -112,7 +112,8 @@ impl Role {
 /// Destination of one transmission of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Path {
-    /// The request is sent only to this node, from which the client got its latest reply.
+    /// The request is sent only to this node, which the client takes for the leader because of its
+    /// latest reply.
     Sticky(Address),
     /// Only this node, as a direct read, which the node answers without a log entry.
     Reader(Address),
@@ -437,8 +438,8 @@ impl Request {
     }
 
     /// Makes this request's deferred retransmission due at `now`. If `is_timeout` is true, the
-    /// retransmission counts as another timeout of the request. Does nothing if the client is
-    /// backing off because a server has refused the request with a DROP packet.
+    /// retransmission counts as another timeout of the request. Does nothing if the request is
+    /// backing off after a DROP or NOT LEADER reply.
     pub(super) const fn release(&mut self, now: Instant, is_timeout: bool) {
         if !self.copies.is_backing_off {
             (self.copies.is_released, self.copies.retry_at) = (!is_timeout, now);

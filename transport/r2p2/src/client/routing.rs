@@ -54,7 +54,8 @@ impl<'a> Destinations<'a> {
 /// Learns from replies and timeouts where requests should go.
 #[derive(Debug)]
 pub(super) struct Routing {
-    /// Node that sent the latest reply, used with [`Route::Sticky`].
+    /// The presumed leader, used with [`Route::Sticky`]: the node that sent the latest reply. With
+    /// `direct_reads`, replies to reads do not count.
     sticky: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
@@ -184,7 +185,7 @@ impl Routing {
         self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));
     }
 
-    /// Returns the node that sent the latest reply.
+    /// Returns the node that the client takes for the leader.
     #[cfg(test)]
     pub(super) const fn sticky(&self) -> Option<Address> {
         self.sticky

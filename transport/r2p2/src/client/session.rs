@@ -58,7 +58,7 @@ impl Session {
     }
 
     /// Returns whether the session has no operations, and has been unused for so long that it must
-    /// be replaced before the next one.
+    /// be replaced or renewed before the next one.
     #[inline]
     pub(super) fn is_idle(&self, now: Instant, config: &ClientConfig) -> bool {
         let idle_max = || config.session_expiry.map_or(config.session_idle, |own| own.min(config.session_idle));
@@ -215,7 +215,7 @@ impl Sessions {
 
     /// Adds a session with the id `client`, and uses it for new operations. `asked` is the time at
     /// which the client requested the session. Returns `false`, and changes nothing, if the id is 0
-    /// or belongs to an earlier session.
+    /// or belongs to a session that the client still tracks.
     pub(super) fn open(&mut self, client: u64, asked: Instant) -> bool {
         let is_new = client != 0 && self.get(client).is_none();
         if is_new {
@@ -288,9 +288,9 @@ impl Sessions {
     /// without a session the result is `false`.
     ///
     /// A read also needs a log entry in two other cases. First, its session has had no entry for
-    /// half of `session_idle`, the time after which the servers expire it. Second, the client has
-    /// given up on an operation, and only a new entry makes the servers ignore late copies of that
-    /// operation.
+    /// half of `session_idle`, the time after which the client considers it idle. Second, the
+    /// client has given up on an operation, and only a new entry makes the servers ignore late
+    /// copies of that operation.
     pub(super) fn may_skip_log(&self, now: Instant, role: Role, session_idle: Duration) -> bool {
         let Role::Session { client, .. } = role else { return false };
         self.get(client).is_some_and(|session| now.since(session.used) <= session_idle / 2 && !session.is_unfenced())

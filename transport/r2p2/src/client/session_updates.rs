@@ -139,8 +139,8 @@ impl SessionUpdates {
         self.in_flight.is_some_and(|(_, fate)| fate != Fate::Lives)
     }
 
-    /// Returns whether the client must now send a session update to acknowledge the messages that
-    /// it has received from the service.
+    /// Returns whether the client must now send a session update to acknowledge the service's
+    /// messages that the application has taken.
     pub(super) const fn owes_acknowledgement(&self) -> bool {
         self.in_flight.is_none() && (self.inbox.taken() > self.confirmed || self.is_asked_again)
     }
@@ -152,7 +152,8 @@ impl SessionUpdates {
     }
 
     /// Returns the time at which the client must send a keep-alive for its open session. An
-    /// operation sent before then postpones it.
+    /// operation postpones it once the servers have logged and answered that operation. `None`
+    /// without a chosen expiry time, or while a session update is in flight.
     pub(super) fn keep_alive_at(&self, sessions: &Sessions) -> Option<Instant> {
         let expiry = self.expiry.filter(|_| self.in_flight.is_none())?;
         Some(sessions.used()? + expiry / 4)

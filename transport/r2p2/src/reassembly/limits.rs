@@ -6,7 +6,8 @@ use super::slot::SLOT_COST;
 use crate::wire::{Header, Sack};
 
 /// Limits of a [`Reassembler`](super::Reassembler). When a limit is exceeded, the oldest incomplete
-/// message is dropped, because it is the most likely to have lost a packet.
+/// message is dropped, because it is the most likely to have lost a packet. For `slots_max` and
+/// `bytes_max`, the messages of client credentials with at least average usage go first.
 ///
 /// Limits that are set too low are raised to a minimum. The minimums are one incomplete message,
 /// the bytes needed to track an empty message, and an age of one nanosecond.
@@ -26,8 +27,9 @@ pub struct ReassemblyLimits {
     /// buffer grows, it may need twice the message's length. So if this limit is below 2 ×
     /// `message_max`, it can drop messages that `message_max` allows.
     pub bytes_max: usize,
-    /// Time after which an incomplete message is dropped, counted from its first received packet.
-    /// It should be long enough for a retransmission to fill the gaps.
+    /// Time after which an incomplete message is dropped. It counts from the first received packet,
+    /// and restarts while missing packets are being requested. It should be long enough for a
+    /// retransmission to fill the gaps.
     pub age_max: Duration,
 }
 

@@ -33,11 +33,11 @@ use slot::{Key, Piece, SLOT_COST, Slot};
 pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
 
 /// Reassembles messages from their packets. An incomplete message is identified by its source,
-/// type, 16-bit request id, session, sequence number and log index.
+/// type, 16-bit request id, session, sequence number, log index and client credential.
 ///
 /// Messages with a single packet are returned at once and never stored. All tables are limited in
-/// count, bytes and age ([`ReassemblyLimits`]), and a full table drops its oldest message. The type
-/// is deterministic and reads no clock: the caller calls [`expire`](Self::expire) at the time that
+/// count, bytes and age ([`ReassemblyLimits`]), and a full table drops an old message. The type is
+/// deterministic and reads no clock: the caller calls [`expire`](Self::expire) at the time that
 /// [`next_expiry`](Self::next_expiry) returns.
 ///
 /// Without a session, only the request id distinguishes two messages of one sender. Therefore

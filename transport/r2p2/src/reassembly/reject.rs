@@ -16,7 +16,7 @@ pub enum Reject {
     MessageTooLong {
         /// Lower bound on the length of the body in bytes.
         len: usize,
-        /// The configured limit on the length of a message body (`message_max`), in bytes.
+        /// Length limit in bytes for the body of this message; usually `message_max`.
         limit: usize,
     },
     /// The packet belongs to a message that was refused for its length.

@@ -26,10 +26,10 @@ const RESPONSE_COST: usize = 512;
 /// first [`UNASKED_PACKETS`] packets. If such a response has several packets, it is kept for
 /// [`pull`](Self::pull). All other responses are emitted in full.
 ///
-/// A kept response is dropped once a later response shows that the client has acknowledged it. When
-/// the total exceeds [`RESPONSE_BYTES_MAX`], the least recently used response is evicted, and its
-/// client retransmits the request. Eviction prefers the client credentials whose responses take at
-/// least an average share of the bytes.
+/// A kept response is dropped once a later kept response of its session shows that the client has
+/// acknowledged it. When the total exceeds [`RESPONSE_BYTES_MAX`], the least recently used response
+/// is evicted, and its client retransmits the request. Eviction prefers the client credentials
+/// whose responses take at least an average share of the bytes.
 #[derive(Debug)]
 pub struct Responses {
     packet_max: usize,

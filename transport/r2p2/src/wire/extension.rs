@@ -133,7 +133,7 @@ pub struct Session {
     pub seq: u64,
     /// The client has a reply to all operations below this sequence number, or has given them up.
     /// In a session update (such as a keep-alive), which has `seq` 0, this field holds the update's
-    /// number instead.
+    /// number instead. In a request for a new session, it holds the `SessionTerms`.
     pub first_unacked: u64,
 }
 
@@ -193,7 +193,8 @@ pub struct Forwarded {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum ReplyStatus {
-    /// The session does not exist. The request was not executed.
+    /// The session does not exist, so this transmission of the request was not executed. An earlier
+    /// one may have been.
     Expired = 1,
     /// The request was executed, but the server no longer has the reply.
     ReplyGone,
@@ -261,8 +262,8 @@ impl Extensions {
     pub(crate) const TIMING_LEN: usize = PREFIX_LEN + TIMING_LEN;
 
     /// Returns the header extensions for an ACK or DROP packet that answers a request with these
-    /// extensions. The result identifies that request, so a replayed ACK or DROP cannot affect
-    /// another request with the same request id (protocol.md §3.5).
+    /// extensions. If the client has a key, the result identifies that request. A replayed ACK or
+    /// DROP then cannot affect another request with the same request id (protocol.md §3.5).
     pub fn echo(&self) -> Self {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         // Without a key anyone can write a DROP, so the session would only add bytes.

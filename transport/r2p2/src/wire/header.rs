@@ -15,7 +15,7 @@ pub enum MessageType {
     Response,
     /// Notice from a server to a gateway or router that it has answered a request.
     Feedback,
-    /// A server asks the client for the remaining packets of a request.
+    /// A server asks the client for the remaining or missing packets of a request.
     Ack,
     /// A gateway, router or server did not accept a request.
     Drop,
@@ -35,7 +35,8 @@ pub enum MessageType {
 pub enum Policy {
     /// A router chooses the server.
     LoadBalanced = 0,
-    /// The message goes to its destination address. All messages except requests have this policy.
+    /// The message goes to its destination address. Responses, ACKs and DROPs always have this
+    /// policy.
     Fixed,
     /// The request goes to a group of replicas, which orders it in its log.
     Replicated,

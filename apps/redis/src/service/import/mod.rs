@@ -97,15 +97,15 @@ impl Import {
     }
 
     /// Begins an import of Redis data, or lets another importer take over the running one. From now
-    /// on, only import requests that carry `token` are accepted. `client` is the importer's
-    /// session, if it has one.
+    /// on, only requests that carry `token` may upload, check, load or stream data. `client` is the
+    /// importer's session, if it has one.
     pub(super) fn begin(&mut self, token: u64, client: Option<ClientId>) {
         (self.importer, self.staged) = (Some((token, client)), Staged::default());
         self.last_token = Some(token);
     }
 
-    /// Whether the importer with `token` was the last to begin an import, and no operator has ended
-    /// that import.
+    /// Whether the importer with `token` was the last to begin an import, and neither
+    /// `Step::Finish`, `Step::Abort` nor a failed step has ended that import.
     pub(super) fn has_begun_with(&self, token: u64) -> bool {
         self.last_token == Some(token)
     }
@@ -149,10 +149,11 @@ impl Import {
     }
 
     /// Handles the end of the session of `client`: if that client was importing Redis data,
-    /// discards its upload.
+    /// discards its upload and ends the import.
     ///
-    /// A cluster that already holds a copy of the source Redis stays read-only. A write would make
-    /// the copy differ from the source, and the import could then not be resumed.
+    /// A cluster that already holds a copy of the source Redis keeps the import open, and stays
+    /// read-only. A write would make the copy differ from the source, and the import could then not
+    /// be resumed.
     pub(super) fn session_closed(&mut self, client: ClientId) {
         if self.importer.is_some_and(|(_, own)| own == Some(client)) {
             self.staged = Staged::default();

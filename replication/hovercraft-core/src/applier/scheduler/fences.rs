@@ -43,9 +43,9 @@ impl Fences {
         }
     }
 
-    /// Whether `request` might be refused as a duplicate because of an earlier log entry that is
-    /// scheduled but not yet applied. Such an entry comes from the same client, and either has the
-    /// sequence number of `request` or acknowledges that number.
+    /// Whether `request` might be refused because of an earlier log entry that is scheduled but not
+    /// yet applied. Such an entry comes from the same client. It has the sequence number of
+    /// `request`, acknowledges that number, or ends the session.
     pub(super) fn exclude(&self, request: Session) -> bool {
         self.highest(request.client).is_some_and(|highest| request.seq <= highest)
             && self.entries.iter().any(|(_, earlier)| excludes(earlier, &request))

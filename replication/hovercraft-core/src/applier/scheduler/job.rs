@@ -113,7 +113,8 @@ impl Job {
 
     /// Completes the context that the service sees when this job runs. Takes the service version,
     /// random seed, time of day and timeline (the basis of fencing tokens) from the replicated
-    /// state. The scheduler has set only the log index, the entry's timestamp and the caller.
+    /// state. The scheduler has set only the operation's serial number, the entry's timestamp and
+    /// the caller.
     pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated) {
         let QueryContext { index, now, caller, .. } = self.task.context;
         self.task.context = replicated.context(index, now, caller);

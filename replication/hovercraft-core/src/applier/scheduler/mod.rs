@@ -201,8 +201,8 @@ pub(super) struct Retired {
     pub(super) started: Option<Started>,
 }
 
-/// The state of a request that a worker thread has started out of order, before the preceding log
-/// entries were applied.
+/// The state of a request that has started as a job, possibly before the preceding log entries were
+/// applied.
 pub(super) enum Started {
     /// The request is a read that has been answered, or that still runs on a copy of the state
     /// partitions that it needs.
@@ -440,8 +440,8 @@ impl Scheduler {
     }
 
     /// Whether it pays to schedule a request for the worker threads while no other request is
-    /// scheduled. It does if the request takes long, or an upcoming request can run in parallel
-    /// with it.
+    /// scheduled. It does if the request takes long, or if it is of medium cost and an upcoming
+    /// request can run in parallel with it.
     fn pays(&mut self, service: &dyn Partitions, plan: Plan, upcoming: &mut dyn Iterator<Item = &Work>) -> bool {
         if plan.cost >= LONG || plan.cost < self.cost_min {
             return plan.cost >= self.cost_min;
@@ -463,8 +463,8 @@ impl Scheduler {
         false
     }
 
-    /// Returns the scheduler's next action: complete (retire) the oldest pending work in log order,
-    /// or start a request on a worker thread.
+    /// Returns the scheduler's next action: finish (retire) the oldest pending work in log order,
+    /// or start a request on a worker thread or on this thread.
     pub(super) fn next(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
         let first = self.window.front()?;
         let retires = match first.state {

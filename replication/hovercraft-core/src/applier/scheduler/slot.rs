@@ -36,8 +36,8 @@ pub(super) struct Slot {
 /// scheduler.
 #[derive(Debug)]
 pub(super) enum State {
-    /// The work does not run in parallel. It is executed when all earlier work in the scheduler's
-    /// reorder buffer has finished.
+    /// The work must not overtake earlier work. It starts only when it is the oldest in the
+    /// scheduler's reorder buffer.
     InOrder,
     /// The request waits until the parts of the service's state that it accesses (its partitions)
     /// are free, and then starts.

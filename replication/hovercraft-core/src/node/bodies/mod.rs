@@ -34,7 +34,7 @@ pub(super) struct Bodies {
     unordered: UnorderedSet,
     /// Fetches the request bodies that this node lacks from other members.
     fetcher: Fetcher,
-    /// Requests of clients without a session that recently got a log entry. They are remembered to
+    /// Writes of clients without a session that recently got a log entry. They are remembered to
     /// detect duplicates.
     sessionless: SessionlessDedup,
     return_paths: ReturnPaths,
@@ -95,7 +95,7 @@ impl Bodies {
         &self.sessionless
     }
 
-    /// Whether `head` is a sessionless request that was ordered so recently that it counts as a
+    /// Whether `head` is a sessionless write that got a log entry so recently that it counts as a
     /// duplicate.
     pub(super) fn was_ordered(&mut self, now: Instant, head: &RequestHead) -> bool {
         head.session.is_none() && self.sessionless.knows(now, head.client, &head.identity)
@@ -258,7 +258,8 @@ impl Bodies {
     }
 
     /// Resets the tracking of request bodies after this node has installed a snapshot from another
-    /// node. `sessionless` is the snapshot's deduplication state for requests without a session.
+    /// node. Stops all fetches, and drops the requests that wait for a log entry. `sessionless` is
+    /// the snapshot's deduplication state for requests without a session.
     ///
     /// `replaced` are the uncommitted records that this process had appended to the log that the
     /// snapshot replaces. Their requests wait for a log entry again, unless `sessionless` shows
@@ -331,9 +332,9 @@ impl Bodies {
         self.fetcher.done(identity)
     }
 
-    /// Stops fetching all bodies, because the leader has changed. The new leader's entries show
-    /// which bodies are still needed. Bodies that the old leader named may no longer exist
-    /// anywhere.
+    /// Stops fetching all bodies, because the term or this node's role has changed. The next
+    /// leader's entries show which bodies are still needed. Bodies that the old leader named may no
+    /// longer exist anywhere.
     pub(super) fn forget_missing(&mut self) {
         self.fetcher.clear();
     }

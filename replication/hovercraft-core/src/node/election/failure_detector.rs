@@ -28,10 +28,9 @@ const TICKS_MIN: u32 = 12;
 pub(super) const TICKS_MAX: u32 = 80;
 /// The usual timeout for a leader's silence is this multiple of the longest recent silence.
 const FACTOR: u32 = 4;
-/// Minimum number of ticks for which the leader must be silent before a follower suspects it. This
-/// bounds the shortened timeout that a follower uses while a client request waits for a log entry.
-/// It is longer than three heartbeat intervals and, with the default tick, than a sudden 30 ms
-/// queueing delay on a link.
+/// Lower bound, in ticks, on the short timeout for a silent leader, which a follower uses while a
+/// client request waits for a log entry. It is longer than three heartbeat intervals and, with the
+/// default tick, than a sudden 30 ms queueing delay on a link.
 const SHORT_TICKS_MIN: u32 = 7;
 /// Multiplier for a follower's short leader timeout, which applies while a client request is
 /// waiting to be appended to the log. The timeout is this factor times the longest recent delay of

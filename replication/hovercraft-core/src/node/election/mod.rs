@@ -56,12 +56,12 @@ pub(super) enum Rivalry {
     /// Raft answers the vote request as usual, without special treatment of a rival candidate.
     Answer,
     /// This node yields to the rival candidate: it stops collecting pre-votes for itself, and then
-    /// answers the rival's request. This applies if the rival has a longer log, or an equal log and
-    /// a lower id.
+    /// answers the rival's request. This applies if the rival has a more up-to-date log, or an
+    /// equal log and a lower id.
     GiveWay,
     /// Do not reply to the rival candidate, which will yield when this node's own pre-vote request
-    /// reaches it. This applies if this node has only just sent that request, and has either a
-    /// longer log, or an equal log and a lower id.
+    /// reaches it. This applies if this node has only just sent that request, and would win. Its
+    /// log is then more up to date, or equal while its id is lower.
     Withhold,
 }
 
@@ -215,10 +215,10 @@ impl Election {
     /// every tick, and counts the ticks of silence. `has_acknowledged` says whether a voter has
     /// sent an acknowledgement since a full quorum last did.
     ///
-    /// Like a follower, the leader measures the silence in its own ticks, and it tolerates the same
-    /// number. On an overloaded machine, a node is often descheduled for longer than an election
-    /// timeout. If the leader measured elapsed time, it would then stop its heartbeats, although
-    /// the followers would still answer them.
+    /// Like a follower, the leader measures the silence in its own ticks. It tolerates the same
+    /// number, but at least the minimum election timeout. On an overloaded machine, a node is often
+    /// descheduled for longer than an election timeout. If the leader measured elapsed time, it
+    /// would then stop its heartbeats, although the followers would still answer them.
     pub(super) fn is_quorum_silent(
         &mut self,
         has_acknowledged: impl Fn(MemberId) -> bool,

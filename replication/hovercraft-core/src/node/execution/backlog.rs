@@ -169,7 +169,8 @@ impl Backlog {
         Duration::from_nanos(self.pace.saturating_mul(2 * requests))
     }
 
-    /// Time for which the oldest unanswered request has waited for the applier.
+    /// Time for which the oldest unanswered request has waited for the applier. Zero if too few
+    /// requests are waiting to count as congestion.
     #[inline]
     pub(crate) fn wait(&self, now: Instant) -> Duration {
         let busy = || self.busy + if self.is_cold { BUSY_WHILE_COLD } else { 0 };
@@ -215,8 +216,8 @@ impl Backlog {
         2 * count * counts.len() as u32 >= *total
     }
 
-    /// Number of batches of committed entries that this node has handed over for execution, and
-    /// whose last entry has not been executed yet. No two batches end with the same entry.
+    /// Number of unfinished batches of committed entries that contain a request which this node
+    /// must answer. No two batches end with the same entry.
     pub(super) fn len(&self) -> usize {
         self.rounds.len()
     }

@@ -237,7 +237,8 @@ impl Divergence {
     }
 
     /// Sends this replica's newest state hash to the other `members` again, if the periodic
-    /// retransmission is due.
+    /// retransmission is due. Also requests a hash at `dispatched`, the last entry handed over for
+    /// execution, if the group is idle or a member has a hash there.
     pub(super) fn retransmit_hash(
         &mut self,
         now: Instant,

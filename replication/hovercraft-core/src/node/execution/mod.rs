@@ -52,9 +52,9 @@ pub(super) struct Execution {
     dispatched: LogIndex,
     /// Highest index that the applier has executed.
     applied: LogIndex,
-    /// Highest index of the log entries that were loaded at this process's start and have not been
-    /// overwritten since. This node executes the entries up to here without replying to their
-    /// clients.
+    /// Index up to which this node executes entries without replying to their clients. These are
+    /// the entries that were loaded at this process's start and not overwritten since, and those
+    /// that it executes again after a panic.
     restored: LogIndex,
     /// Highest index that the applier was ever given. Unlike `dispatched`, it does not go back when
     /// the state is restored.
@@ -474,10 +474,10 @@ impl Execution {
         true
     }
 
-    /// Whether the settings entry at `index` can be applied, given the log entries that it tells
-    /// all replicas to skip. Returns false if this node has not skipped one of them. If the node
-    /// has already executed that entry, it also stops, because its state differs from the other
-    /// replicas'.
+    /// Whether the settings entry at `index` can be applied, given the log entries that it newly
+    /// tells all replicas to skip. Returns false if this node has not skipped one of them. If the
+    /// node has already executed that entry, it also stops, because its state differs from the
+    /// other replicas'.
     fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let before = log.settings_at(index - 1);
         let was_skipped = |at: &LogIndex| before.skip(*at).and(self.skipped.get(at).copied().unwrap_or_default());
@@ -497,9 +497,9 @@ impl Execution {
         stop_unless(self.config.service.check(in_force), out)
     }
 
-    /// Whether this program can execute the log entry at `index`, which changes the cluster's
-    /// service version. It must support both the new version and the upgrade to it. If it does not,
-    /// this method tells the node through `out` to stop.
+    /// Whether this program can execute the settings entry at `index`, which may change the
+    /// cluster's service version. It must support both that version and the upgrade to it. If it
+    /// does not, this method tells the node through `out` to stop.
     fn can_change_at(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let from = log.settings_at(index - 1).service_version();
         stop_unless(self.config.service.check_change(from, &log.settings_at(index).service), out)
@@ -654,7 +654,8 @@ impl Execution {
     }
 
     /// Sends the newest hash of this replica's state to the other `members` again, if that is due.
-    /// The node calls this at every tick.
+    /// The node calls this at every tick. If the replay after a restart gave other hashes and no
+    /// member can supply a state, it stops the node instead.
     pub(super) fn retransmit_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
         if self.is_verified() {
             self.divergence.retransmit_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
@@ -682,9 +683,9 @@ impl Execution {
         }
     }
 
-    /// Replaces a diverged state with a trusted snapshot from `kept`. If there is none, returns the
-    /// minimum index of a snapshot to fetch from another member. The log stays, because its entries
-    /// were acknowledged.
+    /// Replaces a diverged state with a trusted snapshot from `kept`. If there is none and a repair
+    /// may begin now, returns the minimum index of a snapshot to fetch from another member. The log
+    /// stays, because its entries were acknowledged.
     pub(super) fn repair_state(
         &mut self,
         kept: impl Iterator<Item = SnapshotInfo>,

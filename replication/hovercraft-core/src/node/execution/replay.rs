@@ -31,8 +31,9 @@ pub(super) struct Replay {
 /// that index before the restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Comparison {
-    /// No state hash from before the restart is to be compared at this log index, or an operator
-    /// has accepted an earlier mismatch.
+    /// The comparison has no consequence. No hash is stored for this log index, or an operator has
+    /// accepted an earlier mismatch. Or the replay differs from a stored hash that a quorum had
+    /// rejected anyway.
     None,
     /// The state hash after replaying the log equals the one that was stored before the restart.
     Equal,

@@ -106,8 +106,8 @@ fn take_direct_read(parts: &mut Parts, request: ClientRequest) {
 }
 
 /// Acts on all inputs that the node has received since the last call, as one batch. Returns whether
-/// the node has reached a steady state, in which later calls may skip the checks for infrequent
-/// work.
+/// the node has just entered a steady state, in which later calls may skip the checks for
+/// infrequent work.
 pub(crate) fn settle(parts: &mut Parts) -> bool {
     let (is_checked, before) = (parts.steady.is_none(), parts.raft().log().last());
     if is_checked {

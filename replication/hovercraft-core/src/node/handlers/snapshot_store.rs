@@ -94,8 +94,9 @@ fn replace_journal(parts: &mut Parts, error: &StorageError) {
     }
 }
 
-/// Installs a snapshot that this node has received, if the snapshot's index is above the node's
-/// commit index.
+/// Installs a snapshot that this node has received, unless the node leads, has committed that far,
+/// or may not use the snapshot. If the log already has the snapshot's last entry, the node only
+/// commits up to that entry.
 fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let (SnapshotInfo { index, term, .. }, raft, out) = (info, parts.replica.raft(), &mut parts.out);
     let divergence = parts.execution.divergence();
@@ -145,8 +146,8 @@ pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
     }
 }
 
-/// Compares the members' hashes of the replicated state, and stores a hash that a quorum has
-/// confirmed.
+/// Compares the members' hashes of the replicated state. Stores this replica's hash if a quorum has
+/// confirmed it, or if the replica keeps its state although a quorum disagrees.
 pub(super) fn judge_state(parts: &mut Parts) {
     if let Some(hash) = parts.execution.judge_state(parts.snapshots.newest_begun(), context!(parts)) {
         parts.replica.store_hash(hash, &parts.peers.take_storage_news());

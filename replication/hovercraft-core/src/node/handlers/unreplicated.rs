@@ -20,8 +20,8 @@ pub(crate) fn take_requests(parts: &mut Parts) {
     }
 }
 
-/// Hands a client request over for execution. Does not do so if it duplicates a read that is
-/// already queued, if its deadline has passed, or if the execution queue is full.
+/// Hands a client request over for execution. Does not do so if it duplicates a queued read, if it
+/// would probably miss its deadline, or if the execution queue is full.
 fn execute(parts: &mut Parts, request: ClientRequest) {
     let Parts { now, intake, execution, time, out, .. } = parts;
     let (head, deadline) = (&request.head, request.arrival.deadline);
@@ -47,8 +47,9 @@ pub(crate) fn accept_time(parts: &mut Parts) {
     parts.unsettle();
 }
 
-/// Does the work that results from all inputs since the last call. Returns whether the node is in a
-/// steady state, in which later calls need to handle only ordinary client operations.
+/// Does the work that results from all inputs since the last call. Returns whether the node has
+/// just entered a steady state, in which later calls need to handle only ordinary client
+/// operations.
 pub(crate) fn settle(parts: &mut Parts) -> bool {
     let is_checked = parts.steady.is_none();
     if is_checked {

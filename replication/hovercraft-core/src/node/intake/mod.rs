@@ -44,8 +44,8 @@ pub(super) struct Intake {
     version: u32,
     /// Maximum length of a request in bytes, by the latest settings in the log.
     request_max: usize,
-    /// Id of the cluster whose requests the node accepts. The log's first entry with cluster
-    /// settings provides this id, even before that entry is committed.
+    /// Id of the cluster whose requests the node accepts. Until the node knows its cluster's full
+    /// id, the latest settings in the log provide it, even before they are committed.
     serves: ClusterId,
     forwarders: Forwarders,
     /// Time at which the latest datagram arrived in its socket.
@@ -141,9 +141,9 @@ impl Intake {
         &self.server
     }
 
-    /// Updates the cluster id that this node accepts in requests, and takes the maximum request
-    /// length from the latest `settings`. All nodes need the same maximum, or some would refuse
-    /// requests that the log orders.
+    /// Updates the cluster id that this node accepts in requests, and takes the service version and
+    /// the maximum request length from the latest `settings`. All nodes need the same maximum, or
+    /// some would refuse requests that the log orders.
     pub(super) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         self.version = settings.service_version();
         let serves = if cluster.is_complete() { cluster } else { settings.cluster };
@@ -267,7 +267,8 @@ impl Intake {
     }
 
     /// Whether a request is a read that this node answers alone, without a log entry. The client
-    /// must have asked for that, and the service must classify the request as a read.
+    /// must have a session and ask for that, and the service must classify the request as a read.
+    /// Always false for a forwarded request, and in mode `unreplicated`.
     fn is_direct_read(&self, head: &RequestHead, message: &Message) -> bool {
         message.policy == Policy::Fixed
             && self.config.mode != Mode::Unreplicated

@@ -190,7 +190,7 @@ impl Aggregation {
     }
 
     /// Whether the aggregator forwards the leader's Appends to the followers by unicast, because
-    /// multicast does not work.
+    /// multicast is switched off or does not work.
     pub(crate) fn makes_copies(&self) -> bool {
         self.unicast
     }
@@ -513,8 +513,8 @@ impl Aggregation {
     }
 }
 
-/// Whether followers may acknowledge to the aggregator: no change of the membership and no
-/// leader transfer is under way, and the latest membership in the log is committed.
+/// Whether followers may acknowledge to the aggregator. The group must have several voters, the
+/// latest membership must be committed and not joint, and no leader transfer may be under way.
 fn may_arm(raft: &Consensus) -> bool {
     let membership = raft.membership();
     let is_settled = !membership.is_joint() && !raft.is_membership_uncommitted() || mutated!(ArmedDuringChange);

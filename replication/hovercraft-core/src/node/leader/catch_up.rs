@@ -174,9 +174,9 @@ impl CatchUp {
     }
 
     /// Records that the follower has received an Append out of order. `index` is the log index just
-    /// before that Append's entries. If the Append is in flight and not yet reported as arrived, it
-    /// has overtaken all earlier Appends. Those then no longer count as in flight, so that they can
-    /// be retransmitted.
+    /// before that Append's entries. If it is in flight, and of a kind whose arrival the follower
+    /// does not report, all earlier Appends stop counting as in flight. They can then be
+    /// retransmitted.
     pub(super) fn note_gap(&mut self, index: LogIndex) {
         let found = self.flying.binary_search_by_key(&index, |sent| sent.prev).ok();
         let Some(at) = found.filter(|at| !self.flying[*at].is_reported) else { return };

@@ -174,12 +174,12 @@ impl Leader {
         has_room && self.may_propose(now, replica)
     }
 
-    /// Whether the leader may append client requests to the log.
+    /// Whether the leader may append client requests to the log. Its term must be persisted.
     ///
     /// The leader must classify each request as a read or a write, using the service version that
-    /// the log has set. So the result is false if the log has set no version yet. It is also false
-    /// if the log has set a newer service version or data format than this program knows. In that
-    /// case the node stops when it executes the entry with that setting.
+    /// the log has set. So the result is false until the log has this cluster's own settings. It is
+    /// also false if the log has set a newer service version or data format than this program
+    /// knows. In that case the node stops when it executes the entry with that setting.
     pub(super) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
         peers.has_own_settings(replica.raft())
             && replica.raft().settings().service_version() <= self.config.service.version()
@@ -507,8 +507,8 @@ impl Leader {
     }
 
     /// Records a member's match index and applied index (`figures`), as reported by the aggregator,
-    /// the process that merges the followers' acknowledgements. The leader assigns a new id each
-    /// time it configures the aggregator; `arm` is the id in the report. Returns whether the caller
+    /// the process that merges the followers' acknowledgements. The aggregator assigns a new id
+    /// each time the leader sets it up; `arm` is the id in the report. Returns whether the caller
     /// must pass the indexes to Raft as an acknowledgement.
     pub(super) fn note_figures(&mut self, arm: u64, figures: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
         if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, peers, cx) {
@@ -524,10 +524,10 @@ impl Leader {
 
 /// Methods for upgrading the version of the service that the cluster runs.
 impl Leader {
-    /// Returns the pending upgrade to a newer service version, based on the versions that the
-    /// members' executables support. Returns `None` if no member is known to support a newer
-    /// version than the cluster runs. `agrees` is whether this leader itself agrees to upgrade; if
-    /// not, it counts as not ready.
+    /// Returns the pending upgrade to a newer service version or data format, based on what the
+    /// members' executables support. Returns `None` if no member is known to support anything newer
+    /// than the cluster runs. `agrees` is whether this leader itself agrees to upgrade; if not, it
+    /// counts as not ready.
     pub(super) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
         let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
         let fingerprint = if agrees { self.program.fingerprint } else { 0 };

@@ -27,10 +27,10 @@ use crate::requests::unordered::Waiting;
 #[derive(Debug)]
 pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
-    /// Requests that wait for a log entry, in order of arrival. Each item has the hash that
-    /// identifies the request, and the serial number under which the node has buffered the request.
-    /// A request that is dropped and buffered again is queued under a new number, so no request
-    /// gets two entries.
+    /// Requests that wait for a log entry, queued fairly among the clients' keys. Each item has the
+    /// hash that identifies the request, and the serial number under which the node has buffered
+    /// the request. A request that is dropped and buffered again is queued under a new number, so
+    /// no request gets two entries.
     pending: FairQueue<(Digest, u64)>,
     /// Requests whose multicast this leader has missed. It knows them only because a follower has
     /// reported their ids in a ForwardIds message.
@@ -172,9 +172,10 @@ impl Orderer {
     /// ([`Unorderable`]). Also drops those whose bodies are no longer stored as waiting for an
     /// entry.
     ///
-    /// A client that still waits gets a refusal. If the client has given up, no refusal is sent,
-    /// and the request leaves the queue but stays stored. If it were discarded, a follower's
-    /// delayed report of the request (ForwardIds) could queue it again without its deadline.
+    /// A request that would miss its client's deadline gets no refusal; it leaves the queue but
+    /// stays stored. If it were discarded, a follower's delayed report of the request (ForwardIds)
+    /// could queue it again without its deadline. The other unorderable requests are discarded and
+    /// refused.
     pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
@@ -205,9 +206,9 @@ impl Orderer {
     }
 
     /// Creates log entries for the requests at the front of the queue, and chooses for each the
-    /// node that will answer the client. The returned bool is true if a limit has cut the batch
-    /// short. Either too many entries were unapplied, or every node already had its maximum of
-    /// requests to answer.
+    /// node that will answer the client. The returned bool is true if backpressure has cut the
+    /// batch short. Either too many entries or bytes were unapplied, or no node could take on
+    /// another reply.
     pub(super) fn next_batch(
         &mut self,
         at: Position,

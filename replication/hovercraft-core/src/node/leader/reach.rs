@@ -53,8 +53,9 @@ impl Reach {
         self.since_group == 0
     }
 
-    /// Whether the follower needs unicast copies of all multicast messages, because it answers
-    /// unicast heartbeats but not multicast ones.
+    /// Whether the follower needs unicast copies of all multicast messages. It does if it still
+    /// answers, but has recently answered only unicast heartbeats, or no multicast heartbeat yet in
+    /// this term.
     pub(super) fn needs_copies(&self) -> bool {
         let is_proved = self.copies_answered >= PROVED || !self.has_worked;
         self.since_group > LOST && self.since_any <= LOST && is_proved

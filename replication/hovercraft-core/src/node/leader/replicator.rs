@@ -382,8 +382,8 @@ impl Replicator {
 
     /// Updates the leader's record of the follower `from`, after Raft has counted `ack`. Where
     /// necessary, tells the follower that it needs a snapshot, or that its log matches the
-    /// leader's. Repairs a gap that the follower has reported in its log. Returns whether all
-    /// entries have been sent to the follower.
+    /// leader's. Repairs a gap that the follower has reported in its log. Returns whether the
+    /// follower is in step, that is, receives the shared Appends.
     pub(crate) fn follow_up_on_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let Some((matched, is_replicating)) = raft.peer(from) else { return false };
@@ -507,11 +507,12 @@ impl Replicator {
         }
     }
 
-    /// Sends the followers any new entries, the commit index, and a heartbeat with `time`, the
-    /// leader's timestamp for log entries. Followers that are caught up share one Append. Each
-    /// other follower gets as many entries as its send window allows.
+    /// Sends the followers any new entries, the commit index, and a heartbeat if one is due. The
+    /// heartbeat carries `time`, the leader's timestamp for log entries. Followers that are caught
+    /// up share one Append. Each other follower gets as many entries as its send window allows.
     ///
-    /// The Append that contains the last entry also carries the `answers` to read index requests.
+    /// The shared Append that contains the last entry also carries the `answers` to read index
+    /// requests.
     ///
     /// A separate message with the commit index is sent only if `is_awaited(told, commit)` returns
     /// true. That means that a node waits for entries between the last announced commit index and
@@ -631,8 +632,8 @@ impl Replicator {
         }
     }
 
-    /// Sends the probes that Raft has requested, to find where each follower's log matches. A probe
-    /// is an Append that starts at the probed index, with as many entries as fit one datagram.
+    /// Sends the probes that are due, to find where each follower's log matches. A probe is an
+    /// Append with as many entries after the probed index as fit one datagram.
     fn send_probes(&mut self, cx: &mut Context<'_>) {
         let raft = cx.raft;
         for at in 0..self.followers.len() {
@@ -778,7 +779,8 @@ impl Replicator {
         }
     }
 
-    /// Retransmits all unacknowledged entries at once.
+    /// Retransmits unacknowledged entries now, as if every running retransmission timer had
+    /// expired.
     pub(crate) fn retransmit_now(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
         for follower in self.followers.iter_mut().filter(|follower| follower.retransmit_at.is_some()) {
             follower.retransmit_at = Some(cx.now);
@@ -860,9 +862,8 @@ impl Replicator {
         appends
     }
 
-    /// Whether the leader includes the request body when it retransmits this log entry. It does so
-    /// only for short bodies, and only in the replication mode `raft`. Any other body is sent with
-    /// the entry's first transmission, if at all.
+    /// Whether every retransmission of this log entry includes its request body. That is so only in
+    /// the replication mode `raft`, and only for bodies of at most `PIECE_LEN` bytes.
     fn is_retransmitted_with(&self, record: &LogRecord) -> bool {
         self.config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
     }
@@ -997,7 +998,8 @@ pub(crate) struct Progress {
     /// Index of the snapshot that the follower is receiving, or has just received. The leader keeps
     /// the log after that index.
     hold: Option<LogIndex>,
-    /// Whether the follower's last acknowledgement was lower than an earlier one.
+    /// Whether the follower's last acknowledgement was a heartbeat reply with a lower match index
+    /// than it had acknowledged before.
     acknowledged_less: bool,
     /// The follower's time of day, as it last reported.
     clock: Option<Reading>,

@@ -1,8 +1,9 @@
-//! Whether the version of the service, or the format, can change (protocol.md §7.11).
+//! Decides whether the service version, or the format of messages and files, can be upgraded
+//! (protocol.md §7.11).
 //!
-//! Each acknowledgement states the program of its sender as an [`Offer`]. Both change only when
-//! all members run the same newer program. So each member can execute the new version and read the
-//! new format, and all mean the same schemas by the number of the version.
+//! A member's acknowledgements describe its program as an [`Offer`]. The version and the format
+//! change only when all members run the same newer program. So each member can execute the new
+//! version and read the new format, and all agree on the schemas of that version.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +35,7 @@ impl Offer {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Upgrade {
     /// The target of the upgrade: the newest service version and data format that any member's
-    /// program supports, and the first member that has reported them.
+    /// program supports, and one member that offers them.
     newest: (NodeId, Offer),
     /// The members that do not run the newest program of the rolling upgrade yet, each with the
     /// program that it reports. `None` for a member that is silent.

@@ -46,7 +46,8 @@ r2p2::counters! {
     requests_forbidden,
     /// Requests refused because the client's credential has been revoked.
     requests_refused_revoked,
-    /// Updates of sessions received by the leader: keep-alives, acknowledgements, and ends.
+    /// Session updates received by the leader: keep-alives, acknowledgements, and notices that a
+    /// session has ended.
     session_updates_received,
     /// SACKs received by the leader, in which clients name the messages that they lack.
     sacks_received,
@@ -110,7 +111,8 @@ r2p2::counters! {
     appends_shared,
     /// Appends sent to one follower: probes, entries that let it catch up, and retransmissions.
     appends_unicast,
-    /// Appends repeated because an acknowledgement did not arrive in time.
+    /// Times that entries were retransmitted to a follower because its acknowledgement did not
+    /// arrive in time.
     appends_retransmitted,
     /// Appends received.
     appends_received,
@@ -122,11 +124,12 @@ r2p2::counters! {
     /// Appends dropped because the follower's buffer was full. It holds the Appends that wait for
     /// an earlier Append or for a request body.
     appends_dropped_full,
-    /// Appends refused because the log was full of committed entries that were not applied yet.
+    /// Appends refused in whole or in part, because the disk was full, or the log was full of
+    /// committed entries that were not applied yet.
     appends_dropped_log_full,
     /// Acknowledgements sent.
     acks_sent,
-    /// Acknowledgements of Appends received from followers.
+    /// Acknowledgements of Appends and heartbeats received from followers.
     acks_received,
     /// Acknowledgements sent to the aggregator.
     acks_sent_to_aggregator,
@@ -240,6 +243,7 @@ r2p2::counters! {
     /// changed faster than the disk could write them.
     waits_for_checkpoints,
     /// Snapshots in the snapshot store that could not be read. The node replaces each by a new one.
+    /// A missing or unreadable file of the service's tables counts too.
     snapshots_damaged,
     /// Times that a part of the journal could not be read. The node replaces it by a snapshot.
     journal_damaged,

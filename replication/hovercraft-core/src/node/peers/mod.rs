@@ -556,7 +556,7 @@ impl Peers {
     ///
     /// After a restart, a node ignores vote requests and vote replies until all members have
     /// confirmed that its stored data is not stale. It waits for that confirmation for at most one
-    /// election timeout, so its vote is never delayed by more than that.
+    /// election timeout. A node whose data has proved stale ignores further kinds of messages.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
         if matches!(message, Message::Vote(_) | Message::VoteReply(_)) && !self.has_confirmed_data(now) {
             out.counters_mut().votes_unconfirmed += 1;
@@ -566,8 +566,8 @@ impl Peers {
     }
 
     /// Tells the sender of `message` that this node does not accept it as a member, and gives the
-    /// `reason`. The refusal includes `stored`, the number of the last write-ahead log batch that
-    /// the sender is known to have persisted.
+    /// `reason`. If the sender's data is stale, `stored` is the number of the last write-ahead log
+    /// batch that it is known to have persisted. Otherwise it is 0.
     ///
     /// This node still answers the sender's queries for members or their addresses, as it would for
     /// any unknown node. The sender may need those answers, because it trusts a refusal only if it

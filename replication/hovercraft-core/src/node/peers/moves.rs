@@ -80,7 +80,8 @@ impl Moves {
 
     /// Checks whether members have moved to other addresses, if the periodic check is due. Tries to
     /// locate each member that was never heard from, or for which `is_silent` returns true. Also
-    /// compares the addresses in the membership with those in use.
+    /// tells the leader if this node's own addresses or host name differ from those in the
+    /// membership.
     pub(super) fn check_addresses(
         &mut self,
         is_silent: impl Fn(MemberId) -> bool,
@@ -163,7 +164,8 @@ impl Moves {
         }
     }
 
-    /// Tries to reach a member that has gone silent, by contacting it at its configured address.
+    /// Tries to reach a silent member at its other possible addresses: those from the configuration
+    /// or a name server, and its previous one.
     pub(super) fn look_for(&self, member: MemberId, roster: &Roster, out: &mut Outbox) {
         for at in roster.hints(member) {
             self.send_locate(member, at, 0, roster, out);

@@ -37,16 +37,16 @@ pub(super) struct Roster {
     addresses: BTreeMap<NodeId, Address>,
     /// Members that have moved, until the membership states their new addresses.
     relocated: BTreeMap<MemberId, Relocated>,
-    /// Addresses of the other nodes according to the configuration. They are tried while a node is
-    /// silent.
+    /// Addresses of the other nodes according to the configuration or a name server. They are tried
+    /// while a node is silent.
     hints: BTreeMap<NodeId, Vec<Address>>,
     /// The members that this node has heard.
     heard: BTreeMap<MemberId, Heard>,
     /// The last unsupported version of the message format that came from each address, so that each
     /// is logged only once.
     foreign_versions: BTreeMap<Address, u8>,
-    /// A committed membership that this node has learnt from another node. It is dropped when the
-    /// log has a later committed one.
+    /// A committed membership that this node was configured with, or has learnt from another node.
+    /// It is dropped when the log has a later committed one.
     told: Option<Membership>,
     /// Sequence number (epoch) of the latest committed membership in the log, as of the last time
     /// that this list of members was updated.
@@ -76,7 +76,7 @@ struct Heard {
     /// member's state.
     boot_id: u64,
     /// Random id that the member's current process drew when it started. `None` if this node has
-    /// not heard from the member since its own start.
+    /// not heard from the member since its own start, and had stored no such id before.
     process: Option<u32>,
     /// Number of the last journal batch that the member's process is known to have written; 0 if
     /// there is none.
@@ -252,8 +252,8 @@ impl Roster {
         membership
     }
 
-    /// Sets the addresses that the configuration gives for `node`. They are tried while the node is
-    /// silent.
+    /// Sets the addresses that the configuration or a name server gives for `node`. They are tried
+    /// while the node is silent.
     pub(super) fn set_hints(&mut self, node: NodeId, at: Vec<Address>) {
         self.hints.insert(node, at);
     }
@@ -337,8 +337,8 @@ impl Roster {
     }
 
     /// Updates the list of members with which this node communicates, given the `latest` membership
-    /// in the log and the latest `committed` one. Returns the members from which this node no
-    /// longer accepts messages, each with its last address.
+    /// in the log and the latest `committed` one. Returns the members that this node has heard, but
+    /// from which it no longer accepts messages, each with its last address.
     ///
     /// This node remembers up to [`UNLISTED_MAX`] such members, and forgets each one once it knows
     /// that the member was removed.

@@ -76,8 +76,8 @@ impl StaleStores {
     }
 
     /// Whether this node may handle a message from a member. A node whose data directory has
-    /// reverted to an earlier state handles only messages about the membership, and stops when it
-    /// hears a leader.
+    /// reverted to an earlier state handles only refusals, introductions of processes, and messages
+    /// about the membership. It stops when it hears a leader.
     pub(super) fn may_handle(&self, message: &Message, out: &mut Outbox) -> bool {
         let Some(outdated) = self.outdated else { return true };
         match message {

@@ -391,8 +391,8 @@ impl Replica {
     }
 
     /// Rewrites `records` that the storage has lost, from the index `first` on. If `records` is
-    /// empty, truncates the stored log before `first`. Returns the number of the journal batch that
-    /// does so.
+    /// empty, removes the stored entries from `first` on. Returns the number of the journal batch
+    /// that does so.
     pub(super) fn store_repaired(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
         self.persistence.repair(first, records)
     }
@@ -460,7 +460,7 @@ impl Replica {
 
     /// Persists the boot id of `member`, from which this node has just received the first message.
     /// A boot id is a random number that identifies a member's storage, or its process if it has no
-    /// disk.
+    /// disk. The cluster id is persisted this way too, under a placeholder member.
     pub(super) fn store_boot_id(&mut self, member: MemberId, boot_id: u64) {
         self.persistence.heard_first(member, boot_id);
     }

@@ -254,7 +254,8 @@ impl Persistence {
         }
     }
 
-    /// Whether the current term and vote are persisted.
+    /// Whether the current term and vote are persisted. After a snapshot has replaced the log, the
+    /// log's new start must be persisted too.
     pub(super) fn is_term_safe(&self) -> bool {
         self.hard_state_in <= self.persisted
     }

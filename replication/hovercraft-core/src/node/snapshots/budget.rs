@@ -239,9 +239,9 @@ impl Budget {
     /// Returns whether to send `report` to the other members now, and if so records it as sent. The
     /// report describes this node's disk space and the log entries that it needs from them.
     ///
-    /// A report is due at once when this node starts or stops needing entries, or being short of
-    /// space. It is repeated periodically while either condition lasts, or while a member asks for
-    /// reports.
+    /// A report is due at once when this node starts or stops needing entries, asking for reports,
+    /// or running out of space. It is repeated periodically while any of these lasts, or while
+    /// another member asks for reports.
     pub(super) fn is_due(&mut self, now: Instant, report: DiskReport) -> bool {
         let news = |of: DiskReport| (of.needs_after.is_some(), of.asks, of.is_full, of.is_pressed);
         let is_needed = news(report) != Default::default() || self.reports(now).any(|report| report.asks);

@@ -5,7 +5,8 @@
 //! a restart executes few entries again. But a follower that misses entries would have to fetch all
 //! tables. So the journal keeps entries for some time after a checkpoint has covered them.
 //!
-//! All limits are shares of those for snapshots, so an operator has one key for them.
+//! The size limits derive from those for snapshots, so an operator configures both with one
+//! setting.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -164,6 +165,7 @@ impl Checkpoints {
 
     /// Whether a checkpoint (a save of the changes to the service's tables) should begin now. It
     /// should if enough has changed, the last one is old, or the caller says that it `is_needed`.
+    /// False while one is being written, and during the delay after a failure.
     pub(super) fn is_due(&self, now: Instant, is_needed: bool) -> bool {
         let has_changed = self.unsaved() >= self.limits.after_bytes as u64 || self.has_grown(self.written.1, 1);
         let is_old = || now >= self.began.0 + UNSAVED_FOR_MAX;

@@ -72,8 +72,8 @@ impl Meta {
     /// Parses the metadata of the snapshot `info`.
     ///
     /// # Errors
-    /// [`StorageError::Version`] if another version has written it, [`StorageError::Damaged`] if it
-    /// belongs to another snapshot.
+    /// [`StorageError::Version`] if it has another format version. [`StorageError::Damaged`] if it
+    /// is missing, is malformed, or belongs to another snapshot.
     pub(crate) fn of(info: &SnapshotInfo, meta: Option<&[u8]>) -> Result<Self, StorageError> {
         if let Some(found) = meta.and_then(version_of).filter(|found| *found != VERSION) {
             return Err(StorageError::Version { found, known: VERSION });

@@ -273,8 +273,8 @@ impl Snapshots {
         self.kept.last().map_or(0, |kept| kept.info.index)
     }
 
-    /// Index of the newest snapshot, including a damaged one and one that is being taken; 0 if there
-    /// is none.
+    /// Index of the newest snapshot or checkpoint, including a damaged snapshot and one that is
+    /// being taken; 0 if there is none.
     pub(super) fn newest_begun(&self) -> LogIndex {
         let others = self.damaged.iter().map(|info| info.index).chain(self.taking.map(|(index, _)| index));
         others.fold(self.newest().max(self.checkpoints.newest_begun()), LogIndex::max)
@@ -303,7 +303,7 @@ impl Snapshots {
     ///
     /// The index is at most `limit`. The log must already be persisted up to `limit`, because one
     /// batch of disk writes must not both write and drop an entry. Entries of `log` that other
-    /// members need are kept.
+    /// members need are kept, unless the write-ahead log is damaged or its disk space is needed.
     pub(super) fn compaction(&mut self, limit: LogIndex, log: &Log) -> Option<(LogIndex, Term)> {
         let held = self.budget.held().filter(|_| self.journal_obsolete <= self.compacted);
         let limit = held.map_or(limit, |held| limit.min(held.max(log.oldest() - 1)));
@@ -735,8 +735,9 @@ impl Snapshots {
     }
 
     /// Whether this node may delete the service's on-disk tables to make room for a newer copy, for
-    /// which it lacks `missing` bytes of disk space. A majority of the voters, not counting this
-    /// node, must have newer tables. Intact tables are deleted only if that may free enough space.
+    /// which it lacks `missing` bytes of disk space. The other members that have newer tables must
+    /// form a quorum without this node. Intact tables are deleted only if that may free enough
+    /// space.
     pub(super) fn may_discard_tables(&self, now: Instant, missing: u64, raft: &Consensus) -> bool {
         /// Assumed space amplification: the size of the table files divided by the size of their
         /// key-value pairs. The usual ratio is 2, but this value is higher because a full disk
@@ -929,7 +930,8 @@ impl Snapshots {
     }
 
     /// Tells `to`, a node or an operator, that the chunk it requested from snapshot `id` cannot be
-    /// sent. The snapshot is damaged, or was removed before the chunk could be read.
+    /// sent. The snapshot is damaged, may contain a diverged state, or was removed before the chunk
+    /// could be read.
     pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, cx: &mut Context<'_>) {
         self.reads = self.reads.saturating_sub(1);
         match to {

@@ -34,7 +34,8 @@ use crate::table::EARLY_CHUNKS_MAX;
 /// Maximum number of chunks in flight from a source that has missed its last deadline.
 const PROBE: usize = 2;
 
-/// Maximum number of failed attempts in a row before another source is asked.
+/// Number of timeouts in a row after which the same source is still asked again. After one more,
+/// another source is asked.
 const ATTEMPTS_MAX: u32 = 4;
 
 /// Maximum number of times that this node polls a member that is still creating the requested
@@ -430,8 +431,9 @@ impl Transfer {
     }
 
     /// Whether the incoming snapshot transfer can be abandoned. It can if this node already has
-    /// everything that the snapshot contains, or must preserve its own diverged state, which may be
-    /// the correct one.
+    /// everything that the snapshot contains, or leads and has not lost its tables. It also can if
+    /// this node must preserve its own diverged state, which may be the correct one. False while
+    /// the complete snapshot is being verified.
     fn is_needless(&self, raft: &Consensus, execution: &Execution) -> bool {
         let Some(receiver) = &self.receiver else { return false };
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
@@ -523,7 +525,7 @@ impl Transfer {
     }
 }
 
-/// The bytes that a snapshot takes on the disk, with index and checksums.
+/// Estimated disk space for a snapshot in bytes, including its index and checksums.
 fn room_for(info: SnapshotInfo) -> u64 {
     info.len.saturating_add(info.len / 8)
 }

@@ -100,8 +100,9 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Self { parts, across: Timers::default(), filter: None, kind: PhantomData }
     }
 
-    /// Executes a write by passing `input` to one of two functions. Calls `in_one` if `needs` names
-    /// a single partition (shard) of the service's state, and otherwise `across`.
+    /// Executes a write by passing `input` to one of two functions. Calls `in_one` if `needs` was
+    /// made with `Needs::one`, and otherwise `across`, even for a single partition of the service's
+    /// state.
     #[inline]
     fn write<Input, E, R>(
         &mut self,
@@ -118,7 +119,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Executes a read with `in_one` if it needs one partition, and otherwise with `across`.
+    /// Executes a read with `in_one` if `needs` was made with `Needs::one`, and otherwise with
+    /// `across`.
     #[inline]
     fn read<Input, R>(
         &self,
@@ -187,8 +189,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         result
     }
 
-    /// Fires the next timer of the state partition `number`. Calls `in_one` if the timer needs only
-    /// that partition, and `across` if it needs several.
+    /// Fires the next timer of the state partition `number`. Calls `across` if the timer was set
+    /// with `Parts::set_timer`, and otherwise `in_one`.
     fn fire<E>(
         &mut self,
         number: u64,

@@ -19,8 +19,8 @@ impl Needs {
     /// Declares that a call needs all partitions (shards) of the service's state.
     pub const ALL: Self = Self { bits: u64::MAX, is_one: false };
     /// Declares that a call accesses none of the partitions into which the service's state is
-    /// split. Use it for callbacks that the service ignores. If a client request declares this, it
-    /// runs on partition 0.
+    /// split. Use it for callbacks that the service ignores. If a client request declares this,
+    /// `apply_across` or `query_across` executes it with partition 0.
     pub const NONE: Self = Self { bits: 0, is_one: false };
 
     /// Declares that a request needs only this partition of the service's state. That partition's

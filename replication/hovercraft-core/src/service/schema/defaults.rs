@@ -10,8 +10,8 @@ use super::made_up::made_up_older;
 use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, encode_older};
 use crate::service::Message;
 
-/// Collects the default values that the new fields of a schema change get, in rows that were
-/// written without these fields.
+/// Collects the default values of the fields that a schema change adds. Rows that were written
+/// without these fields get those values.
 #[derive(Clone, Debug)]
 pub(crate) struct Defaults {
     change: Mapping,

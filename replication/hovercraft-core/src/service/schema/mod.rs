@@ -151,7 +151,8 @@ impl fmt::Display for Names {
 /// Special shape id for the contents of a unit variant, which is `()`.
 const UNIT: ShapeId = ShapeId::MAX;
 
-/// Maximum number of aliases of a field or variant. It bounds the time to compare two schemas.
+/// Maximum number of names of a field or variant, including its aliases. It bounds the time to
+/// compare two schemas.
 const NAMES_MAX: usize = 32;
 
 /// Maximum number of nested types (shapes) that the printed form of a type shows. Further ones

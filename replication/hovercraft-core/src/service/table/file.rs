@@ -22,8 +22,8 @@ pub const GIVEN_UP: &str = "this node has given up the file of its tables, becau
 pub(crate) struct Directory {
     pub(crate) files: Box<dyn EngineFiles>,
     pub(crate) failure: OnceLock<StorageError>,
-    /// Lock held while an unusable table file is renamed to take it out of use, until `failure`
-    /// records the reason.
+    /// Lock held from the renaming of an unusable table file until `failure` records the reason.
+    /// The removal of renamed files also takes it.
     pub(crate) setting_aside: Mutex<()>,
 }
 

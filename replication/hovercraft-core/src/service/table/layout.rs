@@ -25,8 +25,8 @@ use crate::service::schema::{
 };
 use crate::service::{Message, decode, encode, without_paths};
 
-/// Number of rows that are decoded as a sanity check when a table is restored or its row encoding
-/// changes. The number applies to each row encoding that the table contains.
+/// Maximum number of rows per stored layout that are decoded as a sanity check. The check runs when
+/// the row type gets new fields, and on restore if a field has no recorded default.
 pub(crate) const ROWS_CHECKED: usize = 64;
 
 const FITS: &str = "the state of this program extends that of the version in force";
@@ -309,7 +309,7 @@ impl Layouts {
     }
 
     /// Returns the rows that are still encoded as in earlier versions of the service. Each group of
-    /// rows comes with the mapping from its schema to the current one.
+    /// rows comes with the mapping from its schema to this program's.
     pub(super) fn earlier(&self) -> impl Iterator<Item = (&ByteTable, &Mapping)> {
         self.earlier.iter().filter(|(rows, _)| !rows.is_empty()).map(|(rows, mapping)| (rows, &**mapping))
     }

@@ -124,9 +124,10 @@ pub(super) struct Parts {
 /// `others`, and the keys in `premature`. Those keys belong to rows that the cluster's active
 /// service version cannot decode; the string beside them is the table's name.
 ///
-/// Returns the number to serialize in place of the table, or `None` if no tables are being
-/// collected. Its low 32 bits are the position of `pairs` in the list. The next bit says whether
-/// `premature` is set, and the remaining bits hold the length of `others`.
+/// Returns the number to serialize in place of the table. Its low 32 bits are the position of
+/// `pairs` in the list. The next bit says whether `premature` is set, and the remaining bits hold
+/// the length of `others`. Within `inspect`, the table is added to the summary instead, and the
+/// number is 0. Returns `None` outside `collect` and `inspect`.
 pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Option<(&str, &ByteTable)>) -> Option<u64> {
     let compared = [pairs].into_iter().chain(others.iter().copied());
     SCOPE.with_borrow_mut(|scope| match scope {
@@ -160,9 +161,8 @@ fn take(number: u64) -> Option<Parts> {
     })
 }
 
-/// Serializes a table either by reference or by value. If `number` is given, writes only that
-/// number, which is the table's position in a thread-local list of the service's tables. Otherwise
-/// writes the table's `len` key-value `pairs` as a map.
+/// Serializes a table either by reference or by value. If `number`, the result of `register`, is
+/// given, writes only that number. Otherwise writes the table's `len` key-value `pairs` as a map.
 pub(super) fn serialize<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, S: Serializer>(
     number: Option<u64>,
     len: u64,

@@ -49,7 +49,7 @@ pub(super) struct Group {
     execution: Box<dyn Execution>,
     snapshot_store: SnapshotThread,
     stale_store: StaleStoreMark,
-    /// Tells the program that runs the node about its role and its progress.
+    /// Tells the program that runs the node about the node's role and readiness.
     publisher: Publisher,
     ready_until: Option<Instant>,
     destinations: Destinations,
@@ -266,8 +266,8 @@ impl Group {
         self.settle(now, process)
     }
 
-    /// Runs the checks that do not depend on operations: reports silent addresses, probes network
-    /// paths, and updates the node's readiness.
+    /// Runs the checks that do not depend on operations. It reports addresses at which nothing
+    /// arrives, probes network paths, and updates the node's readiness.
     #[inline(never)]
     fn look_around(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
         let fetched = self.node.consensus().leader().map(|_| self.node.counters().bodies_fetched);

@@ -9,8 +9,8 @@
 //!
 //! It writes the checkpoints of its tables on a third thread, for the same reason.
 //!
-//! Only taking a snapshot has a low priority. On a busy machine such a thread may wait for seconds,
-//! and a node that receives a snapshot would fall behind again meanwhile.
+//! Only taking a snapshot runs at low priority. On a busy machine a low-priority thread may wait
+//! for seconds, during which a node that receives a snapshot would fall behind again.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -129,17 +129,17 @@ impl SnapshotThread {
         }
     }
 
-    /// Returns the next event.
+    /// Returns the next result of the background threads, if one is waiting.
     ///
     /// # Errors
-    /// The snapshot thread has failed.
+    /// One of these threads has failed, or a read of a table has failed.
     pub(super) fn next_event(&mut self) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         self.handle.check_tables()?;
         self.handle.shared.failure.check("snapshot")?;
         Ok(self.events.try_recv().ok())
     }
 
-    /// Cancels the current job and all waiting ones, and waits for the thread.
+    /// Cancels the current jobs and all waiting ones, and waits for the background threads to end.
     pub(super) fn finish(&mut self) -> Result<(), NodeError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
         self.handle.push(Job::End);
@@ -183,8 +183,8 @@ impl SnapshotStoreHandle {
         self.push(Job::Take(wanted, Box::new(frozen)));
     }
 
-    /// Queues a job that writes a checkpoint of the `frozen` state, which saves only the changes to
-    /// the tables.
+    /// Queues a job that writes a checkpoint of the `frozen` state. Of the tables, a checkpoint
+    /// saves only the changes.
     pub(super) fn save(&self, wanted: SnapshotWanted, frozen: Frozen) {
         self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
     }
@@ -252,8 +252,8 @@ impl SnapshotStoreHandle {
         self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// Starts the snapshot thread, which writes, reads and stores snapshots as the `jobs` demand.
-    /// It reports the results through this handle.
+    /// Starts a thread that carries out `jobs` on snapshots, the journal or checkpoints. It reports
+    /// the results through this handle.
     fn spawn(
         &self,
         name: String,

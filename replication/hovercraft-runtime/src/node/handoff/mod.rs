@@ -1,11 +1,10 @@
-//! Data that the network thread and the apply thread share besides their channels: a
-//! sleep flag ([`WakeFlag`]) and a ring that returns buffers
-//! ([`return_ring`]). Workers share only a [`JobQueue`].
+//! Data that the network thread and the apply thread share besides their channels: a sleep flag
+//! ([`WakeFlag`]) and a ring that returns buffers ([`return_ring`]). Workers share only a
+//! [`JobQueue`].
 //!
-//! Only that queue blocks, and nothing uses `unsafe`.
-//! Each file is model-checked: with `--cfg loom`, its atomics
-//! are those of loom, and its `loom_tests` run through every interleaving and every value that the
-//! memory model permits.
+//! Only that queue blocks, and nothing uses `unsafe`. Each file is model-checked: with `--cfg
+//! loom`, its atomics are those of loom. Its `loom_tests` run through the interleavings and values
+//! that the memory model permits, for the queue with at most two preemptions.
 
 mod job_queue;
 mod return_ring;

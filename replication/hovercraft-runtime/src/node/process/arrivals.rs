@@ -1,8 +1,8 @@
 //! Notices an address at which nothing arrives although it should.
 //!
-//! A wrong interface, a firewall or a switch can keep datagrams from one address of a node, and the
-//! protocol still works: other nodes send what is missing. That costs time for every request, and
-//! no counter says why.
+//! A wrong interface, a firewall or a switch can block the datagrams for one address of a node. The
+//! protocol still works, because other nodes send the missing data. That costs time for every
+//! request, and no counter says why.
 
 use std::time::Duration;
 

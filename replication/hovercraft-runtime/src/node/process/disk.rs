@@ -106,7 +106,7 @@ impl<S: Storage + Send + 'static> Disk<S> {
     /// Returns the number of the last persisted batch if it has changed since the last call.
     ///
     /// # Errors
-    /// The disk thread has failed.
+    /// A write has failed on either thread, or the disk thread has failed otherwise.
     pub(super) fn progress(&mut self) -> Result<Option<u64>, StorageError> {
         self.shared.failure.check("disk")?;
         let safe = self.shared.safe.load(Ordering::Acquire).max(self.written);
@@ -180,8 +180,8 @@ impl<S> Queue<S> {
 }
 
 impl<S: Storage> Queue<S> {
-    /// Queues a batch. If no batch waits and the store is available, the caller gets both and may
-    /// write the batch itself.
+    /// Queues a batch for the disk thread. If no batch waits and the store is available, it instead
+    /// returns the store and the batch, for the caller to write.
     fn push(&self, batch: Persist) -> Option<(S, Persist)> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.batches.is_empty()

@@ -198,8 +198,8 @@ impl Process {
         self.has_news
     }
 
-    /// Returns the members whose processes have ended since the last call, each with the random id
-    /// (boot id) of the ended process.
+    /// Returns the members whose processes have ended since the last call, each with its boot id,
+    /// the random id of its copy of the data.
     pub(super) fn ended_peers(&self) -> Vec<(MemberId, u64)> {
         if self.has_news { self.watch.ended().collect() } else { Vec::new() }
     }
@@ -306,8 +306,8 @@ impl Process {
         self.disk.as_mut().map_or(Ok(None), Disk::progress)
     }
 
-    /// Sets the group's members. This node watches their processes for exits, and shares its
-    /// multicast addresses with them.
+    /// Sets the group's members. This node watches their processes for exits, and tells its packet
+    /// protector how many nodes receive the multicast.
     pub(super) fn set_members(&mut self, members: &Membership) {
         self.watch.set_members(members);
         self.sockets.set_members(members.members.len());

@@ -1,7 +1,7 @@
-//! Follows host names, interfaces and routes for the process of a node.
+//! Tracks changes of host names, interfaces and routes for the process of a node.
 //!
-//! One thread looks up names. Another one watches this machine, because a name server can take
-//! seconds. A cluster on loopback without names has neither.
+//! One thread looks up names. A name server can take seconds, so a separate thread watches this
+//! machine's interfaces and routes. A cluster on loopback without names has neither thread.
 
 use std::io;
 use std::net::IpAddr;

@@ -135,8 +135,8 @@ pub(crate) fn versions_of(name: &str, service: &dyn Machine) -> Result<Arc<Versi
 }
 
 /// Checks that this program is compatible with the stored data of a durable node. The check is
-/// skipped if `stamp` is `None`, or if that marker file shows that the check has already passed.
-/// Changes no file, and returns the service in its initial state.
+/// skipped if `stamp` is `None`, if that marker file shows an earlier pass, or if the data cannot
+/// be inspected. Changes no file, and returns the service in its initial state.
 pub(crate) fn check_data(
     config: &ClusterConfig,
     node: NodeId,

@@ -43,8 +43,8 @@ impl TrialService {
 /// and the service versions that the program must be able to execute.
 #[derive(Debug, Default)]
 pub struct StoredState {
-    /// The node's snapshots, if it is durable. The node continues from the one with the highest
-    /// index.
+    /// The snapshots of a durable node or of a backup; the trial loads the newest. `None` also if a
+    /// snapshot is damaged or the tables are lost.
     snapshots: Option<FileSnapshotStore>,
     /// The service's on-disk tables and their checkpoint (the state last saved with them). Set if
     /// the node restarts from that checkpoint instead of loading a snapshot.
@@ -204,8 +204,8 @@ fn open_newest(snapshot_store: &mut FileSnapshotStore) -> Result<Option<Opened>,
     snapshot_store.list().last().map_or(Ok(None), |newest| snapshot_store.open(newest.id))
 }
 
-/// Performs a dry run of the start of `node`. Returns the state with which it would start, and all
-/// errors that would prevent the start.
+/// Performs a dry run of the start of `node`. Returns the state with which it would start, and the
+/// first error in each of its keys, ports and data. An invalid configuration ends the run at once.
 pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
     let entry = match own_entry(config, node) {
         Ok(entry) => entry,

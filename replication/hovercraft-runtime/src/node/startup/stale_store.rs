@@ -1,11 +1,12 @@
-//! The mark on a store that is stale, or damaged (protocol.md §7.5).
+//! The marker file that flags a node's data as damaged, or as stale: reverted to an earlier state
+//! (protocol.md §7.5).
 //!
-//! The other members have proved that the node had stored more than its data contains. The mark
-//! keeps this knowledge over a restart: the members that know of the later data may not run by
-//! then. It goes when the node has joined as a new member, or when an operator has let it continue
-//! from the copy.
+//! For stale data, the other members have proved that the node had stored more than its data
+//! contains. The file keeps this knowledge over a restart, because the members that know of the
+//! later data may not run by then. It is removed when the node has joined as a new member, or when
+//! an operator has let it continue from the stale data.
 //!
-//! Damaged data is marked only while the node sets it aside. The mark keeps the next process from
+//! Damaged data is marked only while the node sets it aside. The marker keeps the next process from
 //! using the files that a crash has left.
 
 use std::fs::{self, File};

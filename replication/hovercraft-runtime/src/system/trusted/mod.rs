@@ -223,7 +223,8 @@ pub fn open_secret(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Whether the permissions of a file keep other users from reading it.
+/// Whether the permissions of a file deny all access to other users. A file of root with mode 440
+/// also passes, because Kubernetes and systemd hand secrets over that way.
 pub fn is_secret(file: &Metadata) -> bool {
     // Kubernetes and systemd hand secrets over as read-only files of root that a group may read.
     let is_handed_over = (file.mode() & 0o777, file.uid()) == (0o440, 0);
@@ -295,7 +296,8 @@ pub(crate) fn rehearse_directory(path: &Path) -> io::Result<()> {
     check_creatable(path)
 }
 
-/// Checks that this user may write to a directory, or else to the nearest existing one above it.
+/// Checks that this user may write to the directory `path` or, if it does not exist, to its nearest
+/// existing ancestor.
 pub(crate) fn check_creatable(path: &Path) -> io::Result<()> {
     let nearest = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
     // Only a directory contains the entry `.`.

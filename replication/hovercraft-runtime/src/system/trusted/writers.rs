@@ -39,11 +39,11 @@ fn is_own_group(path: &Path, found: &Metadata) -> bool {
 }
 
 /// Whether the Unix group `gid` is the private group of a user whose uid satisfies `is_trusted`. A
-/// private group has the same name as its user, and no other members. The name matters because
+/// private group has the same name as its user, and only trusted members. The name matters because
 /// other groups may have members that only a directory service knows.
 ///
-/// `users` and `groups` are the contents of `/etc/passwd` and `/etc/group`. Returns `None` if these
-/// files do not list the group.
+/// `users` and `groups` are the contents of `/etc/passwd` and `/etc/group`. Returns `None` if
+/// `groups` does not list the group.
 pub(super) fn is_private(gid: u32, users: &str, groups: &str, is_trusted: impl Fn(u32) -> bool) -> Option<bool> {
     /// Returns name, id and fourth field of each line of `/etc/passwd` or `/etc/group`.
     fn rows(text: &str) -> impl Iterator<Item = (&str, u32, &str)> {

@@ -123,8 +123,8 @@ impl Queue {
 
 impl Backlog {
     /// Stores `event`, the server-sent event for the message `number`, and drops old messages if
-    /// necessary. `delivered` is the id of the last event that the session's stream has delivered,
-    /// if a stream is open.
+    /// necessary. If that frees too little memory, drops `event` too. `delivered` is the id of the
+    /// last event that the session's stream has delivered, if a stream is open.
     pub(super) fn push(&self, number: u64, event: Vec<u8>, delivered: Option<u64>) {
         let (cost, mut table) = (event.len() + MESSAGE_OVERHEAD, lock(&self.of.table));
         let queue = table.queue(self);

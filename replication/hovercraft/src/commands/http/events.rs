@@ -96,7 +96,8 @@ pub(super) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
     text
 }
 
-/// Value of a parameter in the query of a URL, without its escapes.
+/// Returns the decoded value of the parameter `name` in a URL's query. `None` if it is missing or
+/// has an invalid escape.
 pub(super) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
     let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     let mut bytes = value.bytes();

@@ -99,10 +99,10 @@ impl Slots {
 
     /// Reserves `count` units of a limited server resource, such as calls in flight, sessions or
     /// bytes. `key` is the credential file that identifies the HTTP caller. Returns `None` if the
-    /// reservation would exceed that caller's share.
+    /// reservation would exceed the limit or that caller's share.
     ///
-    /// A caller that authenticates with a bearer token may hold at most half of the units not held
-    /// by other callers. So one caller cannot starve the others.
+    /// All callers whose bearer tokens name one key file may together hold at most half of the
+    /// units not held by other callers. So they cannot starve the others.
     pub(super) fn try_take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
         let (Self { name, max, .. }, mut taken) = (&**self, lock(&self.taken));
         let (own, free) = (taken.by_key.get(key).copied().unwrap_or(0), max - taken.total);

@@ -109,7 +109,8 @@ impl Server {
         move || stop.notify_one()
     }
 
-    /// Serves connections until it is stopped, and then completes the requests in flight.
+    /// Serves connections until it is stopped, and then waits up to `STOP_TIMEOUT` for the requests
+    /// in flight.
     ///
     /// # Errors
     /// The system cannot watch the listener.

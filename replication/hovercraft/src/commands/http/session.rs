@@ -118,8 +118,8 @@ pub(super) struct Session {
     /// in the same encoding.
     codec: Mutex<&'static Codec>,
     progress: watch::Sender<Progress>,
-    /// The session's reservation under the server's limit on open files. It is held for as long as
-    /// the session's connection to the cluster exists.
+    /// The session's reservation under the server's limit on sessions, or on streams if the session
+    /// ends with its stream. It is held for as long as the session's client of the cluster exists.
     _slot: Arc<Slot>,
 }
 
@@ -176,7 +176,8 @@ impl Session {
     }
 
     /// Collects the messages that the service pushes to this session, until the session ends. Then
-    /// tells the cluster that the session has ended.
+    /// tells the cluster that the session has ended. A stopping server instead lets a session with
+    /// `Lifetime::Requests` expire.
     async fn run(&self, mut messages: Subscription, mut stopping: watch::Receiver<bool>, timeout: Duration) {
         let mut burst = 0;
         let end = loop {

@@ -23,7 +23,7 @@ const UNPOISONED: &str = "no thread panics while it holds the lock";
 /// Run many simulations on all cores, until one fails.
 #[derive(clap::Args, Debug)]
 pub(super) struct Swarm {
-    /// Number of runs, at least 1 [default: 1000; unlimited with --minutes].
+    /// Number of runs, at least 1 [default: 1000; unlimited with --minutes or --hours].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     runs: Option<u64>,
     /// Time limit in minutes, such as 5 or 0.5 [default: none].

@@ -10,7 +10,7 @@ use simulator::swarm::{Case, Report, Verdict, faults};
 
 use super::target::Target;
 
-/// A run violated an invariant.
+/// Exit code for a simulated run that violated an invariant.
 const EXIT_SAFETY: u8 = 1;
 /// Exit code for a simulated run in which the cluster did not recover after the injected faults.
 const EXIT_LIVENESS: u8 = 3;
@@ -32,8 +32,8 @@ pub(super) fn exit_code(verdict: &Verdict) -> ExitCode {
     })
 }
 
-/// Prints the result of a simulation run. Also prints the run's last events if `recent` is set or
-/// the run failed.
+/// Prints the result of a simulation run. Also prints the run's last events if `recent` is set, or
+/// if the run failed or is undecided.
 pub(super) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: bool) {
     if recent || report.verdict != Verdict::Clean {
         say(format!("last events (the run took {:.3} ms of virtual time):", report.time.as_secs_f64() * 1e3));

@@ -26,7 +26,8 @@ pub(super) struct ShrinkArgs {
 }
 
 impl ShrinkArgs {
-    /// The smallest run with the same failure. `None` if the run did not fail, or with --no-shrink.
+    /// Returns the smallest run with the same failure that a limited search finds. `None` if the
+    /// run did not fail, or with `--no-shrink`.
     pub(super) fn of(&self, target: Target<'_>, case: &Case, report: &Report, silent: bool) -> Option<Shrunk> {
         if self.no_shrink || !report.has_failed() {
             return None;

@@ -98,8 +98,8 @@ impl Bench {
         [self.open(options), self.open(options)]
     }
 
-    /// Opens a datapath with one socket for each way to wait: blocking, spinning first, and only
-    /// spinning.
+    /// Opens three datapaths with one socket each. They wait in different ways: by blocking, by
+    /// spinning first, and only by spinning.
     pub(super) fn each_spin(&self) -> impl Iterator<Item = Box<dyn Datapath>> {
         let spins = [Duration::ZERO, Duration::from_micros(50), Duration::MAX];
         spins.into_iter().map(|spin| self.open_with(vec![self.bind()], SocketOptions::default(), spin))

@@ -65,8 +65,8 @@ pub(super) struct Merit {
     pub(super) freedom: Freedom,
 }
 
-/// Restricts which operations the search may add to the order next, before the awaited operation
-/// returns. Each variant allows everything that the variants before it allow.
+/// Restricts which operations the search may add to the order next, before the operation that
+/// returns at the current event. Each variant allows everything that the variants before it allow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Freedom {
     /// The last operation placed was a blind write that no operation has observed yet. No other

@@ -60,8 +60,7 @@ pub(super) const VARIATIONS_MAX: u32 = 200;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
     pub(super) variation: u32,
-    /// Number of sample values that were generated before this one in the same trial
-    /// deserialization.
+    /// Position of this sample value among those of one trial deserialization, counted from 1.
     pub(super) serial: u32,
     /// Whether to use zeros and empty strings as the simplest sample values, those with `variation`
     /// 0. Serde's `skip_serializing_if` often tests for exactly such values.
@@ -89,9 +88,8 @@ impl Sample {
         vec![1; self.len()]
     }
 
-    /// Returns a selector for generating this sample value. It determines the value's enum
-    /// variants, and the contents of its lists and options. The selector is `variation / 2` if
-    /// `variation` is even, and 0 otherwise.
+    /// Returns the number that selects this sample's enum variant, and whether its list or option
+    /// gets an item. It is `variation / 2` if `variation` is even, and 0 otherwise.
     pub(super) fn choice(self) -> usize {
         if self.variation.is_multiple_of(2) { self.variation as usize / 2 } else { 0 }
     }

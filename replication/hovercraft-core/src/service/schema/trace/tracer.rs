@@ -14,7 +14,8 @@ use crate::service::table::TableType;
 /// exceeds it.
 const DEPTH_MAX: u32 = 200;
 
-/// Maximum number of primitive values that one trial deserialization generates.
+/// Maximum number of samples that one trial deserialization generates: primitive values, lengths
+/// and choices of a variant.
 const VALUES_MAX: u32 = 100_000;
 
 /// Number of panics on generated values after which a type counts as accepting none. Each panic
@@ -175,8 +176,8 @@ pub(super) struct Way<'a> {
     /// the current slot is not on that path.
     pub(super) route: Option<&'a [usize]>,
     /// Selects which sample values are generated as input for the part of the type that is being
-    /// deserialized. It is inherited from the nearest enclosing field or element with a nonzero
-    /// `variation`, and is 0 if there is none.
+    /// deserialized. It is the nonzero `variation` of that part, or else of the nearest enclosing
+    /// part that has one. It is 0 if there is none.
     pub(super) variation: u32,
 }
 
@@ -471,8 +472,8 @@ impl Tracer {
         reached.map(|slot| (self.route_to(slot), self.place(slot))).collect()
     }
 
-    /// Names the innermost field or enum variant that contains `slot`, a position in the traced
-    /// type, for use in error messages.
+    /// Names the innermost field, enum variant or newtype that contains `slot`, a position in the
+    /// traced type, for use in error messages.
     fn place(&self, slot: SlotId) -> String {
         self.path(slot).map_or("the outermost type".to_owned(), |path| format!("`{path}`"))
     }

@@ -22,14 +22,14 @@ use crate::node::process::REQUESTS;
 /// next tick of a low-resolution clock.
 ///
 /// Execution normally runs for one time [slice](Work::slice). If work is left over, the next run
-/// lasts as long as the network I/O between the two runs took. Without this rule, a node that is
-/// catching up would receive entries faster than it executes them.
+/// lasts at least as long as the network I/O between the two runs took, up to this limit. Without
+/// this rule, a node that is catching up would receive entries faster than it executes them.
 const TURN_MAX: Duration = Duration::from_millis(2);
 
 /// Executes requests on the network thread, between two iterations of its loop.
 pub(in crate::node::group) struct Inline {
     applier: Slot,
-    /// The applier's progress when it last produced replies, kept until the network loop takes it.
+    /// The applier's progress after its latest run, kept until the network loop takes it.
     progress: Option<Progress>,
     snapshot_store: SnapshotStoreHandle,
     clock: Clock,
