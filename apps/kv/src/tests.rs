@@ -300,7 +300,7 @@ fn a_deadline_needs_room_within_the_quota() {
     assert!(matches!(group.ask(set_for("a", "1", 10)), Response::Error(_)), "the pair and its deadline have 20 bytes");
     group.ask(Request::Quota { bytes: Some(8 * 20) });
     assert_eq!([10, 20].map(|seconds| group.ask(set_for("a", "1", seconds))), [Response::Stored, Response::Stored]);
-    assert_eq!(group.ask(Request::Quota { bytes: None }), Response::Usage { used: 20, quota: 160 });
+    assert_eq!(ask(&mut group.kv, Request::Quota { bytes: None }), Response::Usage { used: 20, quota: 160 });
 }
 
 #[test]
