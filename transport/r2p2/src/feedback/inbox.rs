@@ -46,8 +46,8 @@ crate::counters! {
     /// Reports of answered requests that a server numbered but that never arrived. A report counts
     /// as lost when its number leaves the window of recent numbers.
     feedback_lost,
-    /// FEEDBACK packets whose body is not a list of items, or has more items than their count
-    /// states.
+    /// Malformed FEEDBACK packets: the body is not a list of reports of answered requests, or has
+    /// more reports than the packet's count states.
     feedback_unreadable,
 }
 
