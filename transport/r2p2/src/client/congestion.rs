@@ -52,9 +52,12 @@ const CONFIRMED_FOR: Duration = Duration::from_millis(250);
 /// Delay above a path's base round-trip time that a client with a small congestion window treats as
 /// jitter, and not as queueing.
 const JITTER: Duration = Duration::from_millis(8);
-/// Time after a request within which further requests count as the same burst. They may queue
-/// behind the first one on the client's own link, although that link is idle between bursts.
+/// Minimum time after a request within which further requests count as the same burst. They may
+/// queue behind the first one on the client's own link, although that link is idle between bursts.
 const BURST: Duration = TARGET_DELAY;
+/// Longest duration of a burst. Only the first request of a burst can show a queue, so a longer one
+/// would delay that signal.
+const BURST_MAX: Duration = Duration::from_millis(20);
 /// Time to transmit one byte at 20 Mbit/s. On a slower link, transmitting a single packet takes
 /// most of the queueing delay that congestion control aims for.
 const BYTE_TIME: Duration = Duration::from_nanos(400);
@@ -95,7 +98,7 @@ pub(super) struct Claim {
     /// Time over which the packets of the request's first transmission were paced, from the first
     /// packet to the last.
     paced: Duration,
-    /// Whether the request continues a burst: it was sent within [`BURST`] after the burst's first
+    /// Whether the request continues a burst: it was sent shortly after the burst's first
     /// request.
     follows: bool,
 }
@@ -290,7 +293,10 @@ impl Congestion {
         }
         let follows = now < self.burst_ends;
         if !follows {
-            self.burst_ends = now + BURST;
+            // A long request occupies a narrow link for longer. Failure that this prevents: replies
+            // of a near and a distant node arrive in pairs, the second request of each pair waits
+            // behind the first, and the client uses a third of the link.
+            self.burst_ends = now + BYTE_TIME.saturating_mul(len as u32).clamp(BURST, BURST_MAX);
         }
         let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO, follows };
         if length == Length::Long {
