@@ -78,6 +78,10 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // A recovered cluster ordered a waiting request of a lost session, and gave its id to a new one.
+        480_153_066_552,
+        // A client took the wait behind its own long request for a queue, and used a third of the link.
+        77_977_845_234,
         // False alarm: a duplicate FEEDBACK item made the checker count a gateway's credit from a later copy.
         18_442_245_230_278_297_662,
         // Each panic of the service began another snapshot, while the earlier ones were still being written.

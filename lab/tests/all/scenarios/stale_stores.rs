@@ -189,6 +189,20 @@ fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
 }
 
+/// §3.7 [the new cluster orders a request of a session that only the lost entries know]
+#[test]
+fn a_node_that_continues_alone_orders_no_request_of_the_old_cluster() {
+    let mut s = cluster();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    [first, second].into_iter().for_each(|id| s.kill(id));
+    s.until("the leader steps down", |world| world.leader().is_none());
+    s.client(0).begin(Add(1, 1));
+    s.until("the write waits", |world| !world.node(leader).unwrap().unordered().is_empty());
+    s.recover(leader).unwrap();
+    assert!(s.node(leader).unwrap().unordered().is_empty());
+}
+
 /// §3.7 [an entry names a lost node as its replier, and that node joins again]
 #[test]
 fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {

@@ -154,6 +154,11 @@ impl Bodies {
         self.unordered.take(identity);
     }
 
+    /// Removes all received requests that have no log entry yet.
+    pub(super) fn discard_all(&mut self, now: Instant, out: &mut Outbox) {
+        out.counters_mut().unordered_requests_expired += self.unordered.expire_older(now, Duration::ZERO) as u64;
+    }
+
     /// Removes the client requests that have waited too long for a log entry.
     ///
     /// A leader drops them earlier than its followers do. It may no longer append requests of that

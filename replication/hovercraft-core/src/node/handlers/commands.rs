@@ -109,6 +109,9 @@ fn continue_alone(parts: &mut Parts, membership: LogRecord) {
     parts.replica.append_alone(membership);
     parts.out.counters_mut().recoveries += 1;
     parts.peers.continue_alone(&mut parts.replica, &mut parts.out);
+    // The waiting requests were sent to the old cluster. The new one may give the ids of their
+    // sessions to other clients.
+    parts.bodies.discard_all(parts.now, &mut parts.out);
     if parts.execution.accept_state(&mut parts.out) {
         // A replay of the log would not give this state again.
         parts.snapshots.want(parts.replica.raft().log().last());
