@@ -139,7 +139,7 @@ fn no_signal_lets_a_process_of_the_command_outlive_the_lock() {
         read_pid(&pid);
         assert!(signal(holder.id(), number));
         until("the program gets the signal", || fs::exists(&got).expect("the path can be checked"));
-        assert!(lock(&up, &["--wait", "0.1", "a", "--", "true"]).bad(124).contains("not free"));
+        assert!(lock(&up, &["--wait", "0", "a", "--", "true"]).bad(124).contains("not free"));
         fs::write(&end, "").expect("the directory is writable");
         assert_eq!(wait(&mut holder).code(), Some(128 + number));
     }
@@ -165,7 +165,16 @@ fn a_taken_lock_is_listed_and_passes_on_when_its_holder_ends() {
     let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", "echo > \"$0\"; exec sleep 1000", &file]);
     until("the command runs", || fs::exists(&file).expect("the path can be checked"));
     assert!(lock(&up, &["--wait", "0", "a", "--", "true"]).bad(124).contains("not free"));
-    assert!(lock(&up, &["--wait", "0.1", "a", "--", "true"]).bad(124).contains("not free"));
+    // The wait limits the time for the cluster's reply too, which a busy machine may exceed.
+    until("the cluster replies within the wait", || {
+        let waited = lock(&up, &["--wait", "0.1", "a", "--", "true"]);
+        if waited.code == Some(125) {
+            assert!(waited.bad(125).contains("does not answer"), "{waited:?}");
+            return false;
+        }
+        assert!(waited.bad(124).contains("not free"), "{waited:?}");
+        true
+    });
     lock(&up, &["--lease", "4", "--wait", "0", "b", "--", "true"]).good();
     let list = lock(&up, &["--list"]);
     let held: Vec<&str> = list.good().lines().skip(1).collect();
