@@ -28,9 +28,12 @@ async function check(RESP) {
   const name = `node${process.pid}-${RESP}`;
   const frontEnds = new Map(await Promise.all([start(name), start(name), start(name)]));
   const first = { host: "127.0.0.1", port: frontEnds.keys().next().value };
-  const asker = await createClient({ socket: first, password: "watch", RESP }).connect();
-  while ((await asker.sendCommand(["SENTINEL", "sentinels", name])).length < 2) await sleep(50);
-  await asker.close();
+  // The client replaces its list by that of each sentinel that it asks, so all must know each other.
+  for (const port of frontEnds.keys()) {
+    const asker = await createClient({ socket: { ...first, port }, password: "watch", RESP }).connect();
+    while ((await asker.sendCommand(["SENTINEL", "sentinels", name])).length < 2) await sleep(50);
+    await asker.close();
+  }
 
   const passwords = { nodeClientOptions: { password: "data" }, sentinelClientOptions: { password: "watch" } };
   const client = createSentinel({ name, sentinelRootNodes: [first], RESP, ...passwords });
