@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use r2p2::wire::{BUNDLE_MAX, ClientKey};
+use r2p2::wire::{BUNDLE_MAX, ClientKey, SessionTerms};
 
 use crate::id::{ClusterId, LogIndex};
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, Timeline};
@@ -410,7 +410,7 @@ const KEYS: [Key; 7] = [
     },
     Key {
         name: "timing.session_expiry_s",
-        min: 120,
+        min: SessionTerms::EXPIRY_MAX.as_secs(),
         max: 1 << 32,
         get: |settings| settings.sessions.session_expiry.as_secs(),
         set: |settings, value| settings.sessions.session_expiry = Duration::from_secs(value),

@@ -36,9 +36,6 @@ use owners::Owners;
 pub use snapshot_error::SnapshotError;
 use window::{Place, Window};
 
-/// Minimum expiry time that a client can choose for its session.
-const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
-
 /// Maximum number of sessions or cached replies that are examined, oldest first, to choose one for
 /// eviction.
 const LOOKED_AT_MAX: usize = 64;
@@ -225,7 +222,7 @@ impl SessionTable {
     ) -> u64 {
         let client = self.open(index, time, address, owner);
         if !terms.expiry.is_zero() && !mutated!(OwnExpiryIgnored) {
-            self.set_own_expiry(client, terms.expiry.max(OWN_EXPIRY_MIN));
+            self.set_own_expiry(client, terms.expiry.max(SessionTerms::EXPIRY_MIN));
         }
         if terms.is_anonymous {
             self.anonymous.insert(client);

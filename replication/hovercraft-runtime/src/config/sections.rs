@@ -13,6 +13,7 @@ use hovercraft_multicast::router::{Choice, RouterConfig};
 use hovercraft_platform::machine;
 use hovercraft_storage::SEGMENT_BYTES;
 use r2p2::Address;
+use r2p2::wire::SessionTerms;
 use r2p2_udp::{DATAGRAM_MAX, SocketOptions};
 
 use super::ports::LocalPorts;
@@ -153,7 +154,8 @@ section! {
         pub hang_timeout_ms: u64 = millis(Timing::default().stuck_after), range 1..=HOUR_MS;
         /// Time after which an unused session ends, in seconds of log time. It must exceed the idle
         /// minute after which clients replace their session.
-        pub session_expiry_s: u64 = SessionLimits::default().session_expiry.as_secs(), range 120..=1 << 32;
+        pub session_expiry_s: u64 = SessionLimits::default().session_expiry.as_secs(),
+            range SessionTerms::EXPIRY_MAX.as_secs()..=1 << 32;
         /// Shortest time for which services grant no lock or lease after a restore, a recovery or
         /// an empty start, in seconds.
         pub lease_wait_s: u64 = 0, range 0..=LEASE_WAIT_S_MAX, see "operating/locks.md#locks";

@@ -8,7 +8,7 @@ use super::requests::SLOTS_MAX;
 use super::rids::RIDS;
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
-use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
+use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy, SessionTerms};
 
 /// Destination of the first transmission of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -259,9 +259,10 @@ impl ClientConfig {
         self.congestion_control &= self.sessions;
         self.bundle_max = self.bundle_max.clamp(1, BUNDLE_MAX.into());
         self.seq_window = self.seq_window.max(1);
-        // The servers may end any session after `EXPIRY_CEILING`. With a longer expiry, the client
+        // The servers may end any session after `EXPIRY_MAX`. With a longer expiry, the client
         // would count on a session that has ended, and on its locks.
-        self.session_expiry = self.session_expiry.map(|expiry| expiry.clamp(EXPIRY_FLOOR, EXPIRY_CEILING));
+        self.session_expiry =
+            self.session_expiry.map(|expiry| expiry.clamp(SessionTerms::EXPIRY_MIN, SessionTerms::EXPIRY_MAX));
         self.packet_max = self.packet_max.clamp(PACKET_FLOOR, UDP_PAYLOAD_CEILING);
         // Every packet carries at least this much, except the first one of a request with a
         // handshake.
@@ -274,8 +275,6 @@ impl ClientConfig {
 }
 
 const WAIT_CEILING: Duration = Duration::from_secs(3600);
-const EXPIRY_FLOOR: Duration = Duration::from_millis(100);
-const EXPIRY_CEILING: Duration = Duration::from_secs(120);
 const RIDS_FLOOR: usize = 16;
 const HELD_CEILING: usize = 1 << 19;
 const ADMIN_CEILING: usize = 1 << 10;

@@ -157,6 +157,11 @@ pub struct SessionTerms {
 }
 
 impl SessionTerms {
+    /// Shortest expiry time that a client can choose.
+    pub const EXPIRY_MIN: Duration = Duration::from_millis(100);
+    /// Longest expiry time that a client can choose. The servers' own expiry time is never shorter.
+    pub const EXPIRY_MAX: Duration = Duration::from_secs(120);
+
     const ANONYMOUS: u64 = 1 << 63;
 
     /// Decodes the properties that a client chooses for its session: its expiry time, and whether

@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
+use r2p2::wire::SessionTerms;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -28,7 +29,7 @@ use super::state::State;
 const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
 /// The expiry times of a session that a caller can choose, in seconds. Every cluster permits the
 /// longest of them.
-const EXPIRY_RANGE: std::ops::RangeInclusive<f64> = 1.0..=120.0;
+const EXPIRY_RANGE: std::ops::RangeInclusive<f64> = 1.0..=SessionTerms::EXPIRY_MAX.as_secs_f64();
 
 type Handled = Result<Response<Body>, Problem>;
 
