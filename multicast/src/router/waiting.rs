@@ -59,28 +59,25 @@ impl Waiting {
     /// stays the same.
     pub(super) fn push(&mut self, now: Instant, rpc: RpcId, order: u16, packet: Bytes) -> Result<(), Full> {
         let bytes = self.bytes + packet.len();
-        let room = if bytes > self.bytes_max { Err(Full::Bytes) } else { Ok(()) };
-        let Some(request) = self.requests.get_mut(&rpc) else {
-            room?;
-            let request = Request { orders: vec![order], packets: vec![packet] };
-            self.requests.insert(now, rpc, request).map_err(|_| Full::Requests)?;
-            self.bytes = bytes;
-            return Ok(());
-        };
-        match request.orders.iter().position(|known| *known == order) {
+        let request = self.requests.get_mut(&rpc);
+        let at = request.as_ref().and_then(|request| request.orders.iter().position(|known| *known == order));
+        let replaced = match (request, at) {
             // A duplicate needs no room, so it must not get its request refused in a full queue.
-            Some(at) if request.packets[at] == packet => return Err(Full::Copy),
-            Some(at) => {
-                room?;
-                self.bytes = bytes - std::mem::replace(&mut request.packets[at], packet).len();
-            }
-            None => {
-                room?;
+            (Some(request), Some(at)) if request.packets[at] == packet => return Err(Full::Copy),
+            _ if bytes > self.bytes_max => return Err(Full::Bytes),
+            (Some(request), Some(at)) => std::mem::replace(&mut request.packets[at], packet).len(),
+            (Some(request), None) => {
                 request.orders.push(order);
                 request.packets.push(packet);
-                self.bytes = bytes;
+                0
             }
-        }
+            (None, _) => {
+                let request = Request { orders: vec![order], packets: vec![packet] };
+                self.requests.insert(now, rpc, request).map_err(|_| Full::Requests)?;
+                0
+            }
+        };
+        self.bytes = bytes - replaced;
         Ok(())
     }
 

@@ -294,7 +294,7 @@ impl Congestion {
         let follows = now < self.burst_ends;
         if !follows {
             // A long request occupies a narrow link for longer. Failure that this prevents: replies
-            // of a near and a distant node arrive in pairs, the second request of each pair waits
+            // of a near and a distant node arrive in pairs. The second request of each pair waits
             // behind the first, and the client uses a third of the link.
             self.burst_ends = now + BYTE_TIME.saturating_mul(len as u32).clamp(BURST, BURST_MAX);
         }
