@@ -189,6 +189,26 @@ fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
 }
 
+/// §3.7 [a read sees an entry that the lost majority has replaced]
+#[test]
+fn a_node_that_continues_alone_answers_no_read_of_the_old_cluster() {
+    let mut s = Scenario::cluster(3).durable().with(|config| config.client.direct_reads = true).registers();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+    [first, second].into_iter().for_each(|id| s.kill(id));
+    s.client(0).begin(Add(1, 1));
+    s.run_for(MS);
+    // The reads take turns among the nodes.
+    s.client(0).begin_many(6, Get(1));
+    s.until("the leader steps down", |world| world.leader().is_none());
+    assert!(s.counters(leader).direct_reads_received > 0);
+    s.recover(leader).unwrap();
+    for ended in s.client(0).end_within(20 * SECOND, 7) {
+        assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
+    }
+}
+
 /// §3.7 [the new cluster orders a request of a session that only the lost entries know]
 #[test]
 fn a_node_that_continues_alone_orders_no_request_of_the_old_cluster() {

@@ -284,10 +284,14 @@ impl Log {
     /// Only the newest requests can be found; see [`Retention::requests_min`]. A request that is
     /// not found may still be in the log. If it is ordered again, the session table recognises it
     /// when the entry is executed.
+    ///
+    /// Entries of an earlier cluster are not found. They may name a session that a recovery has
+    /// lost, and whose id another client has now (§3.7).
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
         let index = self.request_index.find(identity)?;
         // The entry may have been removed, or replaced by another leader's.
-        self.get(index).filter(|record| record.entry.request.identity == *identity).map(|_| index)
+        self.get(index).filter(|record| record.entry.request.identity == *identity)?;
+        self.settings_at(index).cluster.agrees_with(self.settings().cluster).then_some(index)
     }
 
     /// Number of entries in memory.

@@ -318,6 +318,11 @@ impl Reads {
         self.fresh.extend(self.asked.drain(..).flat_map(|asked| asked.reads));
     }
 
+    /// Removes all reads that have not been handed over for execution. They get no reply.
+    pub(super) fn discard_waiting(&mut self) {
+        self.expire(Instant::FAR_FUTURE);
+    }
+
     /// Whether a read index request is pending, or this node has assigned or proposed a read index
     /// in this term.
     pub(super) fn has_questions(&self) -> bool {

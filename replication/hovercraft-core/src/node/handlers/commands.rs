@@ -112,6 +112,8 @@ fn continue_alone(parts: &mut Parts, membership: LogRecord) {
     // The waiting requests were sent to the old cluster. The new one may give the ids of their
     // sessions to other clients.
     parts.bodies.discard_all(parts.now, &mut parts.out);
+    // A read may wait for an entry that the old cluster has never committed.
+    parts.reads.discard_waiting();
     if parts.execution.accept_state(&mut parts.out) {
         // A replay of the log would not give this state again.
         parts.snapshots.want(parts.replica.raft().log().last());
