@@ -126,6 +126,12 @@ impl Transfer {
         let sources = self.sources(leader, members, cx.raft);
         match &mut self.receiver {
             Some(receiver) => {
+                // The snapshot that the source is taking may have become too old, so the members are
+                // asked anew to keep their logs. Failure that this prevents: the members stop doing
+                // so after a slow start, and from then on each snapshot is too old when it is ready.
+                if min > receiver.min && receiver.soons > 0 {
+                    self.progress_at = cx.now;
+                }
                 // The index may be lower than that of an earlier leader, whose log began later.
                 // This leader may be unable to take a newer snapshot before this node has helped to
                 // commit entries.
@@ -900,6 +906,21 @@ mod tests {
             parts.commit();
             transfer.advance(&parts.execution, context!(parts, START));
             assert_eq!(transfer.next_due().is_some(), goes_on);
+        }
+    }
+
+    #[test]
+    fn members_are_asked_again_to_keep_their_logs_if_the_log_outruns_a_source_that_takes_a_snapshot() {
+        for (is_taking, min, needs_after) in [(true, 5, Some(5)), (true, 3, None), (false, 5, None)] {
+            let (mut parts, mut transfer) = asking();
+            let later = START + parts.config.limits.snapshots.keep_after_use;
+            if is_taking {
+                let missing = SnapshotMissing { id: 0, soon: true, written: 0 };
+                transfer.handle_missing(member(3), missing, &parts.execution, context!(parts, START));
+            }
+            transfer.catch_up(min, parts.peers.sources(), &parts.execution, context!(parts, later));
+            let report = transfer.tick(parts.snapshots.budget(), &parts.execution, context!(parts, later));
+            assert_eq!(report.needs_after, needs_after, "{is_taking}, {min}");
         }
     }
 
