@@ -78,6 +78,10 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // A deaf leader replied from its cache, and never heard the client pull the long reply.
+        771_861_958_785,
+        // The members no longer kept their logs for a follower, so each snapshot was too old for it.
+        18_442_243_847_600_149_356,
         // A recovered cluster ordered a waiting request of a lost session, and gave its id to a new one.
         480_153_066_552,
         // A client took the wait behind its own long request for a queue, and used a third of the link.

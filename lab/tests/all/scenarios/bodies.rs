@@ -169,14 +169,11 @@ fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
     assert!(s.now().since(released) < 100 * MS, "{:?}", s.now().since(released));
 }
 
-/// §7.1 [each ForwardIds message moves the whole body]
-///
-/// 1. A follower learns of a write through a snapshot, so its log does not have the entry.
-/// 2. Much later it receives a copy of that write. The leader fetches it and replies from its
-///    cache.
-#[test]
-fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
-    let setup = Scenario::cluster(3).with(|config| {
+/// Lets a follower learn of the next operation of `client` through a snapshot, so that its log does
+/// not have the entry. Much later it receives its copies of that client's requests. Returns the
+/// scenario at that moment, with the leader and the follower.
+fn old_copies_reach_a_follower(client: usize) -> (Scenario, u16, u16) {
+    let setup = Scenario::cluster(3).clients(2).with(|config| {
         (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
     });
     let mut s = setup.registers();
@@ -187,16 +184,34 @@ fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
     s.client(0).end(40);
     s.stop(&requests);
     let copy = s.hold("request").to(f);
-    assert_eq!(s.add(1, 1), 42);
+    s.client(client).begin(Add(1, 1));
+    assert_eq!(s.client(client).values(1), [42]);
     s.stop(&entries);
     s.converge();
     // Longer than `order_age_max`.
     s.run_for(1100 * MS);
+    s.release(&copy);
+    (s, leader, f)
+}
+
+/// §7.1 [each ForwardIds message moves the whole body]
+#[test]
+fn the_leader_fetches_a_copy_of_an_old_request_for_a_session_only_twice() {
+    let (mut s, leader, f) = old_copies_reach_a_follower(1);
     let answered = s.counters(leader).requests_answered_from_cache;
     let bodies = s.watch("bodies").from(f);
-    s.release(&copy);
     s.run_for(3 * SECOND);
     assert_eq!((bodies.hits(), s.counters(leader).requests_answered_from_cache - answered), (2, 2));
+}
+
+/// §7.8 [a deaf leader replies from its cache, and never hears the client pull the long reply]
+#[test]
+fn a_follower_answers_an_old_write_that_the_leader_knows_only_by_forward_ids() {
+    let (mut s, leader, _) = old_copies_reach_a_follower(0);
+    let (of_leader, of_all) = (s.watch("response").from(leader), s.watch("response"));
+    s.run_for(3 * SECOND);
+    assert_eq!((of_leader.hits(), of_all.hits()), (0, 1));
+    assert_eq!(s.add(1, 1), 43, "the write has taken effect once");
 }
 
 /// §7.1: the ForwardIds messages about a request have ended, but no body has reached the leader.

@@ -101,6 +101,14 @@ impl Bodies {
         head.session.is_none() && self.sessionless.knows(now, head.client, &head.identity)
     }
 
+    /// Whether the request `head` got its newest entry in `log` at least `order_age_max` ago, and
+    /// does not wait for another one. False if it has no session, or opens one.
+    pub(super) fn is_old_operation(&self, now: Instant, head: &RequestHead, log: &Log) -> bool {
+        let record = log.find(&head.identity).and_then(|index| log.get(index));
+        let is_old = record.is_some_and(|record| now.since(record.at) >= self.config.timing.order_age_max);
+        is_old && head.session.is_some() && !head.opens_session() && !self.unordered.contains(&head.identity)
+    }
+
     /// Determines whether an arriving request is a duplicate, and counts it if so.
     pub(super) fn recognise(&mut self, head: &RequestHead, cx: &mut Context<'_>) -> Known {
         let now = cx.now;
@@ -478,6 +486,9 @@ fn body_in_log(identity: &Digest, log: &Log) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::id::ClusterId;
+    use crate::log::entry::Entry;
+    use crate::log::settings::Settings;
     use crate::node::context::context;
     use crate::node::fixture::*;
 
@@ -491,6 +502,17 @@ mod tests {
             [(1, 0), (3, 0), (2, 999), (2, 1000)].map(recognise),
             [Known::Logged(1), Known::No, Known::Copy, Known::No]
         );
+    }
+
+    #[test]
+    fn a_request_is_no_copy_of_an_entry_of_an_earlier_cluster() {
+        let mut parts = Parts::following(|_| {});
+        parts.log_request(1, 2);
+        let body = Settings { cluster: ClusterId(2 << 32 | 1), ..settings() }.emit();
+        parts.extend(vec![AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) }]);
+        assert_eq!(parts.bodies.recognise(&request(1).0, context!(parts, START)), Known::No);
+        parts.log_request(1, 2);
+        assert_eq!(parts.bodies.recognise(&request(1).0, context!(parts, START)), Known::Logged(3));
     }
 
     #[test]

@@ -166,7 +166,12 @@ fn take_fetched(parts: &mut Parts, head: RequestHead, body: Bytes) {
     let (now, is_known) = (parts.now, parts.bodies.has(&head.identity, parts.raft().log()));
     match parts.leader {
         None if !is_known => parts.bodies.insert_needed(now, head, body),
-        Some(_) if is_known => replication::take_request(parts, ClientRequest::at(now, head, body)),
+        // An old operation gets another entry, so that a follower can reply. Failure that this
+        // prevents: a leader that is deaf to clients replies from its cache, and never hears the
+        // client ask for the rest of that long reply.
+        Some(_) if is_known && !parts.bodies.is_old_operation(now, &head, parts.raft().log()) => {
+            replication::take_request(parts, ClientRequest::at(now, head, body));
+        }
         Some(_) if !parts.bodies.was_ordered(now, &head) => {
             let queued = parts.intake.insert(ClientRequest::at(now, head, body), &mut parts.bodies, context!(parts));
             replication::enqueue(parts, queued, true);
