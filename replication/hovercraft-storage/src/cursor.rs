@@ -79,6 +79,11 @@ impl Cursor {
         Ok(self.at() + stated.unwrap_or(0) as u64)
     }
 
+    /// Whether the place of the next record's header has only zeros, or is past the end of the file.
+    pub(super) fn is_header_blank(&mut self) -> Result<bool, StorageError> {
+        Ok(self.peek(RECORD_HEADER_LEN)?.iter().take(RECORD_HEADER_LEN).all(|byte| *byte == 0))
+    }
+
     /// Reads the next record of the journal segment if it is valid and `wanted` accepts its number.
     /// `salt` is the segment's unique value, which each record's checksum covers.
     pub(super) fn take(

@@ -75,20 +75,19 @@ impl Segment {
         Ok(Self { buffer: header.emit().to_vec(), ..begun })
     }
 
-    /// Reopens a segment whose valid records end at the offset `end`. If a torn write follows them
-    /// (`is_torn`), the rest of the file is zeroed, so that its leftover records cannot appear
-    /// after new ones.
+    /// Reopens a segment whose valid records end at the offset `end`. Zeroes and syncs the next
+    /// `leftover` bytes, as far as the file reaches.
     pub(super) fn resume(
         path: &Path,
         salt: u64,
         end: u64,
-        is_torn: bool,
+        leftover: u64,
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
         let resume = || {
             let segment = Self::at(config.files().open(path, Access::Write)?, salt, end, config)?;
-            if is_torn {
-                put_zeros(&*segment.file, end, segment.grown)?;
+            if leftover > 0 {
+                put_zeros(&*segment.file, end, end.saturating_add(leftover).min(segment.grown))?;
                 segment.file.sync_data()?;
             }
             Ok(segment)

@@ -197,7 +197,8 @@ impl Acknowledged {
 fn summary(stored: &Stored) -> String {
     let Stored { number, hard_state, log, .. } = stored;
     let counts = (stored.boot_ids.len(), stored.peers.len(), stored.starts.iter().len(), stored.hashes.iter().len());
-    format!("batch {number} ({hard_state:?}, {log:?}; boot ids, peers, starts and hashes: {counts:?})")
+    let start = stored.starts.iter().last();
+    format!("batch {number} ({hard_state:?}, {log:?}, {start:?}; boot ids, peers, starts and hashes: {counts:?})")
 }
 
 #[cfg(test)]

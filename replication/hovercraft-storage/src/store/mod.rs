@@ -67,7 +67,7 @@ use crate::directory::{
 use crate::file_system::{Access, File, Files, PAGE};
 use crate::index::{Extent, IndexWriter};
 use crate::manifest::{Manifest, ManifestKey};
-use crate::record::{self, SAFETY_MARKER, SEGMENT_HEADER_LEN, SegmentHeader};
+use crate::record::{self, RECORD_HEADER_LEN, SAFETY_MARKER, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::replay::Replay;
 use crate::segment::{self, Segment};
 use crate::task::Task;
@@ -156,12 +156,12 @@ struct JournalEnd {
     /// segment.
     salt: u64,
     at: u64,
-    /// Whether complete batches follow a missing batch at the end of the journal, as after a torn
-    /// write.
+    /// Whether a torn write follows `at`: the start of a record whose rest is missing or damaged,
+    /// or complete batches after a missing one.
     is_torn: bool,
-    /// Whether the last complete batch is followed by the start of a record whose rest is missing
-    /// or damaged.
-    is_cut: bool,
+    /// Number of bytes from `at` on that must be zeroed before the next write. They may be the
+    /// remains of batches that were dropped.
+    leftover: u64,
     /// Number of the first journal batch that the store's manifest does not record as persisted.
     safe: u64,
     /// Numbers of leftover segment files that the manifest does not include.
@@ -357,14 +357,18 @@ impl DiskStorage {
         // A page that cannot be read is no incomplete write.
         cursor.check_readable_from(at)?;
         let mut rest = Cursor::open(self.files(), &self.path, last, at..u64::MAX)?;
-        let is_cut = rest.record_end(header.salt)? > at && rest.take(header.salt, |_| true)?.is_none();
+        let (has_head, is_blank) = (rest.record_end(header.salt)? > at, rest.is_header_blank()?);
+        let is_broken = !is_blank && rest.take(header.salt, |_| true)?.is_none();
         let unregistered = self.unregistered(first, last)?;
         (self.contents, self.next) = replay.finish(known_safe)?;
         self.number = last;
         self.replace_from(self.log().last() + 1);
         self.index.publish(at, &self.contents.stored().log);
-        let (is_torn, has_bookmark) = (written > self.next, marked.is_some());
-        Ok(JournalEnd { salt: header.salt, at, is_torn, is_cut, safe, unregistered, has_bookmark })
+        let (is_torn, has_bookmark) = (has_head && is_broken || written > self.next, marked.is_some());
+        // Complete batches must not appear after new ones. An incomplete one must lose its checksum,
+        // because a torn write of this process may have just the bytes that it lacks.
+        let leftover = if written > self.next { u64::MAX } else { u64::from(is_broken) * RECORD_HEADER_LEN as u64 };
+        Ok(JournalEnd { salt: header.salt, at, is_torn, leftover, safe, unregistered, has_bookmark })
     }
 
     /// Loads the bookmark, a saved result of replaying the older part of the journal, if it matches
@@ -482,7 +486,7 @@ impl DiskStorage {
 
     /// Loads the store. After that, it can be written.
     fn read_all(&mut self) -> Result<Stored, StorageError> {
-        let JournalEnd { salt, at, is_torn, is_cut, safe, unregistered, has_bookmark } = self.read_journal()?;
+        let JournalEnd { salt, at, is_torn, leftover, safe, unregistered, has_bookmark } = self.read_journal()?;
         // It may name batches that are lost, and later ones will have their numbers and their places.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
             remove_file(self.files(), &bookmark_path(&self.path))?;
@@ -495,7 +499,7 @@ impl DiskStorage {
         self.registered = (self.contents.position().revision, self.safe);
         // Batches at the end may be lost.
         self.index.interrupt();
-        if is_torn || is_cut {
+        if is_torn {
             tracing::warn!(
                 number = self.next,
                 last = self.log().last(),
@@ -503,7 +507,7 @@ impl DiskStorage {
                  a write leaves such an end. Other members refuse this node if they know that it had stored more"
             );
         }
-        let current = Segment::resume(&segment_path(&self.path, self.number), salt, at, is_torn, &self.config)?;
+        let current = Segment::resume(&segment_path(&self.path, self.number), salt, at, leftover, &self.config)?;
         verify!(self.has_batch_from(at, salt) != Ok(true), "no batch of an earlier process lies behind the end");
         // A killed process may have changed the manifest without syncing it. After a power loss
         // they must not include a segment that is removed here.

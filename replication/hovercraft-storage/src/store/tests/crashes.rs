@@ -87,6 +87,32 @@ fn an_incomplete_group_never_reappears() {
     assert_eq!(terms(&copy.load().1), [1, 4]);
 }
 
+/// The batches of two processes may have a sector in common, and each write may be torn.
+#[test]
+fn a_torn_write_does_not_complete_a_dropped_batch() {
+    for lacks_salt in [false, true] {
+        let directory = TestStore::new();
+        let (mut store, _) = directory.load();
+        write_synced(&mut store, 1, &[1], 100);
+        resize(&mut store, u64::MAX);
+        let begin = store.current_mut().len() as usize;
+        write_synced(&mut store, 2, &[2], PAGE as usize);
+        let (end, copy) = (store.current_mut().len() as usize, directory.copy());
+        drop(store);
+        let (lost, mut lacked) = (if lacks_salt { begin..begin + 8 } else { PAGE as usize..end }, Vec::new());
+        change_file(&copy.segment(1), |bytes| {
+            lacked = bytes[lost.clone()].to_vec();
+            bytes[lost.clone()].fill(0);
+            bytes[end..].fill(0);
+        });
+        let (_store, stored) = copy.load();
+        assert_eq!(terms(&stored), [1]);
+        let copy = copy.copy();
+        change_file(&copy.segment(1), |bytes| bytes[lost.clone()].copy_from_slice(&lacked));
+        assert_eq!(terms(&copy.load().1), [1], "{lost:?}");
+    }
+}
+
 /// The system may show the batches of a failed sync to the next process, and never write them.
 #[test]
 fn a_restart_after_a_failed_sync_loads_only_what_the_disk_has() {
