@@ -199,6 +199,26 @@ impl CatchUp {
         is_due
     }
 
+    /// Returns the index after which the repair of the gap from `prev + 1` to `last` must begin. The
+    /// gap must not be empty.
+    ///
+    /// A gap grows with each Append that the follower does not keep. Its beginning is left out
+    /// while the retransmissions for earlier reports are younger than `wait`, and not known to be
+    /// lost. The new repair replaces the other repairs within the gap.
+    pub(super) fn skip_repaired(&mut self, now: Instant, prev: LogIndex, last: LogIndex, wait: Duration) -> LogIndex {
+        let mut repaired = prev;
+        for (&end, &at) in self.repairs.range(prev + 1..last) {
+            if at < self.acknowledged_repair || now.since(at) >= wait {
+                break;
+            }
+            repaired = end;
+        }
+        while let Some((&end, _)) = self.repairs.range(repaired + 1..last).next() {
+            self.repairs.remove(&end);
+        }
+        repaired
+    }
+
     /// Notes that the leader sends all unacknowledged entries again, which repairs every gap.
     pub(super) fn note_restart(&mut self, now: Instant) {
         self.restarted_at = Some(now);
@@ -274,5 +294,15 @@ mod tests {
     fn a_gap_is_repaired_once_in_each_round_trip() {
         let (mut catch_up, wait) = (CatchUp::new(), Duration::from_millis(60));
         assert_eq!([0, 59, 60].map(|millis| catch_up.begin_repair(at(millis), 10, wait)), [true, false, true]);
+    }
+
+    #[test]
+    fn a_growing_gap_is_repaired_from_its_beginning_once_in_each_round_trip() {
+        let (mut catch_up, wait) = (CatchUp::new(), Duration::from_millis(60));
+        let repair = |(millis, last)| {
+            assert!(catch_up.begin_repair(at(millis), last, wait));
+            catch_up.skip_repaired(at(millis), 0, last, wait)
+        };
+        assert_eq!([(0, 10), (1, 20), (59, 30), (60, 40), (61, 50)].map(repair), [0, 10, 20, 0, 40]);
     }
 }

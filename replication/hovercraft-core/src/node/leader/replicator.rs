@@ -712,10 +712,12 @@ impl Replicator {
         let end = gap.index.min(follower.catch_up.flying_after().unwrap_or(follower.sent));
         // The lookup makes the node read the entry from its journal, for the next report of the gap.
         let is_unread = || prev + 1 >= log.oldest() && log.read(prev + 1).is_none();
-        if prev >= end || is_unread() || !follower.catch_up.begin_repair(now, end, follower.timeout()) {
+        let wait = follower.timeout();
+        if prev >= end || is_unread() || !follower.catch_up.begin_repair(now, end, wait) {
             return;
         }
-        let range = prev + 1..=end.min(prev + self.config.limits.catch_up_entries_max);
+        let repaired = follower.catch_up.skip_repaired(now, prev, end, wait);
+        let range = repaired + 1..=end.min(prev + self.config.limits.catch_up_entries_max);
         let entries = Entries { range, bytes_max: follower.catch_up.window() };
         let appends = self.appends_for(now, at, entries, cx.raft, cx.out);
         let follower = &mut self.followers[at];
@@ -726,7 +728,7 @@ impl Replicator {
             follower.catch_up.note_restart(now);
             return follower.fall_out_of_step();
         }
-        if prev == follower.matched {
+        if repaired == follower.matched {
             follower.start_waiting(now);
         }
         appends.into_iter().for_each(|append| send_append_to(to.node(), append, cx));
