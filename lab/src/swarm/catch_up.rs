@@ -11,7 +11,7 @@
 //! | the follower returns | bytes and datagrams for what it has missed; [time](CatchUp::time_max) |
 //! | durable nodes restart | memory |
 
-use std::cell::OnceCell;
+use std::cell::Cell;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
@@ -155,10 +155,14 @@ impl CatchUp {
         let (follower, is_durable) = (leader % 3 + 1, world.config().node.durable);
         // The first writes open a session, and find the leader.
         write(world, PIPELINE, 0)?;
-        let meter = Meter::start(world);
+        let (meter, refused) = (Meter::start(world), refused_unproved(world));
         let count = (100_000 / self.len).clamp(1, 3 * PIPELINE);
         write(world, count, self.len)?;
-        meter.check(world, "a healthy cluster", &vec![(self.len, 0); count], false).map_err(Verdict::Safety)?;
+        // The aggregator and the followers may first meet during these writes. A packet that is
+        // refused for want of a proof is lost, so the client may have to retransmit (protocol.md §3.5).
+        if refused_unproved(world) == refused {
+            meter.check(world, "a healthy cluster", &vec![(self.len, 0); count], false).map_err(Verdict::Safety)?;
+        }
 
         let (count, len) = self.miss(world, leader, follower)?;
         let goal = world.node(leader).map_or(0, |node| node.consensus().commit());
@@ -166,12 +170,17 @@ impl CatchUp {
         world.set_distance(Party::Node(follower), self.distance);
         world.set_network(NetworkConfig { bandwidth: Some(self.megabits * 1_000_000), ..world.config().network });
         let (mut rng, loss) = (stream(seed, "loss in catch-up", 0), self.loss);
-        let is_first_lost = Rc::new(OnceCell::new());
+        let is_first_lost = Rc::new(Cell::new(false));
         let noted = Rc::clone(&is_first_lost);
+        let (mut long_messages, lacks_entries) = (0_u32, self.missed == Missed::Entries);
         world.lose_when(move |flight| {
             let is_lost = flight.to == Party::Node(follower) && rng.random_bool(loss);
-            if flight.to == Party::Node(follower) && flight.packet.len() > PAYLOAD_MIN / 2 {
-                noted.get_or_init(|| is_lost);
+            let (is_fragment, is_long) = (flight.what == "fragment", flight.packet.len() > PAYLOAD_MIN / 2);
+            let begins_long = flight.to == Party::Node(follower) && is_long && !is_fragment;
+            long_messages += u32::from(begins_long);
+            // The first Append is lost with any of its datagrams.
+            if is_lost && long_messages == 1 && (begins_long || is_fragment && lacks_entries) {
+                noted.set(true);
             }
             is_lost
         });
@@ -190,7 +199,7 @@ impl CatchUp {
         let mut pieces = count + self.repeated(count, len, world.config().node.limits.fetch.retry_min);
         // A follower keeps no Appends behind a gap before its log has matched (protocol.md §7.2). The leader
         // learns that after two more round trips, and then repeats all three windows.
-        if is_first_lost.get() == Some(&true) {
+        if is_first_lost.get() {
             pieces += (7.0 * FIRST_WINDOW / len as f64) as usize;
         }
         meter.check_transfer(world, &what, pieces, len).map_err(Verdict::Safety)?;
@@ -271,6 +280,14 @@ impl fmt::Display for CatchUp {
             "{missed:?} of {bytes} B missed, writes of {len} B, {distance:?} away, {megabits} Mbit/s, loss {loss}"
         )
     }
+}
+
+/// Returns the number of packets that the nodes and the aggregator have refused, because their
+/// sender had not proved itself yet.
+fn refused_unproved(world: &World) -> u64 {
+    let Some(seals) = world.seals() else { return 0 };
+    let parties = (1..=world.hosts()).map(Party::Node).chain((0..world.config().aggregators).map(Party::Aggregator));
+    parties.filter_map(|party| seals.counters(party)).map(|counters| counters.packets_refused_unproved).sum()
 }
 
 /// Executes `count` writes of `len` bytes.

@@ -78,6 +78,12 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // The torn batch of the next process completed a torn batch that a start had dropped.
+        18_442_242_866_964_857_929,
+        // Each report of a growing gap brought the whole gap again.
+        665_511_959_508,
+        // False alarm: the followers first met the aggregator while the traffic was measured.
+        573_290_708_896,
         // A deaf leader replied from its cache, and never heard the client pull the long reply.
         771_861_958_785,
         // The members no longer kept their logs for a follower, so each snapshot was too old for it.
