@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // Followers looked silent behind a queue, and the leader filled its link with bodies that they had.
+        404_680_477_364,
         // The torn batch of the next process completed a torn batch that a start had dropped.
         18_442_242_866_964_857_929,
         // Each report of a growing gap brought the whole gap again.

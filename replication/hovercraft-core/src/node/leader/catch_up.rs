@@ -22,6 +22,10 @@ const WAIT_MIN: Duration = Duration::from_millis(10);
 /// the doubling of the congestion window for a second.
 const WAIT_FIRST: Duration = Duration::from_millis(250);
 
+/// Number of acknowledgements in a row that must overtake the Appends in flight, before these count
+/// as needless. Fewer may only mean that the follower's report of an arrival was lost.
+const OVERTAKEN_MIN: u32 = 3;
+
 /// Flow control for the Appends that the leader unicasts to one lagging follower until it has
 /// caught up.
 #[derive(Debug)]
@@ -51,6 +55,9 @@ pub(super) struct CatchUp {
     acknowledged_repair: Instant,
     /// When a gap last made the leader retransmit all entries from that gap on.
     restarted_at: Option<Instant>,
+    /// Number of acknowledgements that have covered an Append in flight, since the follower last
+    /// reported the arrival of one.
+    overtaken: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -85,6 +92,7 @@ impl CatchUp {
             repairs: BTreeMap::new(),
             acknowledged_repair: Instant::ZERO,
             restarted_at: None,
+            overtaken: 0,
         }
     }
 
@@ -123,6 +131,12 @@ impl CatchUp {
         self.congested_at
     }
 
+    /// Whether the follower acknowledges entries before the Appends with them arrive. It has then
+    /// received the earlier copies of these entries, and their bodies.
+    pub(super) const fn is_overtaken(&self) -> bool {
+        self.overtaken >= OVERTAKEN_MIN
+    }
+
     /// The log index that precedes the oldest entry still in flight to this follower; `None` if no
     /// Append is in flight.
     pub(super) fn flying_after(&self) -> Option<LogIndex> {
@@ -152,9 +166,9 @@ impl CatchUp {
             self.unacknowledged.pop_front();
             self.unacknowledged_len -= len;
         }
-        if self.flying.is_empty() {
-            return false;
-        }
+        let Some(oldest) = self.flying.front() else { return false };
+        let overtakes = oldest.is_reported && oldest.last <= matched;
+        self.overtaken = if arrived > 0 { 0 } else { self.overtaken.saturating_add(overtakes.into()) };
         let named = self.flying.binary_search_by_key(&arrived, |sent| sent.last).ok().map(|at| self.flying[at]);
         let timed = named.filter(|sent| !sent.is_retransmitted);
         let queue = timed.map_or(Queueing::None, |sent| Queueing::observe(&mut self.path, now, now.since(sent.at)));
@@ -279,6 +293,19 @@ mod tests {
         let (mut catch_up, _) = sending();
         catch_up.note_gap(10);
         assert_eq!(catch_up.flying_after(), Some(0));
+    }
+
+    #[test]
+    fn three_acknowledgements_in_a_row_without_an_arrival_overtake_the_appends() {
+        for (arrived, is_overtaken) in [(0, true), (20, false)] {
+            let (mut catch_up, _) = sending();
+            for (matched, arrived) in [(10, 0), (10, 0), (20, arrived)] {
+                catch_up.acknowledged(at(1), matched, arrived);
+                assert!(!catch_up.is_overtaken());
+            }
+            catch_up.acknowledged(at(2), 30, 0);
+            assert_eq!(catch_up.is_overtaken(), is_overtaken);
+        }
     }
 
     #[test]

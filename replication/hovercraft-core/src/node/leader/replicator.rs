@@ -1146,6 +1146,11 @@ impl Progress {
             if self.matched < self.sent {
                 self.start_waiting(now);
             }
+            // The follower was not away: a queue has only delayed its acknowledgements. Failure that
+            // this prevents: the leader fills its link with bodies that the follower has.
+            if !self.in_step && self.catch_up.is_overtaken() {
+                self.present_since = Instant::ZERO;
+            }
         }
         if self.matched >= self.sent {
             self.retransmit_at = None;
