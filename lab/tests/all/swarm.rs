@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // A client asked a distant node for the members again as soon as its useless answer arrived.
+        872_272_703_970,
         // Followers looked silent behind a queue, and the leader filled its link with bodies that they had.
         404_680_477_364,
         // The torn batch of the next process completed a torn batch that a start had dropped.

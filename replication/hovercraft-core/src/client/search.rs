@@ -71,7 +71,7 @@ pub(super) struct Search {
     enabled: bool,
     /// The membership queries in flight, each with the time at which the client cancels it.
     asked: BTreeMap<Ticket, Instant>,
-    /// When the last membership query was sent.
+    /// When a membership query was last sent or answered.
     asked_at: Option<Instant>,
     /// Earliest time for the next membership query.
     not_before: Instant,
@@ -175,6 +175,9 @@ impl Search {
             self.counters.unanswered += 1;
             return None;
         };
+        // Failure that this prevents: the round trip is longer than the pause, and each useless
+        // answer causes the next query at once.
+        (self.asked_at, self.not_before) = (Some(now), self.not_before.max(now + PAUSE_MIN));
         // Every key may ask for the members, unless it is revoked.
         if AdminReply::forbidden(report).is_some() {
             core.refuse_key(KeyRefusal::Revoked);

@@ -89,6 +89,20 @@ fn other_nodes_are_asked_if_the_first_does_not_answer() {
     assert_eq!(world.endpoint.outstanding(), 0);
 }
 
+#[test]
+fn a_pause_follows_a_useless_answer_of_a_distant_node() {
+    let mut world = World::new(&[1, 2, 3], 1);
+    world.submit();
+    world.open(1, 1);
+    world.answer_all(3, 5);
+    let asked = |world: &World| world.endpoint.search_counters().asked_for_newer;
+    world.run_for(30 * MS, |_| ());
+    world.report(3, 1, &[1, 2, 3]);
+    assert_eq!(asked(&world), 1);
+    world.run_for(11 * MS, |_| ());
+    assert_eq!(asked(&world), 2);
+}
+
 /// A client that knows only nodes which have left must not lose the group when it has just heard
 /// one that is there.
 #[test]
