@@ -71,8 +71,10 @@ pub(super) struct Search {
     enabled: bool,
     /// The membership queries in flight, each with the time at which the client cancels it.
     asked: BTreeMap<Ticket, Instant>,
-    /// When a membership query was last sent or answered.
+    /// When the last membership query was sent.
     asked_at: Option<Instant>,
+    /// When a membership query was last answered.
+    answered_at: Instant,
     /// Earliest time for the next membership query.
     not_before: Instant,
     pause: Duration,
@@ -90,6 +92,7 @@ impl Search {
             enabled,
             asked: BTreeMap::new(),
             asked_at: None,
+            answered_at: Instant::ZERO,
             not_before: Instant::ZERO,
             pause: PAUSE_MIN,
             turn: 0,
@@ -128,7 +131,7 @@ impl Search {
         let alive = newer.filter(|newest| self.asked_at.is_none_or(|asked| newest.at > asked));
         if let (Some(_), Some(asked)) = (alive, self.asked_at) {
             self.pause = PAUSE_MIN;
-            self.not_before = self.not_before.min(asked + PAUSE_MIN);
+            self.not_before = self.not_before.min(asked.max(self.answered_at) + PAUSE_MIN);
         }
         if now >= self.not_before {
             if is_silent {
@@ -177,7 +180,7 @@ impl Search {
         };
         // Failure that this prevents: the round trip is longer than the pause, and each useless
         // answer causes the next query at once.
-        (self.asked_at, self.not_before) = (Some(now), self.not_before.max(now + PAUSE_MIN));
+        (self.answered_at, self.not_before) = (now, self.not_before.max(now + PAUSE_MIN));
         // Every key may ask for the members, unless it is revoked.
         if AdminReply::forbidden(report).is_some() {
             core.refuse_key(KeyRefusal::Revoked);

@@ -103,6 +103,21 @@ fn a_pause_follows_a_useless_answer_of_a_distant_node() {
     assert_eq!(asked(&world), 2);
 }
 
+#[test]
+fn a_useless_answer_does_not_hide_a_node_that_has_just_named_the_epoch() {
+    let mut world = World::new(&[1, 2, 3], 1);
+    world.submit();
+    world.open(1, 1);
+    world.answer_all(3, 5);
+    assert_eq!(world.questions(), [at(3)]);
+    world.run_for(MS, |_| ());
+    world.submit();
+    world.answer_all(7, 5);
+    world.report(3, 1, &[1, 2, 3]);
+    world.run_for(11 * MS, |_| ());
+    assert_eq!(world.questions(), [at(7)]);
+}
+
 /// A client that knows only nodes which have left must not lose the group when it has just heard
 /// one that is there.
 #[test]

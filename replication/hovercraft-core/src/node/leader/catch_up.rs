@@ -166,9 +166,11 @@ impl CatchUp {
             self.unacknowledged.pop_front();
             self.unacknowledged_len -= len;
         }
-        let Some(oldest) = self.flying.front() else { return false };
-        let overtakes = oldest.is_reported && oldest.last <= matched;
+        let overtakes = self.flying.front().is_some_and(|oldest| oldest.is_reported && oldest.last <= matched);
         self.overtaken = if arrived > 0 { 0 } else { self.overtaken.saturating_add(overtakes.into()) };
+        if self.flying.is_empty() {
+            return false;
+        }
         let named = self.flying.binary_search_by_key(&arrived, |sent| sent.last).ok().map(|at| self.flying[at]);
         let timed = named.filter(|sent| !sent.is_retransmitted);
         let queue = timed.map_or(Queueing::None, |sent| Queueing::observe(&mut self.path, now, now.since(sent.at)));
