@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // False alarm: the audit during a sync expected a hash that earlier damage had destroyed.
+        18_442_244_997_634_258_703,
         // A client asked a distant node for the members again as soon as its useless answer arrived.
         872_272_703_970,
         // Followers looked silent behind a queue, and the leader filled its link with bodies that they had.

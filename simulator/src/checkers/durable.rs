@@ -83,17 +83,20 @@ impl Acknowledged {
         Some(on_disk)
     }
 
+    /// Records that a crash has kept the pending batches up to `number`, and none after it.
+    pub fn crashed_after(&mut self, number: u64) {
+        for batch in std::mem::take(&mut self.pending).into_iter().take_while(|batch| batch.number <= number) {
+            self.apply(batch);
+        }
+    }
+
     /// Checks what a new process has loaded from its store. From now on the store must keep all of
     /// that. `is_damaged` says that a bit has flipped in the files.
     ///
     /// # Errors
     /// A description of what is lost or changed.
     pub fn loaded(&mut self, found: &Stored, journal: &mut dyn Journal, is_damaged: bool) -> Result<(), String> {
-        let complete = self.pending.iter().take_while(|batch| batch.number <= found.number).count();
-        for batch in self.pending.drain(..complete).collect::<Vec<_>>() {
-            self.apply(batch);
-        }
-        self.pending.clear();
+        self.crashed_after(found.number);
         if std::mem::take(&mut self.may_be_shorter) && found.number < self.stored.number {
             self.stored = found.clone();
             self.journal.truncate(found.log.last() + 1);

@@ -582,10 +582,7 @@ impl Drive {
         let choice: u64 = self.audits.random();
         let mut check = || {
             let (mut stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
-            // Damage may take these. A bookmark hides that from a start, and a power loss may take the bookmark.
-            if self.was_damaged {
-                (stored.peers, stored.hashes) = (self.stored().peers.clone(), self.stored().hashes.clone());
-            }
+            self.exempt_damage(&mut stored, self.stored());
             self.acknowledged.check(&stored, &mut journal)?;
             let (base, _) = stored.log.base();
             if base > self.given_up
@@ -618,8 +615,12 @@ impl Drive {
         copy.undo_flips(None);
         self.cut_power_of(&copy);
         let found = self.inspect(&copy).map_err(|error| error.detail());
-        let checked =
-            found.and_then(|(stored, mut journal)| self.acknowledged.clone().loaded(&stored, &mut journal, false));
+        let checked = found.and_then(|(mut stored, mut journal)| {
+            let mut expected = self.acknowledged.clone();
+            expected.crashed_after(stored.number);
+            self.exempt_damage(&mut stored, expected.stored());
+            expected.loaded(&stored, &mut journal, false)
+        });
         (result, checked.map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}")))
     }
 
@@ -720,6 +721,15 @@ impl Drive {
         }
         let (stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
         expected.check(&stored, &mut journal)
+    }
+
+    /// Takes the hashes and the information about other members from `expected`, if the disk was
+    /// damaged. Damage may destroy them. A bookmark hides that from a start, and a power loss may
+    /// take the bookmark.
+    fn exempt_damage(&self, found: &mut Stored, expected: &Stored) {
+        if self.was_damaged {
+            (found.peers, found.hashes) = (expected.peers.clone(), expected.hashes.clone());
+        }
     }
 
     fn audited_copy(&mut self) -> SimulatedDisk {
