@@ -288,10 +288,20 @@ impl Log {
     /// Entries of an earlier cluster are not found. They may name a session that a recovery has
     /// lost, and whose id another client has now (§3.7).
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
+        let (index, _) = self.find_record(identity)?;
+        self.settings_at(index).cluster.agrees_with(self.settings().cluster).then_some(index)
+    }
+
+    /// Body of this request, if one of the newest entries has it. Unlike [`Self::find`], this
+    /// includes earlier clusters, so a body stays available when a new cluster begins.
+    pub fn body_of(&self, identity: &Digest) -> Option<&Bytes> {
+        self.find_record(identity).map(|(_, record)| &record.body)
+    }
+
+    fn find_record(&self, identity: &Digest) -> Option<(LogIndex, &LogRecord)> {
         let index = self.request_index.find(identity)?;
         // The entry may have been removed, or replaced by another leader's.
-        self.get(index).filter(|record| record.entry.request.identity == *identity)?;
-        self.settings_at(index).cluster.agrees_with(self.settings().cluster).then_some(index)
+        self.get(index).filter(|record| record.entry.request.identity == *identity).map(|record| (index, record))
     }
 
     /// Number of entries in memory.

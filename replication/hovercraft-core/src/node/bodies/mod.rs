@@ -185,14 +185,14 @@ impl Bodies {
 
     /// Whether this node has the body of a request.
     pub(super) fn has(&self, identity: &Digest, log: &Log) -> bool {
-        self.unordered.contains(identity) || log.find(identity).is_some()
+        self.unordered.contains(identity) || log.body_of(identity).is_some()
     }
 
     /// Length of the body of a request, if this node has it. An entry that states a different
     /// length refers to a different request.
     pub(super) fn len_of(&self, identity: &Digest, log: &Log) -> Option<usize> {
         let waiting = self.unordered.get(identity).map(|waiting| waiting.body.len());
-        waiting.or_else(|| body_in_log(identity, log).map(|body| body.len()))
+        waiting.or_else(|| log.body_of(identity).map(Bytes::len))
     }
 
     /// Computes the identity of a request: the keyed hash by which log entries refer to it.
@@ -247,7 +247,7 @@ impl Bodies {
         let waiting = waiting.map(kept).or(own.map(kept).filter(|_| !entry.needs_body()));
         // If a read is ordered again, or two leaders have ordered the same write, the log already
         // has the body.
-        let body = waiting.or_else(|| body_in_log(&identity, log).map(|body| (body, now)));
+        let body = waiting.or_else(|| log.body_of(&identity).map(|body| (body.clone(), now)));
         let (body, at) = match body {
             Some(found) if entry.needs_body() => found,
             Some((_, at)) => (Bytes::new(), at),
@@ -477,10 +477,6 @@ impl Bodies {
         invariant!(found == counted, "the unordered set has {found:?} requests and bytes, but counts {counted:?}");
         self.fetcher.check()
     }
-}
-
-fn body_in_log(identity: &Digest, log: &Log) -> Option<Bytes> {
-    log.find(identity).and_then(|index| log.get(index)).map(|record| record.body.clone())
 }
 
 #[cfg(test)]
