@@ -8,8 +8,9 @@
 //! - It removes a worker only if that process leaves or is silent.
 //!
 //! The checker keeps its own records, which know less than the router. A request counts as answered
-//! as soon as any FEEDBACK of its worker names it, whatever number the FEEDBACK has. So the records
-//! never show more unanswered requests than the router knows of.
+//! as soon as any FEEDBACK of its worker names it, whatever number the FEEDBACK has. It is forgotten
+//! exactly at its deadline, even while the router is paused. A packet that the router takes for a
+//! copy starts no record. So the records never show more unanswered requests than the router knows of.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub struct Routing {
     replaced: BTreeSet<(Address, u64)>,
     /// Worker of each unanswered request, and the time of forwarding.
     passed: BTreeMap<RpcId, (Address, Instant)>,
+    /// The router's counter `packets_of_known_requests` after its previous step.
+    copies: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +53,8 @@ struct Worker {
 impl Routing {
     /// Creates the records for a new process, which knows no worker.
     pub fn new(config: &RouterConfig) -> Self {
-        Self { config: config.clone(), workers: BTreeMap::new(), replaced: BTreeSet::new(), passed: BTreeMap::new() }
+        let (workers, replaced, passed) = Default::default();
+        Self { config: config.clone(), workers, replaced, passed, copies: 0 }
     }
 
     /// Records FEEDBACK that a worker sends to the router.
@@ -98,6 +102,8 @@ impl Routing {
         let there = |at: Address| router.workers().any(|(worker, _)| worker == at);
         self.passed.retain(|_, (at, since)| now < *since + deadline && there(*at));
         self.workers.iter_mut().for_each(|(at, worker)| worker.is_evicted = !there(*at));
+        let copies = router.counters().packets_of_known_requests;
+        let is_copy = std::mem::replace(&mut self.copies, copies) != copies;
         for (to, packet) in said {
             let To::One(to) = to else { continue };
             let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else {
@@ -105,7 +111,7 @@ impl Routing {
             };
             match (header.kind, header.extensions.forwarded) {
                 (MessageType::Request, Some(forwarded)) => {
-                    self.passes(now, *to, RpcId { client: forwarded.client, rid: header.rid })?;
+                    self.passes(now, *to, RpcId { client: forwarded.client, rid: header.rid }, is_copy)?;
                 }
                 (MessageType::Drop, _) => {
                     let rpc = RpcId { client: *to, rid: header.rid };
@@ -141,7 +147,7 @@ impl Routing {
         Ok(())
     }
 
-    fn passes(&mut self, now: Instant, to: Address, rpc: RpcId) -> Result {
+    fn passes(&mut self, now: Instant, to: Address, rpc: RpcId, is_copy: bool) -> Result {
         let there = self.workers.get(&to).is_some_and(|worker| now < worker.heard + self.config.silence + MARGIN);
         if !there {
             return Err(Violation::RoutedToUnavailableWorker { rpc, worker: to });
@@ -150,8 +156,8 @@ impl Routing {
             Some((at, _)) if *at != to => {
                 return Err(Violation::RequestSplitAcrossWorkers { rpc, first: *at, second: to });
             }
-            Some(_) => return Ok(()),
-            None => {}
+            None if !is_copy => {}
+            _ => return Ok(()),
         }
         self.passed.insert(rpc, (to, now));
         let unanswered = self.passed.values().filter(|(at, _)| *at == to).count();
@@ -237,6 +243,26 @@ mod tests {
         records.receive_feedback(at(1), worker(1), &answered(1));
         assert_eq!(passes(&mut records, &router, at(1), 2, 1), Ok(()));
         assert_eq!(passes(&mut records, &router, at(1001), 3, 1), Ok(()), "the credit deadline has passed");
+    }
+
+    #[test]
+    fn a_copy_after_the_deadline_is_no_new_request_for_a_router_that_was_paused() {
+        let config = RouterConfig { bound: 1, credit_deadline: Duration::from_millis(20), ..RouterConfig::default() };
+        let (mut records, mut router) = (Routing::new(&config), Router::new(config, 1));
+        let registration = Outbox::new(1).registration(false);
+        records.receive_feedback(at(0), worker(1), &registration);
+        router.handle_packet(at(0), worker(1), &registration);
+        // After its pause, the router handles the waiting packets before the timeout.
+        let step = |(ms, rid): (u64, Option<u16>)| {
+            match rid {
+                Some(rid) => router.handle_packet(at(ms), CLIENT, &request(rid)),
+                None => router.handle_timeout(at(ms)),
+            }
+            let said = std::iter::from_fn(|| router.poll_transmit()).map(|sent| (To::One(sent.to), sent.packet));
+            let said: Vec<_> = said.collect();
+            records.check(at(ms), &router, &said).map(|()| said.len())
+        };
+        assert_eq!([(0, Some(1)), (30, Some(1)), (30, Some(2)), (30, None)].map(step), [1, 1, 0, 1].map(Ok));
     }
 
     #[test]
