@@ -78,6 +78,10 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // A leader just below its reserve took no snapshot for the follower that it needed for a majority.
+        18_442_242_628_759_008_302,
+        // False alarm: a paused router forwarded a copy after the deadline, and the checker counted it as new.
+        18_442_242_943_104_552_990,
         // False alarm: the audit during a sync expected a hash that earlier damage had destroyed.
         18_442_244_997_634_258_703,
         // A client asked a distant node for the members again as soon as its useless answer arrived.

@@ -953,7 +953,11 @@ impl Snapshots {
     /// Whether this node is taking a snapshot of at least this index, or can do so at once.
     fn can_take_soon(&self, min: LogIndex, raft: &Consensus) -> bool {
         let is_taking = self.taking.is_some_and(|(index, _)| index >= min);
-        let has_room = !self.checkpoints.has_failed() && self.budget.missing() == 0;
+        // Without tables, the snapshot replaces this node's own and frees its journal. So it may use
+        // a part of the reserve, as a received one may.
+        let len = self.kept.last().map_or(0, |kept| kept.info.len);
+        let fits_reserve = !self.checkpoints.are_used() && self.budget.missing_to_receive(len) == 0;
+        let has_room = !self.checkpoints.has_failed() && (self.budget.missing() == 0 || fits_reserve);
         is_taking || self.retry_at.is_none() && has_room && raft.commit() >= min
     }
 }
@@ -1116,6 +1120,17 @@ mod tests {
                 [(To::Member(3), Message::SnapshotMissing(SnapshotMissing { id: 0, written: 0, soon }))]
             );
             assert_eq!(begins(&mut parts, START), soon);
+        }
+    }
+
+    #[test]
+    fn a_snapshot_for_another_node_may_use_the_reserve_down_to_one_and_a_half_floors() {
+        // The floor is 4 MiB, and the reserve has more than two floors.
+        for (available, is_taken) in [(6 << 20, true), ((6 << 20) - 1, false)] {
+            let mut parts = executed(2);
+            parts.snapshots.set_room(Room { available, size: 64 << 20 });
+            fetch(&mut parts, 2, 1);
+            assert_eq!(begins(&mut parts, START), is_taken);
         }
     }
 
