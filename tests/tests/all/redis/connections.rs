@@ -78,9 +78,10 @@ fn a_client_that_never_reads_is_closed_and_no_other() {
     deaf.expect("SETRANGE long 499999 x", "500000");
     deaf.send(&("GET long\n".repeat(600) + "SET done 1"));
     // Each wait is short, so that it ends in time on a starved machine too.
-    for count in (50..=250).step_by(50) {
-        until("the replies pile up", || other.info("keyspace_hits") >= count);
+    for count in (50..=500).step_by(50) {
+        until("the replies pile up", || other.info("keyspace_hits") >= count || other.info("evicted_clients") == 1);
     }
+    assert!(other.info("keyspace_hits") >= 250, "the client is not closed early");
     until("the client is closed", || other.info("evicted_clients") == 1);
     let mut replies = Vec::new();
     _ = deaf.socket().read_to_end(&mut replies);
