@@ -724,8 +724,8 @@ impl Drive {
     }
 
     /// Takes the hashes and the information about other members from `expected`, if the disk was
-    /// damaged. Damage may destroy them. A bookmark hides that from a start, and a power loss may
-    /// take the bookmark.
+    /// damaged. The store does not promise to keep them through damage, and they may vanish later
+    /// than at the next start: for example, when a power loss takes the bookmark that has them.
     fn exempt_damage(&self, found: &mut Stored, expected: &Stored) {
         if self.was_damaged {
             (found.peers, found.hashes) = (expected.peers.clone(), expected.hashes.clone());

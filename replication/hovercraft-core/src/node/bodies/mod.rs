@@ -101,11 +101,16 @@ impl Bodies {
         head.session.is_none() && self.sessionless.knows(now, head.client, &head.identity)
     }
 
-    /// Whether the request `head` got its newest entry in `log` at least `order_age_max` ago, and
-    /// does not wait for another one. False if it has no session, or opens one.
+    /// Whether a request that arrived at the time `at` is too old for a leader to order it.
+    pub(super) fn is_old(&self, now: Instant, at: Instant) -> bool {
+        now.since(at) >= self.config.timing.order_age_max
+    }
+
+    /// Whether the newest entry of the request `head` in `log` is [old](Self::is_old), and the
+    /// request does not wait for another one. False if it has no session, or opens one.
     pub(super) fn is_old_operation(&self, now: Instant, head: &RequestHead, log: &Log) -> bool {
         let record = log.find(&head.identity).and_then(|index| log.get(index));
-        let is_old = record.is_some_and(|record| now.since(record.at) >= self.config.timing.order_age_max);
+        let is_old = record.is_some_and(|record| self.is_old(now, record.at));
         is_old && head.session.is_some() && !head.opens_session() && !self.unordered.contains(&head.identity)
     }
 
@@ -113,7 +118,7 @@ impl Bodies {
     pub(super) fn recognise(&mut self, head: &RequestHead, cx: &mut Context<'_>) -> Known {
         let now = cx.now;
         if let Some(waiting) = self.unordered.get(&head.identity) {
-            if now.since(waiting.at) < self.config.timing.order_age_max {
+            if !self.is_old(now, waiting.at) {
                 cx.counters().requests_duplicate += 1;
                 self.unordered.note_copy(head);
                 return Known::Copy;

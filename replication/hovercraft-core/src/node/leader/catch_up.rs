@@ -200,39 +200,36 @@ impl CatchUp {
         self.flow.forget(self.flying.drain(..at).map(|sent| sent.len).sum());
     }
 
-    /// Decides whether to retransmit the entries up to index `last` that a follower has reported
-    /// missing. If so, records the retransmission and returns `true`.
+    /// Decides whether to retransmit the entries from `prev + 1` to `last`, which a follower has
+    /// reported missing. If so, records the retransmission and returns the index after which it
+    /// must begin. The gap must not be empty.
     ///
-    /// The follower repeats its report, so this returns `false` until `wait` has passed since the
+    /// The follower repeats its report, so this returns `None` until `wait` has passed since the
     /// previous retransmission or a [restart](Self::note_restart) of sending. As in RACK (RFC
     /// 8985), a retransmission counts as lost at once if a later one was acknowledged.
-    pub(super) fn begin_repair(&mut self, now: Instant, last: LogIndex, wait: Duration) -> bool {
-        let repaired_at = self.repairs.get(&last).copied().filter(|at| *at >= self.acknowledged_repair);
-        let is_due = repaired_at.max(self.restarted_at).is_none_or(|at| now.since(at) >= wait);
-        if is_due {
-            self.repairs.insert(last, now);
-        }
-        is_due
-    }
-
-    /// Returns the index after which the repair of the gap from `prev + 1` to `last` must begin. The
-    /// gap must not be empty.
     ///
     /// A gap grows with each Append that the follower does not keep. Its beginning is left out
-    /// while the retransmissions for earlier reports are younger than `wait`, and not known to be
-    /// lost. The new repair replaces the other repairs within the gap.
-    pub(super) fn skip_repaired(&mut self, now: Instant, prev: LogIndex, last: LogIndex, wait: Duration) -> LogIndex {
-        let mut repaired = prev;
-        for (&end, &at) in self.repairs.range(prev + 1..last) {
-            if at < self.acknowledged_repair || now.since(at) >= wait {
-                break;
-            }
-            repaired = end;
+    /// while the retransmissions for earlier reports may still arrive. The new repair replaces the
+    /// other repairs within the gap.
+    pub(super) fn begin_repair(
+        &mut self,
+        now: Instant,
+        prev: LogIndex,
+        last: LogIndex,
+        wait: Duration,
+    ) -> Option<LogIndex> {
+        let is_recent = |at| now.since(at) < wait;
+        let may_arrive = |at: &Instant| *at >= self.acknowledged_repair && is_recent(*at);
+        if self.repairs.get(&last).is_some_and(may_arrive) || self.restarted_at.is_some_and(is_recent) {
+            return None;
         }
+        let arriving = self.repairs.range(prev + 1..last).take_while(|(_, at)| may_arrive(at));
+        let repaired = arriving.last().map_or(prev, |(end, _)| *end);
         while let Some((&end, _)) = self.repairs.range(repaired + 1..last).next() {
             self.repairs.remove(&end);
         }
-        repaired
+        self.repairs.insert(last, now);
+        Some(repaired)
     }
 
     /// Notes that the leader sends all unacknowledged entries again, which repairs every gap.
@@ -322,16 +319,13 @@ mod tests {
     #[test]
     fn a_gap_is_repaired_once_in_each_round_trip() {
         let (mut catch_up, wait) = (CatchUp::new(), Duration::from_millis(60));
-        assert_eq!([0, 59, 60].map(|millis| catch_up.begin_repair(at(millis), 10, wait)), [true, false, true]);
+        assert_eq!([0, 59, 60].map(|millis| catch_up.begin_repair(at(millis), 0, 10, wait)), [Some(0), None, Some(0)]);
     }
 
     #[test]
     fn a_growing_gap_is_repaired_from_its_beginning_once_in_each_round_trip() {
         let (mut catch_up, wait) = (CatchUp::new(), Duration::from_millis(60));
-        let repair = |(millis, last)| {
-            assert!(catch_up.begin_repair(at(millis), last, wait));
-            catch_up.skip_repaired(at(millis), 0, last, wait)
-        };
-        assert_eq!([(0, 10), (1, 20), (59, 30), (60, 40), (61, 50)].map(repair), [0, 10, 20, 0, 40]);
+        let repair = |(millis, last)| catch_up.begin_repair(at(millis), 0, last, wait);
+        assert_eq!([(0, 10), (1, 20), (59, 30), (60, 40), (61, 50)].map(repair), [0, 10, 20, 0, 40].map(Some));
     }
 }

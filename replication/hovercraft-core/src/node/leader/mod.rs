@@ -336,7 +336,7 @@ impl Leader {
         // The entry has left the follower's log, and its client still retransmits. A ForwardIds
         // message about a young entry does not show that: the follower may have sent it just before
         // the Append arrived.
-        has_applied && now.since(record.at) >= self.config.timing.order_age_max
+        has_applied && bodies.is_old(now, record.at)
     }
 
     /// Takes over the client replies that the failed member `gone` was assigned to send, and may

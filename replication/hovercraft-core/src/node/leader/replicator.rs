@@ -712,11 +712,11 @@ impl Replicator {
         let end = gap.index.min(follower.catch_up.flying_after().unwrap_or(follower.sent));
         // The lookup makes the node read the entry from its journal, for the next report of the gap.
         let is_unread = || prev + 1 >= log.oldest() && log.read(prev + 1).is_none();
-        let wait = follower.timeout();
-        if prev >= end || is_unread() || !follower.catch_up.begin_repair(now, end, wait) {
+        if prev >= end || is_unread() {
             return;
         }
-        let repaired = follower.catch_up.skip_repaired(now, prev, end, wait);
+        let wait = follower.timeout();
+        let Some(repaired) = follower.catch_up.begin_repair(now, prev, end, wait) else { return };
         let range = repaired + 1..=end.min(prev + self.config.limits.catch_up_entries_max);
         let entries = Entries { range, bytes_max: follower.catch_up.window() };
         let appends = self.appends_for(now, at, entries, cx.raft, cx.out);
