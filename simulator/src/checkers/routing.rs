@@ -9,8 +9,9 @@
 //!
 //! The checker keeps its own records, which know less than the router. A request counts as answered
 //! as soon as any FEEDBACK of its worker names it, whatever number the FEEDBACK has. It is forgotten
-//! exactly at its deadline, even while the router is paused. A packet that the router takes for a
-//! copy starts no record. So the records never show more unanswered requests than the router knows of.
+//! exactly at its deadline, even while the router is paused. A packet starts no new record if the
+//! router takes it for a copy, and the worker did get that request earlier. So the records never show
+//! more unanswered requests than the router knows of.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,6 +39,8 @@ pub struct Routing {
     replaced: BTreeSet<(Address, u64)>,
     /// Worker of each unanswered request, and the time of forwarding.
     passed: BTreeMap<RpcId, (Address, Instant)>,
+    /// All requests that the workers' present processes have got.
+    seen: BTreeSet<(Address, RpcId)>,
     /// The router's counter `packets_of_known_requests` after its previous step.
     copies: u64,
 }
@@ -53,8 +56,8 @@ struct Worker {
 impl Routing {
     /// Creates the records for a new process, which knows no worker.
     pub fn new(config: &RouterConfig) -> Self {
-        let (workers, replaced, passed) = Default::default();
-        Self { config: config.clone(), workers, replaced, passed, copies: 0 }
+        let (workers, replaced, passed, seen) = Default::default();
+        Self { config: config.clone(), workers, replaced, passed, seen, copies: 0 }
     }
 
     /// Records FEEDBACK that a worker sends to the router.
@@ -156,7 +159,7 @@ impl Routing {
             Some((at, _)) if *at != to => {
                 return Err(Violation::RequestSplitAcrossWorkers { rpc, first: *at, second: to });
             }
-            None if !is_copy => {}
+            None if self.seen.insert((to, rpc)) || !is_copy => {}
             _ => return Ok(()),
         }
         self.passed.insert(rpc, (to, now));
@@ -169,6 +172,7 @@ impl Routing {
 
     fn forget(&mut self, worker: Address) {
         self.passed.retain(|_, (at, _)| *at != worker);
+        self.seen.retain(|(at, _)| *at != worker);
     }
 }
 
