@@ -794,8 +794,8 @@ impl Snapshots {
     /// for ever. Returns whether that snapshot is due, which happens a little before entries must
     /// wait.
     ///
-    /// `dispatched` is the last log index handed over for execution. The reservation lapses if
-    /// execution stalls before the snapshot can begin.
+    /// `dispatched` is the last log index handed over for execution. If execution stalls before
+    /// the snapshot can begin, the node takes one at that index instead, and the reservation lapses.
     fn keep_room_for_snapshot(&mut self, now: Instant, dispatched: LogIndex) -> bool {
         /// How long disk space stays reserved for a pending snapshot that makes no progress. After
         /// that, the node releases the space for new log entries, because the snapshot may be
@@ -811,8 +811,13 @@ impl Snapshots {
         if !(is_short && frees) || self.taking.is_some() || approaches {
             self.unstalled = (now, dispatched);
         }
+        let is_stalled = now.since(self.unstalled.0) >= BEGIN_TIMEOUT;
+        if can_take && is_stalled {
+            // The next commit may need a follower that needs a snapshot, and new entries will take its room.
+            self.want(dispatched);
+        }
         // A node that catches up can fill its disk before the next tick, so the limit is set in advance.
-        let keeps = can_take && (frees || !is_short) && now.since(self.unstalled.0) < BEGIN_TIMEOUT;
+        let keeps = can_take && (frees || !is_short) && !is_stalled;
         self.budget.keep_for_snapshot(keeps.then(|| len.unwrap_or(self.budget.headroom())));
         can_take && is_short && frees
     }
@@ -1132,6 +1137,18 @@ mod tests {
             fetch(&mut parts, 2, 1);
             assert_eq!(begins(&mut parts, START), is_taken);
         }
+    }
+
+    #[test]
+    fn a_short_node_whose_last_entry_is_not_committed_takes_an_earlier_snapshot_after_a_second() {
+        let mut parts = executed(2);
+        parts.snapshots.set_journal_size(8 << 20);
+        let tick = |(millis, available)| {
+            parts.snapshots.set_room(Room { available, size: 64 << 20 });
+            parts.snapshots.watch_room(at(millis), 3, &parts.execution, &mut parts.out);
+            begins(&mut parts, at(millis))
+        };
+        assert_eq!([(0, 32 << 20), (999, 7 << 20), (1000, 7 << 20)].map(tick), [false, false, true]);
     }
 
     #[test]
