@@ -24,6 +24,11 @@ impl Epochs {
         Self { committed: [(first.epoch, first.clone())].into(), reported: Vec::new() }
     }
 
+    /// Returns the committed membership with the highest epoch.
+    pub(super) fn newest(&self) -> &Membership {
+        self.committed.values().next_back().expect("the first membership is committed")
+    }
+
     /// Records a membership that a node has committed.
     ///
     /// # Errors
@@ -91,6 +96,16 @@ mod tests {
         assert_eq!(checker.committed(N1, &left(N1)), Ok(()));
         assert_eq!(checker.told(N1, &Membership { epoch: 3, ..group(2) }), Ok(()), "removed members may be left out");
         assert!(checker.told(N1, &left(N2)).is_err());
+    }
+
+    #[test]
+    fn the_newest_membership_stays_when_its_node_forgets_the_commit() {
+        let mut checker = Epochs::new(&group(3));
+        assert_eq!(checker.newest(), &group(3));
+        let next = Membership { epoch: 2, ..group(2) };
+        assert_eq!(checker.committed(N1, &next), Ok(()));
+        assert_eq!(checker.committed(N1, &group(3)), Ok(()));
+        assert_eq!(checker.newest(), &next);
     }
 
     #[test]

@@ -386,6 +386,11 @@ impl Checkers {
         &mut self.identities
     }
 
+    /// Returns the newest membership that any node has known to be committed.
+    pub(crate) fn newest_membership(&self) -> &Membership {
+        self.epochs.newest()
+    }
+
     /// Returns the highest index that any node has executed.
     pub(crate) fn executed(&self) -> LogIndex {
         self.stated.executed()

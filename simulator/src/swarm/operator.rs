@@ -261,8 +261,9 @@ impl Operator {
 
     /// Continues the current task or starts the next one, if it is time to.
     pub fn act(&mut self, world: &mut World) {
-        let known = (1..=world.hosts()).filter_map(|id| Some(world.node(id)?.committed_membership()));
-        if let Some(newest) = known.max_by_key(|known| known.epoch).filter(|known| known.epoch > self.committed.epoch) {
+        // A leader may commit a change, report it, and die between two calls. Only the checkers see that.
+        let newest = world.newest_membership();
+        if newest.epoch > self.committed.epoch {
             self.committed = newest.clone();
         }
         self.commanded.retain(|_, until| *until >= world.now());

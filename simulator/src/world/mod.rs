@@ -544,6 +544,12 @@ impl World {
         Some(self.node(self.leader()?)?.committed_membership())
     }
 
+    /// Returns the newest membership that any node has known to be committed, if the checkers are
+    /// on. No running node need know that: a commit index does not survive a restart.
+    pub(crate) fn newest_membership(&self) -> &Membership {
+        self.checkers[0].newest_membership()
+    }
+
     /// Returns whether there is a leader and its latest membership is final: it is committed and
     /// not joint, and all nodes that are to vote do so.
     pub fn members_settled(&self) -> bool {
