@@ -78,6 +78,10 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // False alarm: a power loss brought back a deleted file, whose room another program had taken.
+        556_601_827_523,
+        // False alarm: the only node that knew of a committed removal died before the check had looked.
+        18_442_241_952_661_535_352,
         // A leader just below its reserve took no snapshot for the follower that it needed for a majority.
         18_442_242_628_759_008_302,
         // False alarm: a paused router forwarded a copy after the deadline, and the checker counted it as new.

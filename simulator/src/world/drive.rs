@@ -258,7 +258,9 @@ impl Drive {
 
     /// Replaces the files by a copy.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
+        let used = self.used();
         (self.disk, self.acknowledged) = (copy.disk.copy(self.rng.random()), copy.acknowledged);
+        self.small.give_back(self.used().saturating_sub(used));
         self.was_damaged |= copy.is_damaged || !self.lost().is_empty();
         self.is_broken = copy.is_broken;
         if copy.is_damaged && !self.config.syncs {
@@ -271,6 +273,11 @@ impl Drive {
         let copy = self.disk.copy(seed);
         copy.undo_flips(None);
         copy
+    }
+
+    /// Total length in bytes of the files that have a name.
+    fn used(&self) -> u64 {
+        self.disk.sizes(|_| true).iter().sum()
     }
 
     // Faults.
@@ -287,7 +294,7 @@ impl Drive {
 
     /// Simulates another program that takes up space on a small disk, until the time `until`.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
-        self.small.squeeze(squeeze, until, self.disk.sizes(|_| true).iter().sum());
+        self.small.squeeze(squeeze, until, self.used());
     }
 
     /// Notes that the node gives up the tables of its checkpoint at `index`.
@@ -312,7 +319,7 @@ impl Drive {
         let has_state =
             |name: &str| [SNAPSHOT_SUFFIX, tables::SUFFIX, "ing.part"].iter().any(|end| name.ends_with(end));
         *state = self.disk.sizes(has_state).into_iter().fold(*state, u64::max);
-        let used = self.disk.sizes(|_| true).iter().sum();
+        let used = self.used();
         let (size, usable) = self.small.limits(node, used, (*state, self.config.segment_bytes));
         self.disk.set_size(size, usable);
         let available = usable.checked_sub(used).ok_or_else(|| format!("its files have {used} bytes of {usable}"))?;
@@ -342,10 +349,12 @@ impl Drive {
 
     /// Ends the process. With durability `sync`, also loses changes that are not synced.
     pub(super) fn lose_power(&mut self) {
+        let used = self.used();
         match self.config.syncs {
             true => self.disk.lose_power(if self.rng.random_ratio(1, 4) { Loss::Everything } else { Loss::Random }),
             false => self.disk.end_process(),
         }
+        self.small.give_back(self.used().saturating_sub(used));
     }
 
     /// Flips a bit within the range `offsets` of a file. `choice` selects the bit; 0 is in the
@@ -806,4 +815,33 @@ fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
 /// Path of the file of a snapshot on a drive.
 pub(super) fn snapshot_path(info: &SnapshotInfo) -> PathBuf {
     Path::new(DATA).join(SNAPSHOTS).join(file_name(info))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_returns_takes_its_room_from_the_other_program() {
+        let (path, mut returned) = (Path::new("/file"), 0);
+        for seed in 0..16 {
+            let config = StorageConfig { is_small: true, ..StorageConfig::default() };
+            let mut drive = Drive::new(config, (GroupId(1), NodeId(1)), seed);
+            let files = drive.disk.files();
+            files.open(path, Access::Replace).unwrap().write_all_at(&vec![1; 1 << 20], 0).unwrap();
+            drive.disk.write_back();
+            let copy = drive.copy();
+            files.remove(path).unwrap();
+            drive.squeeze(Squeeze::Leaves(16), Instant::FAR_FUTURE);
+            if seed == 0 {
+                drive.put_back(copy);
+            } else {
+                drive.lose_power();
+                returned += drive.used();
+            }
+            let room = drive.measure(Instant::ZERO, None, &mut 0).unwrap().unwrap();
+            assert_eq!(room.available, room.floor());
+        }
+        assert!(returned > 0, "no power loss has undone the removal");
+    }
 }

@@ -47,6 +47,17 @@ impl SmallDisk {
         self.squeeze = Some((squeeze, until, used + self.tight));
     }
 
+    /// Takes `bytes` from the other program, because the node's files have grown by that much
+    /// without a write: a power loss has undone a removal, or a copy has replaced them.
+    ///
+    /// A real file system reuses the blocks of a file only when its removal is durable. So a file
+    /// that returns always has its room, and the node has filled nothing.
+    pub(super) fn give_back(&mut self, bytes: u64) {
+        if let Some((_, _, usable)) = &mut self.squeeze {
+            *usable += bytes;
+        }
+    }
+
     /// Whether the node should measure its disk now.
     pub(super) fn is_due(&mut self, now: Instant) -> bool {
         self.squeeze.take_if(|(_, until, _)| now >= *until);
