@@ -184,8 +184,13 @@ impl Segment {
     /// Opens a memory-mapped window for the next batches if the store does not sync, and the
     /// segment grows fast enough in small batches. Writes a safety marker there, which states that
     /// all batches before `safe` are persisted. Returns whether the next batch can be written
-    /// without blocking.
-    pub(super) fn prepare_nonblocking(&mut self, safe: u64, safety_marker: &Payload<'_>) -> Result<bool, StorageError> {
+    /// without blocking. `has_room` tells whether the disk has room for a new window.
+    pub(super) fn prepare_nonblocking(
+        &mut self,
+        safe: u64,
+        safety_marker: &Payload<'_>,
+        has_room: impl FnOnce() -> bool,
+    ) -> Result<bool, StorageError> {
         if !self.buffer.is_empty() || self.safety == Safety::Synced {
             return Ok(false);
         }
@@ -193,7 +198,7 @@ impl Segment {
             self.window = None;
         }
         let is_worth_it = self.file.is_window_worthwhile(self.end) && self.last_len <= WINDOW_BYTES / 4;
-        if is_worth_it && self.window.is_none() && self.may_map {
+        if is_worth_it && self.window.is_none() && self.may_map && has_room() {
             let window = self.file.open_window(self.end);
             self.window = window
                 .inspect_err(|error| tracing::debug!(%error, "cannot write the journal through a memory mapping"))

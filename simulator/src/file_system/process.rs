@@ -189,10 +189,8 @@ impl File for Handle {
     }
 
     /// Decides at random whether to write through a mapped window, because there is no clock here.
-    /// Returns false if the disk has a size, because a window is too large for a small disk.
     fn is_window_worthwhile(&mut self, _: u64) -> bool {
-        let mut machine = self.process.shared.lock();
-        machine.happens(16) && machine.room().is_none()
+        self.process.shared.lock().happens(16)
     }
 
     fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>> {

@@ -159,6 +159,8 @@ pub(super) struct Drive {
     /// Number of syncs until the next audit.
     audit_in: u64,
     small: SmallDisk,
+    /// Length in bytes of the longest snapshot or table file on any disk, at the last measurement.
+    state: u64,
     /// Index of the last checkpoint that the node has discarded for lack of disk space.
     given_up: LogIndex,
 }
@@ -184,6 +186,7 @@ impl Drive {
             rng,
             audit_in: 0,
             small: SmallDisk::default(),
+            state: 0,
             given_up: 0,
         }
     }
@@ -261,6 +264,7 @@ impl Drive {
         let used = self.used();
         (self.disk, self.acknowledged) = (copy.disk.copy(self.rng.random()), copy.acknowledged);
         self.small.give_back(self.used().saturating_sub(used));
+        self.resize(None);
         self.was_damaged |= copy.is_damaged || !self.lost().is_empty();
         self.is_broken = copy.is_broken;
         if copy.is_damaged && !self.config.syncs {
@@ -295,6 +299,20 @@ impl Drive {
     /// Simulates another program that takes up space on a small disk, until the time `until`.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
         self.small.squeeze(squeeze, until, self.used());
+        self.resize(None);
+    }
+
+    /// Lets the file system of a small disk report its present limits, and returns them; see
+    /// [`SmallDisk::limits`].
+    ///
+    /// The store asks the file system before it takes room, also between two measurements. So this
+    /// must follow at once when the disk is replaced, or another program takes room.
+    fn resize(&mut self, node: Option<&Node>) -> (u64, u64) {
+        let (size, usable) = self.small.limits(node, self.used(), (self.state, self.config.segment_bytes));
+        if self.config.is_small {
+            self.disk.set_size(size, usable);
+        }
+        (size, usable)
     }
 
     /// Notes that the node gives up the tables of its checkpoint at `index`.
@@ -319,9 +337,8 @@ impl Drive {
         let has_state =
             |name: &str| [SNAPSHOT_SUFFIX, tables::SUFFIX, "ing.part"].iter().any(|end| name.ends_with(end));
         *state = self.disk.sizes(has_state).into_iter().fold(*state, u64::max);
-        let used = self.used();
-        let (size, usable) = self.small.limits(node, used, (*state, self.config.segment_bytes));
-        self.disk.set_size(size, usable);
+        self.state = *state;
+        let (used, (size, usable)) = (self.used(), self.resize(node));
         let available = usable.checked_sub(used).ok_or_else(|| format!("its files have {used} bytes of {usable}"))?;
         Ok(Some(Room { available, size }))
     }
@@ -843,5 +860,17 @@ mod tests {
             assert_eq!(room.available, room.floor());
         }
         assert!(returned > 0, "no power loss has undone the removal");
+    }
+
+    #[test]
+    fn the_file_system_reports_its_room_before_the_next_measurement() {
+        let config = StorageConfig { is_small: true, ..StorageConfig::default() };
+        let mut drive = Drive::new(config, (GroupId(1), NodeId(1)), 0);
+        let reported = |drive: &Drive| drive.disk.files().room(Path::new(DATA));
+        let room = drive.measure(Instant::ZERO, None, &mut 1000).unwrap().unwrap();
+        drive.put_back(drive.copy());
+        assert_eq!(reported(&drive), Some(room));
+        drive.squeeze(Squeeze::Leaves(16), Instant::FAR_FUTURE);
+        assert_eq!(reported(&drive), Some(Room { available: room.floor(), ..room }));
     }
 }

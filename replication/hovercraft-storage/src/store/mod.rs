@@ -907,7 +907,9 @@ impl Storage for DiskStorage {
 
     fn prepare_nonblocking(&mut self) -> Result<bool, StorageError> {
         let (safe, marker) = (self.safe, self.mark_after(&Persist::default()));
-        let is_ready = self.safe == self.next && self.current_mut().prepare_nonblocking(safe, &marker)?;
+        let has_room = || room::fits_window(self.config.files(), &self.path);
+        let current = self.current.as_mut().expect("the store is loaded before it is written");
+        let is_ready = self.safe == self.next && current.prepare_nonblocking(safe, &marker, has_room)?;
         if is_ready {
             self.known_safe = safe;
         }

@@ -114,6 +114,18 @@ fn a_missing_safe_batch_is_damage() {
 }
 
 #[test]
+fn a_window_takes_at_most_a_quarter_of_the_floor_and_of_the_free_space() {
+    let (size, free) = (64 * WINDOW_BYTES, 4 * WINDOW_BYTES);
+    for (size, free, opens) in [(size, free, true), (size - 1, free, false), (size, free - 1, false)] {
+        let directory = TestStore::new();
+        let (mut store, _) = load(&directory).unwrap();
+        directory.0.set_size(size, directory.0.sizes(|_| true).iter().sum::<u64>() + free);
+        // The simulated file system finds a window worthwhile only now and then.
+        assert_eq!((0..1000).any(|_| store.prepare_nonblocking().unwrap()), opens, "{free} bytes of {size}");
+    }
+}
+
+#[test]
 fn a_batch_that_does_not_fit_is_not_written() {
     let directory = TestStore::new();
     let (mut store, _) = load(&directory).unwrap();
