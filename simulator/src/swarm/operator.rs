@@ -261,7 +261,8 @@ impl Operator {
 
     /// Continues the current task or starts the next one, if it is time to.
     pub fn act(&mut self, world: &mut World) {
-        // A leader may commit a change, report it, and die between two calls. Only the checkers see that.
+        // A leader may commit a change, report it, and die between two calls. Only the checkers
+        // see that.
         let newest = world.newest_membership();
         if newest.epoch > self.committed.epoch {
             self.committed = newest.clone();

@@ -207,7 +207,7 @@ impl Snapshots {
             has_new_checkpoint: false,
             has_lost_tables: kept.is_none() && compacted > 0,
             lost_bytes: 0,
-            unstalled: Default::default(),
+            unstalled: (now, 0),
             budget: Budget::new(config),
             taking: None,
             wanted: None,
@@ -812,12 +812,11 @@ impl Snapshots {
             self.unstalled = (now, dispatched);
         }
         let is_stalled = now.since(self.unstalled.0) >= BEGIN_TIMEOUT;
-        if can_take && is_stalled {
-            // The next commit may need a follower that needs a snapshot, and new entries will take its room.
-            self.want(dispatched);
-        }
+        // The next commit may need a follower that needs a snapshot. So one is requested while its
+        // room is still reserved.
+        let is_requested = can_take && is_stalled && self.wanted < Some(dispatched) && self.want(dispatched);
         // A node that catches up can fill its disk before the next tick, so the limit is set in advance.
-        let keeps = can_take && (frees || !is_short) && !is_stalled;
+        let keeps = can_take && (frees || !is_short) && (!is_stalled || is_requested);
         self.budget.keep_for_snapshot(keeps.then(|| len.unwrap_or(self.budget.headroom())));
         can_take && is_short && frees
     }
@@ -1142,6 +1141,7 @@ mod tests {
     #[test]
     fn a_short_node_whose_last_entry_is_not_committed_takes_an_earlier_snapshot_after_a_second() {
         let mut parts = executed(2);
+        parts.extend(blanks(1));
         parts.snapshots.set_journal_size(8 << 20);
         let tick = |(millis, available)| {
             parts.snapshots.set_room(Room { available, size: 64 << 20 });
@@ -1149,6 +1149,7 @@ mod tests {
             begins(&mut parts, at(millis))
         };
         assert_eq!([(0, 32 << 20), (999, 7 << 20), (1000, 7 << 20)].map(tick), [false, false, true]);
+        assert!(parts.snapshots.budget().is_full(), "the room of the snapshot is still reserved");
     }
 
     #[test]
