@@ -50,6 +50,10 @@ const GOODPUT_MIN: f64 = 0.5;
 /// Minimum of Jain's fairness index over the clients. If one of two clients starves, the index is
 /// 0.5.
 const FAIRNESS_MIN: f64 = 0.55;
+/// Queue on a link that a client with a small window tolerates, beyond half of its base round trip.
+const JITTER: Duration = Duration::from_millis(8);
+/// Longest time over which a client with a small window spreads the packets of a request.
+const PACING_MAX: Duration = Duration::from_millis(20);
 /// Maximum time until the cluster is back to normal, once all followers have caught up.
 const RECOVERY_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of a burst's operations in flight: one and a half times the initial window.
@@ -283,10 +287,17 @@ impl Overload {
 
     /// Returns the bound for the 90th percentile of the latency.
     fn latency_max(&self, setup: &Setup) -> Duration {
-        // Slow clients take 8 ms on a link for jitter. A request, its entry and the acknowledgement
-        // each pass that queue.
-        let targets = if matches!(self.bottleneck, Bottleneck::Link { .. }) { 20 + 3 * 4 } else { 20 };
-        TARGET_DELAY * targets + setup.idle_latency(setup.len) * 2 + self.operation_time() * 20
+        let bound = TARGET_DELAY * 20 + setup.idle_latency(setup.len) * 2 + self.operation_time() * 20;
+        if !matches!(self.bottleneck, Bottleneck::Link { .. }) {
+            return bound;
+        }
+        // Clients take some queue on a link for jitter, and so let it stand (protocol.md §9). A
+        // request, its entry and the acknowledgement each pass that queue.
+        let half_of_base = setup.client_distance + setup.follower_distance;
+        let tolerated = half_of_base + JITTER;
+        // The latency counts from the first packet, and the leader needs the last one.
+        let paced = if setup.len < LONG { Duration::ZERO } else { PACING_MAX };
+        bound + tolerated * 3 + paced
     }
 
     /// Checks the goodput, latency and fairness of the flow that overloads the cluster. Also checks

@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // False alarm: the bound of the latency on a full link left out the distance and the pacing.
+        678_565_911_709,
         // After a rollback the disk reported no size, and the journal's mapped pages took more than its room.
         18_442_257_813_329_968_465,
         // False alarm: a power loss brought back a deleted file, whose room another program had taken.
