@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // Two voters had moved, and the short terms of a leaving third one put off their search.
+        833_469_180_269,
         // False alarm: the bound of the latency on a full link left out the distance and the pacing.
         678_565_911_709,
         // After a rollback the disk reported no size, and the journal's mapped pages took more than its room.

@@ -19,7 +19,7 @@ use siphasher::sip::SipHasher13;
 
 use super::roster::Roster;
 use crate::config::NodeConfig;
-use crate::consensus::Consensus;
+use crate::consensus::{Consensus, Role};
 use crate::id::{ClusterId, MemberId, NodeId};
 use crate::membership::{Addresses, HostName, Membership};
 use crate::message::{Envelope, Located, Message, Refusal, Refused};
@@ -79,9 +79,9 @@ impl Moves {
     }
 
     /// Checks whether members have moved to other addresses, if the periodic check is due. Tries to
-    /// locate each member that was never heard from, or for which `is_silent` returns true. Also
-    /// tells the leader if this node's own addresses or host name differ from those in the
-    /// membership.
+    /// locate each member that was never heard from, or for which `is_silent` returns true. A
+    /// candidate tries that for all members. Also tells the leader if this node's own addresses or
+    /// host name differ from those in the membership.
     pub(super) fn check_addresses(
         &mut self,
         is_silent: impl Fn(MemberId) -> bool,
@@ -93,13 +93,17 @@ impl Moves {
             return;
         }
         self.check_at = cx.now + self.config.timing.election_min();
+        // A candidate may lack the vote of a member that has moved. It cannot wait for the search
+        // that begins without a leader: each leader that it hears puts that off, also one that only
+        // hands leadership to it again, and records no addresses.
+        let is_candidate = raft.role() == Role::Candidate;
         for member in roster.sources().to_vec() {
             // A member may move on or back, or learn its new address later than this node.
             let moved = roster.check_move(member);
             if let Some((at, _)) = moved {
                 self.send_locate(member, at, 0, roster, cx.out);
             }
-            let is_missed = || roster.boot_id(member).is_none() || is_silent(member);
+            let is_missed = || is_candidate || roster.boot_id(member).is_none() || is_silent(member);
             if moved.map_or_else(is_missed, |(_, is_confirmed)| !is_confirmed) {
                 self.look_for(member, roster, cx.out);
             }
@@ -324,6 +328,22 @@ mod tests {
         assert_eq!(next(&mut parts, true), None);
         send_from_elsewhere(&mut parts, 2, proof);
         assert_eq!([false, true].map(|may_change| next(&mut parts, may_change)), [None, Some(addresses(9))]);
+    }
+
+    #[test]
+    fn a_candidate_looks_for_a_member_at_its_hints_although_it_has_just_heard_a_leader() {
+        for (is_candidate, expected) in [(false, 0), (true, 1)] {
+            let mut parts = Parts::following(|_| {});
+            parts.receive(envelope(3), &Message::TimeoutNow);
+            parts.peers.handle_address(NodeId(2), &[addresses(2)]);
+            parts.peers.handle_address(NodeId(3), &[addresses(9)]);
+            if is_candidate {
+                parts.step(|raft| raft.step_timeout_now(member(2), 1));
+            }
+            parts.peers.tick(START, |_| false, &mut parts.replica, &mut parts.out);
+            let locates = parts.sent().into_iter().filter(|(_, message)| matches!(message, Message::Locate(_)));
+            assert_eq!(locates.map(|(to, _)| to).collect::<Vec<_>>(), vec![To::Member(3); expected]);
+        }
     }
 
     #[test]
