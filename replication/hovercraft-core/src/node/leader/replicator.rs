@@ -152,13 +152,11 @@ impl Replicator {
     }
 
     /// Whether the follower `node` can be chosen to answer the client of the log entry after
-    /// `last`. It must be caught up, have been heard recently, and have fewer than
-    /// `window_entries_max` entries to apply (§5.3).
+    /// `last`. It must keep up, and have fewer than `window_entries_max` entries to apply (§5.3).
     pub(crate) fn can_reply(&self, now: Instant, node: NodeId, last: LogIndex) -> bool {
         self.followers.iter().any(|follower| {
             follower.member.node() == node
-                && (follower.in_step && follower.is_fresh(now, self.config.timing.fresh)
-                    || mutated!(SilentReplierChosen))
+                && (follower.keeps_up(now, self.config.timing.fresh) || mutated!(SilentReplierChosen))
                 && last.saturating_sub(follower.applied) < self.config.limits.window_entries_max as u64
         })
     }
@@ -239,12 +237,10 @@ impl Replicator {
         self.followers.iter().filter_map(|follower| follower.retransmit_at).min()
     }
 
-    /// The followers that were heard recently and are up to date, so that they receive the one
+    /// The followers that have answered recently and are up to date, so that they receive the one
     /// Append that the leader sends to all.
     fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> + Clone {
-        self.followers
-            .iter()
-            .filter(move |follower| follower.in_step && follower.is_fresh(now, self.config.timing.fresh))
+        self.followers.iter().filter(move |follower| follower.keeps_up(now, self.config.timing.fresh))
     }
 }
 
@@ -306,7 +302,7 @@ impl Replicator {
     /// is retransmitted to it, and it is not chosen to reply to clients.
     pub(crate) fn note_exit(&mut self, member: MemberId) {
         if let Some(follower) = self.follower_mut(member) {
-            (follower.heard, follower.present_since) = (None, Instant::FAR_FUTURE);
+            (follower.heard, follower.answered, follower.present_since) = (None, None, Instant::FAR_FUTURE);
             follower.fall_out_of_step();
         }
     }
@@ -349,6 +345,11 @@ impl Replicator {
             }
         }
         follower.heard = Some(now);
+        // A client's direct read makes a follower ask for a read index, even if it does not hear this
+        // leader. Failure that this prevents: it is chosen to answer an entry that never reaches it.
+        if ack.read_question == 0 || ack.heartbeat || ack.arrived > 0 || ack.matched > follower.matched {
+            follower.answered = Some(now);
+        }
         if ack.clock > 0 && (ack.heartbeat || follower.clock.is_none()) {
             follower.clock = Some(Reading::new(ack.clock, time));
         }
@@ -967,6 +968,9 @@ pub(crate) struct Progress {
     reach: Reach,
     /// Time of the follower's last acknowledgement in this term.
     heard: Option<Instant>,
+    /// Like `heard`, but without the acknowledgements that only ask for a read index. They show
+    /// that the follower runs, but not that it hears this leader.
+    answered: Option<Instant>,
     /// Time since which the follower has been heard without interruption. It has probably missed
     /// the requests from before that time.
     present_since: Instant,
@@ -1050,6 +1054,7 @@ impl Progress {
             member,
             reach: Reach::new(),
             heard: None,
+            answered: None,
             present_since: Instant::ZERO,
             matched: 0,
             applied: 0,
@@ -1074,6 +1079,11 @@ impl Progress {
     /// Whether the follower has acknowledged anything in this term within the time `fresh`.
     fn is_fresh(&self, now: Instant, fresh: Duration) -> bool {
         self.heard.is_some_and(|heard| now.since(heard) <= fresh)
+    }
+
+    /// Whether the follower is in step, and has answered this leader within the time `fresh`.
+    fn keeps_up(&self, now: Instant, fresh: Duration) -> bool {
+        self.in_step && self.answered.is_some_and(|answered| now.since(answered) <= fresh)
     }
 
     /// Whether the follower has missed the body of a long request, and has yet to fetch it from
@@ -1250,6 +1260,21 @@ mod tests {
         let (_, leader) = Parts::leading(|config| config.limits.window_entries_max = 4);
         let can_reply = |(millis, last)| leader.replicator.can_reply(at(millis), NodeId(2), last);
         assert_eq!([(50, 3), (51, 3), (50, 4)].map(can_reply), [true, false, false]);
+    }
+
+    #[test]
+    fn a_question_for_a_read_index_alone_makes_no_follower_a_replier() {
+        let question = AppendAck { matched: 1, read_question: 1, ..AppendAck::default() };
+        for (ack, can_reply) in [
+            (question, false),
+            (AppendAck { heartbeat: true, ..question }, true),
+            (AppendAck { arrived: 2, ..question }, true),
+            (AppendAck { matched: 2, ..question }, true),
+        ] {
+            let (parts, mut leader) = Parts::leading(|_| {});
+            leader.replicator.note_ack(at(60), at(60), member(2), &ack, parts.replica.raft());
+            assert_eq!(leader.replicator.can_reply(at(60), NodeId(2), 1), can_reply, "{ack:?}");
+        }
     }
 
     #[test]
