@@ -155,12 +155,16 @@ impl Routing {
         if !there {
             return Err(Violation::RoutedToUnavailableWorker { rpc, worker: to });
         }
-        match self.passed.get(&rpc) {
-            Some((at, _)) if *at != to => {
-                return Err(Violation::RequestSplitAcrossWorkers { rpc, first: *at, second: to });
-            }
-            None if self.seen.insert((to, rpc)) || !is_copy => {}
-            _ => return Ok(()),
+        if let Some(&(first, _)) = self.passed.get(&rpc) {
+            return if first == to {
+                Ok(())
+            } else {
+                Err(Violation::RequestSplitAcrossWorkers { rpc, first, second: to })
+            };
+        }
+        let was_seen = !self.seen.insert((to, rpc));
+        if was_seen && is_copy {
+            return Ok(());
         }
         self.passed.insert(rpc, (to, now));
         let unanswered = self.passed.values().filter(|(at, _)| *at == to).count();

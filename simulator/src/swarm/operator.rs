@@ -64,8 +64,6 @@ pub struct Operator {
     joining: Option<u16>,
     /// The options with which nodes start.
     launch: Launch,
-    /// The newest membership that any node has known to be committed.
-    committed: Membership,
     /// Nodes that a command may still add or remove, each with the time by which all datagrams of that
     /// command have arrived. A late copy would undo the opposite command.
     commanded: BTreeMap<u16, Instant>,
@@ -121,7 +119,6 @@ impl Default for Operator {
             recipe: None,
             joining: None,
             launch: Launch::default(),
-            committed: Membership::default(),
             commanded: BTreeMap::new(),
             deaths: 0,
             copy: None,
@@ -144,11 +141,6 @@ impl Operator {
 
     pub(super) fn terminal(&mut self) -> &mut Terminal<Agrees> {
         &mut self.terminal
-    }
-
-    /// Returns the newest membership that any node has known to be committed.
-    pub(super) fn committed(&self) -> &Membership {
-        &self.committed
     }
 
     /// Returns the number of machines that have failed for good so far.
@@ -261,12 +253,6 @@ impl Operator {
 
     /// Continues the current task or starts the next one, if it is time to.
     pub fn act(&mut self, world: &mut World) {
-        // A leader may commit a change, report it, and die between two calls. Only the checkers
-        // see that.
-        let newest = world.newest_membership();
-        if newest.epoch > self.committed.epoch {
-            self.committed = newest.clone();
-        }
         self.commanded.retain(|_, until| *until >= world.now());
         self.join(world);
         let agrees =
@@ -318,12 +304,12 @@ impl Operator {
             Task::Follows => self.follow_recipe(world, agrees),
             _ if agrees.is_none() => Some(task),
             Task::Adds { id, promote } => {
-                self.end_change(world, id, agrees == Some(true) && self.committed.of_node(NodeId(id)).is_none());
+                self.end_change(world, id, agrees == Some(true) && !is_member(world, id));
                 self.admits(world, id, promote)
             }
             Task::Removes { id, kills } => {
                 let is_done = agrees == Some(true);
-                self.end_change(world, id, is_done && self.committed.of_node(NodeId(id)).is_some());
+                self.end_change(world, id, is_done && is_member(world, id));
                 if is_done && kills {
                     world.kill(id);
                 }
@@ -367,8 +353,8 @@ impl Operator {
     fn end_change(&mut self, world: &mut World, id: u16, is_untrue: bool) {
         self.commanded.insert(id, world.last_arrival());
         if is_untrue {
-            let what =
-                format!("a command has added or removed n{id}, but the members are {:?}", self.committed.members);
+            let members = &world.newest_membership().members;
+            let what = format!("a command has added or removed n{id}, but the members are {members:?}");
             world.report(Violation::RecipeFails { what });
         }
     }
@@ -569,6 +555,12 @@ pub fn known_batch(world: &World, id: u16) -> Option<u64> {
         world.host(other.node().0).volume().stored()?.peers.iter().find(|peer| peer.member == member)
     };
     others.map(|other| known(other).map_or(0, |peer| peer.stored)).min()
+}
+
+/// Whether node `id` is a committed member. A leader may commit a change, report it, and die before
+/// the operator looks again. Only the checkers see that, so this asks them and not a leader.
+fn is_member(world: &World, id: u16) -> bool {
+    world.newest_membership().of_node(NodeId(id)).is_some()
 }
 
 /// Returns whether every client that needs node addresses knows at least one member that stays and

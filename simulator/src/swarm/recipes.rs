@@ -126,7 +126,7 @@ impl Recipe {
             (_, Some(false)) => return false,
             (Step::Asks { id }, Some(true)) => self.stop(world, id),
             (Step::Waits { started }, Some(true)) => {
-                self.check_ready(world, operator, started);
+                self.check_ready(world, started);
                 return self.take_next(world, operator);
             }
         }
@@ -163,7 +163,7 @@ impl Recipe {
 
     /// Ends the process of a node, starts another one, and begins to wait for it.
     fn restart(&mut self, world: &mut World, operator: &mut Operator, id: u16) {
-        let members = operator.committed();
+        let members = world.newest_membership().clone();
         if !members.is_quorum(|member| member.node().0 != id && operator.is_alive(world, member)) {
             let command = if self.names_nodes { "can-stop" } else { "wait" };
             let what = format!("`cluster {command}` lets n{id} stop, but no quorum of {:?} is left", members.members);
@@ -189,8 +189,8 @@ impl Recipe {
 
     /// Checks the nodes for which `cluster wait` has waited. Any of them may have crashed since its
     /// reply, so only facts count that a crash does not change.
-    fn check_ready(&self, world: &mut World, operator: &Operator, started: Option<u16>) {
-        let members = operator.committed();
+    fn check_ready(&self, world: &mut World, started: Option<u16>) {
+        let members = world.newest_membership();
         let all = members.members.keys().map(|member| member.node().0).filter(|_| !self.names_nodes);
         let lacks = |id: u16| {
             let member = world.host(id).member().filter(|_| !world.is_gone(id)).and_then(|member| members.get(member));

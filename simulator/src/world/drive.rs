@@ -159,8 +159,6 @@ pub(super) struct Drive {
     /// Number of syncs until the next audit.
     audit_in: u64,
     small: SmallDisk,
-    /// Length in bytes of the longest snapshot or table file on any disk, at the last measurement.
-    state: u64,
     /// Index of the last checkpoint that the node has discarded for lack of disk space.
     given_up: LogIndex,
 }
@@ -186,7 +184,6 @@ impl Drive {
             rng,
             audit_in: 0,
             small: SmallDisk::default(),
-            state: 0,
             given_up: 0,
         }
     }
@@ -261,16 +258,26 @@ impl Drive {
 
     /// Replaces the files by a copy.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
-        let used = self.used();
-        (self.disk, self.acknowledged) = (copy.disk.copy(self.rng.random()), copy.acknowledged);
-        self.small.give_back(self.used().saturating_sub(used));
-        self.resize(None);
+        self.acknowledged = copy.acknowledged;
+        self.change_files(|drive| drive.disk = copy.disk.copy(drive.rng.random()));
         self.was_damaged |= copy.is_damaged || !self.lost().is_empty();
         self.is_broken = copy.is_broken;
         if copy.is_damaged && !self.config.syncs {
             self.torn.extend(self.disk.files().list(&Path::new(DATA).join(SNAPSHOTS)).unwrap_or_default());
         }
         self.set_fault(self.fault);
+    }
+
+    /// Runs `change`, which may bring files back without a write of the node; see
+    /// [`SmallDisk::give_back`].
+    fn change_files(&mut self, change: impl FnOnce(&mut Self)) {
+        let before = self.config.is_small.then(|| self.used());
+        change(self);
+        if let Some(before) = before {
+            let used = self.used();
+            self.small.give_back(used.saturating_sub(before));
+            self.resize(None, used);
+        }
     }
 
     fn copy_of_disk(&self, seed: u64) -> SimulatedDisk {
@@ -298,8 +305,9 @@ impl Drive {
 
     /// Simulates another program that takes up space on a small disk, until the time `until`.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
-        self.small.squeeze(squeeze, until, self.used());
-        self.resize(None);
+        let used = self.used();
+        self.small.squeeze(squeeze, until, used);
+        self.resize(None, used);
     }
 
     /// Lets the file system of a small disk report its present limits, and returns them; see
@@ -307,8 +315,8 @@ impl Drive {
     ///
     /// The store asks the file system before it takes room, also between two measurements. So this
     /// must follow at once when the disk is replaced, or another program takes room.
-    fn resize(&mut self, node: Option<&Node>) -> (u64, u64) {
-        let (size, usable) = self.small.limits(node, self.used(), (self.state, self.config.segment_bytes));
+    fn resize(&mut self, node: Option<&Node>, used: u64) -> (u64, u64) {
+        let (size, usable) = self.small.limits(node, used, self.config.segment_bytes);
         if self.config.is_small {
             self.disk.set_size(size, usable);
         }
@@ -337,8 +345,9 @@ impl Drive {
         let has_state =
             |name: &str| [SNAPSHOT_SUFFIX, tables::SUFFIX, "ing.part"].iter().any(|end| name.ends_with(end));
         *state = self.disk.sizes(has_state).into_iter().fold(*state, u64::max);
-        self.state = *state;
-        let (used, (size, usable)) = (self.used(), self.resize(node));
+        self.small.set_state(*state);
+        let used = self.used();
+        let (size, usable) = self.resize(node, used);
         let available = usable.checked_sub(used).ok_or_else(|| format!("its files have {used} bytes of {usable}"))?;
         Ok(Some(Room { available, size }))
     }
@@ -366,12 +375,10 @@ impl Drive {
 
     /// Ends the process. With durability `sync`, also loses changes that are not synced.
     pub(super) fn lose_power(&mut self) {
-        let used = self.used();
-        match self.config.syncs {
-            true => self.disk.lose_power(if self.rng.random_ratio(1, 4) { Loss::Everything } else { Loss::Random }),
-            false => self.disk.end_process(),
-        }
-        self.small.give_back(self.used().saturating_sub(used));
+        self.change_files(|drive| match drive.config.syncs {
+            true => drive.disk.lose_power(if drive.rng.random_ratio(1, 4) { Loss::Everything } else { Loss::Random }),
+            false => drive.disk.end_process(),
+        });
     }
 
     /// Flips a bit within the range `offsets` of a file. `choice` selects the bit; 0 is in the

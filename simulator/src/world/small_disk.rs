@@ -35,6 +35,8 @@ pub(super) struct SmallDisk {
     squeeze: Option<(Squeeze, Instant, u64)>,
     /// Free space in bytes that the other program leaves under `Squeeze::Tight`.
     tight: u64,
+    /// Length in bytes of the longest snapshot or table file on any disk, at the last measurement.
+    state: u64,
     measure_at: Instant,
 }
 
@@ -58,6 +60,11 @@ impl SmallDisk {
         }
     }
 
+    /// Records the length in bytes of the longest snapshot or table file on any disk.
+    pub(super) fn set_state(&mut self, bytes: u64) {
+        self.state = bytes;
+    }
+
     /// Whether the node should measure its disk now.
     pub(super) fn is_due(&mut self, now: Instant) -> bool {
         self.squeeze.take_if(|(_, until, _)| now >= *until);
@@ -67,11 +74,11 @@ impl SmallDisk {
     }
 
     /// Returns the size of the disk, and the total bytes that `node` may use; it now uses `used`
-    /// bytes. Unless another program takes space, the total is three times its `state`, plus eight
+    /// bytes. Unless another program takes space, the total is three times its state, plus eight
     /// journal segments, plus four times the free-space floor.
-    pub(super) fn limits(&mut self, node: Option<&Node>, used: u64, (state, segment): (u64, u64)) -> (u64, u64) {
+    pub(super) fn limits(&mut self, node: Option<&Node>, used: u64, segment: u64) -> (u64, u64) {
         let usable = match self.squeeze {
-            None => 3 * state + 8 * segment + 4 * Room { available: 0, size: SIZE }.floor(),
+            None => 3 * self.state + 8 * segment + 4 * Room { available: 0, size: SIZE }.floor(),
             Some((Squeeze::Leaves(_), _, usable)) => usable,
             Some((Squeeze::Tight, ..)) => {
                 self.tight += node.map_or(0, Node::missing_for_snapshot).saturating_sub(1);
