@@ -102,6 +102,7 @@ impl Bodies {
     }
 
     /// Whether a request that arrived at the time `at` is too old for a leader to order it.
+    #[inline]
     pub(super) fn is_old(&self, now: Instant, at: Instant) -> bool {
         now.since(at) >= self.config.timing.order_age_max
     }

@@ -179,7 +179,7 @@ impl Orderer {
     pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
-                let Some(reason) = self.unorderable(cx.now, waiting, cx.raft) else { break };
+                let Some(reason) = self.unorderable(waiting, bodies, cx) else { break };
                 let (head, counters) = (waiting.head, cx.counters());
                 *match reason {
                     Unorderable::Late => &mut counters.requests_refused_given_up,
@@ -227,7 +227,7 @@ impl Orderer {
         {
             // A request that cannot be ordered is dropped when it comes to the front of the queue.
             let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) else { break };
-            if self.unorderable(now, waiting, cx.raft).is_some() {
+            if self.unorderable(waiting, bodies, cx).is_some() {
                 break;
             }
             let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
@@ -264,7 +264,8 @@ impl Orderer {
     /// estimated delay is capped at four times the request's wait so far. So a wrong estimate never
     /// drops a request that has just arrived, or whose deadline is distant.
     #[inline]
-    fn unorderable(&self, now: Instant, waiting: &Waiting, raft: &Consensus) -> Option<Unorderable> {
+    fn unorderable(&self, waiting: &Waiting, bodies: &Bodies, cx: &Context<'_>) -> Option<Unorderable> {
+        let (now, raft) = (cx.now, &cx.raft);
         let waited = now.since(waiting.at);
         let needed = if self.time_needed.is_zero() { Duration::ZERO } else { self.time_needed.min(waited * 4) };
         if now + needed >= waiting.arrival.deadline {
@@ -272,7 +273,7 @@ impl Orderer {
         } else if raft.settings().revokes(waiting.head.key) {
             Some(Unorderable::Revoked)
         } else {
-            (waited >= self.config.timing.order_age_max).then_some(Unorderable::Old)
+            bodies.is_old(now, waiting.at).then_some(Unorderable::Old)
         }
     }
 
