@@ -347,7 +347,8 @@ impl Replicator {
         follower.heard = Some(now);
         // A client's direct read makes a follower ask for a read index, even if it does not hear this
         // leader. Failure that this prevents: it is chosen to answer an entry that never reaches it.
-        if ack.read_question == 0 || ack.heartbeat || ack.arrived > 0 || ack.matched > follower.matched {
+        // Nor does a higher `matched` count: it may be old news, whose first acknowledgement was lost.
+        if ack.read_question == 0 || ack.heartbeat || ack.arrived > 0 {
             follower.answered = Some(now);
         }
         if ack.clock > 0 && (ack.heartbeat || follower.clock.is_none()) {
@@ -1267,13 +1268,24 @@ mod tests {
         let question = AppendAck { matched: 1, read_question: 1, ..AppendAck::default() };
         for (ack, can_reply) in [
             (question, false),
+            (AppendAck { read_question: 0, ..question }, true),
             (AppendAck { heartbeat: true, ..question }, true),
             (AppendAck { arrived: 2, ..question }, true),
-            (AppendAck { matched: 2, ..question }, true),
+            (AppendAck { matched: 2, ..question }, false),
         ] {
             let (parts, mut leader) = Parts::leading(|_| {});
             leader.replicator.note_ack(at(60), at(60), member(2), &ack, parts.replica.raft());
             assert_eq!(leader.replicator.can_reply(at(60), NodeId(2), 1), can_reply, "{ack:?}");
+        }
+    }
+
+    #[test]
+    fn a_question_for_a_read_index_alone_makes_no_follower_a_successor() {
+        for (heartbeat, successor) in [(false, None), (true, Some(member(2)))] {
+            let (parts, mut leader) = Parts::leading(|_| {});
+            let ack = AppendAck { matched: 1, read_question: 1, heartbeat, ..AppendAck::default() };
+            leader.replicator.note_ack(at(60), at(60), member(2), &ack, parts.replica.raft());
+            assert_eq!(leader.replicator.successor(at(60), parts.replica.raft()), successor);
         }
     }
 
