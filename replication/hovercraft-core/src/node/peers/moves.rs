@@ -19,7 +19,7 @@ use siphasher::sip::SipHasher13;
 
 use super::roster::Roster;
 use crate::config::NodeConfig;
-use crate::consensus::{Consensus, Role};
+use crate::consensus::Consensus;
 use crate::id::{ClusterId, MemberId, NodeId};
 use crate::membership::{Addresses, HostName, Membership};
 use crate::message::{Envelope, Located, Message, Refusal, Refused};
@@ -93,17 +93,17 @@ impl Moves {
             return;
         }
         self.check_at = cx.now + self.config.timing.election_min();
-        // A candidate may lack the vote of a member that has moved. It cannot wait for the search
-        // that begins without a leader: each leader that it hears puts that off, also one that only
-        // hands leadership to it again, and records no addresses.
-        let is_candidate = raft.role() == Role::Candidate;
+        // An election may lack the vote of a member that has moved. This node cannot wait for the
+        // search for a leader: each leader that it hears puts that off, also one that only hands
+        // leadership over again, and records no addresses.
+        let is_leaderless = raft.leader().is_none();
         for member in roster.sources().to_vec() {
             // A member may move on or back, or learn its new address later than this node.
             let moved = roster.check_move(member);
             if let Some((at, _)) = moved {
                 self.send_locate(member, at, 0, roster, cx.out);
             }
-            let is_missed = || is_candidate || roster.boot_id(member).is_none() || is_silent(member);
+            let is_missed = || is_leaderless || roster.boot_id(member).is_none() || is_silent(member);
             if moved.map_or_else(is_missed, |(_, is_confirmed)| !is_confirmed) {
                 self.look_for(member, roster, cx.out);
             }
