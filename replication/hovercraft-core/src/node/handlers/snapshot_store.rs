@@ -17,7 +17,7 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
     let (now, execution, cx) = (parts.now, &parts.execution, context!(parts));
     match event {
         SnapshotStoreEvent::Taken(info) => parts.snapshots.handle_taken(now, info, execution, cx.out),
-        SnapshotStoreEvent::Taking(written) => parts.snapshots.handle_progress(written, cx.out),
+        SnapshotStoreEvent::Taking(written) => parts.snapshots.handle_progress(now, written, cx.out),
         SnapshotStoreEvent::Saved { info, growth } => {
             parts.snapshots.handle_saved(now, info, growth, execution, cx.out)
         }

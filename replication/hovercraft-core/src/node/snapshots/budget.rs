@@ -1,7 +1,8 @@
 //! The room on a node's disk, and what the node keeps there for others (protocol.md §7.19).
 //!
 //! A node *lends* room when it keeps journal, views or old snapshots for another member or a backup.
-//! It does so while they make progress, and only above its *reserve*.
+//! It does so while they make progress, and only above its *reserve*. The one exception is a view
+//! of the newest checkpoint while execution stands still.
 //!
 //! | free room | the node |
 //! |---|---|

@@ -73,6 +73,10 @@ const GROWTH_WHILE_READ: usize = 4;
 /// will need it again.
 const EXPORT_KEPT: u32 = 10;
 
+/// Time without execution after which a node exports its tables although its disk is short of
+/// space. The pause shows that no checkpoint is about to make the export expensive.
+const STANDSTILL_MIN: Duration = Duration::from_secs(1);
+
 /// The snapshots in a node's snapshot store, and the one that it is taking.
 #[derive(Debug)]
 pub(super) struct Snapshots {
@@ -95,6 +99,9 @@ pub(super) struct Snapshots {
     /// index passed to the applier by then. Compaction is stalled while the snapshot that it needs
     /// is due but makes no progress.
     unstalled: (Instant, LogIndex),
+    /// The last tick at which execution had advanced, and the last log index passed to the applier
+    /// by then.
+    advanced: (Instant, LogIndex),
     /// Whether the service's tables were saved to disk (a checkpoint) since the last write to the
     /// journal.
     has_new_checkpoint: bool,
@@ -208,6 +215,7 @@ impl Snapshots {
             has_lost_tables: kept.is_none() && compacted > 0,
             lost_bytes: 0,
             unstalled: (now, 0),
+            advanced: (now, 0),
             budget: Budget::new(config),
             taking: None,
             wanted: None,
@@ -321,9 +329,12 @@ impl Snapshots {
         (self.written, self.written_since_taking) = (Growth::default(), Growth::default());
     }
 
-    /// Removes unused snapshots, and allows a new attempt to take a snapshot once the retry delay
-    /// has expired. Called at every tick.
+    /// Notes whether execution advances, removes unused snapshots, and allows a new attempt to take
+    /// a snapshot once the retry delay has expired. Called at every tick.
     pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
+        if execution.dispatched() != self.advanced.1 {
+            self.advanced = (now, execution.dispatched());
+        }
         self.remove_unused(now, execution, out);
         self.checkpoints.tick(now);
         if self.retry_at.is_some_and(|at| now >= at) {
@@ -372,10 +383,12 @@ impl Snapshots {
     /// The index below which snapshots can be removed; `None` if no snapshot can.
     fn removable(&self, now: Instant) -> Option<LogIndex> {
         let (newest, limits, durable) = (self.newest(), &self.config.limits.snapshots, self.config.durable);
-        let times = |kept: &Kept| if kept.is_export && kept.info.index == newest { EXPORT_KEPT } else { 1 };
+        let has_room = self.budget.missing() == 0;
+        let times = |kept: &Kept| if has_room && kept.is_export && kept.info.index == newest { EXPORT_KEPT } else { 1 };
         let in_use = |kept: &&Kept| {
             let is_recent = now.since(kept.used) < limits.keep_after_use * times(kept);
-            is_recent && (kept.is_read || kept.is_export || !durable) && self.budget.missing() == 0
+            let may_stay = if kept.is_export { self.may_export(now, kept.info.index) } else { has_room };
+            is_recent && (kept.is_read || kept.is_export || !durable) && may_stay
         };
         let oldest_used = self.kept.iter().find(in_use).map(|kept| kept.info.index);
         // The journal must know of a received snapshot before the checkpoint takes its place.
@@ -499,12 +512,16 @@ impl Snapshots {
 
     /// Records that `written` bytes of the snapshot in progress have been written. If that snapshot
     /// is being converted from the tables saved on disk, requests the next step of the conversion.
-    /// Cancels the conversion instead if the disk is short of space.
-    pub(super) fn handle_progress(&mut self, written: u64, out: &mut Outbox) {
+    /// Cancels the conversion instead if the disk [has no room for it](Self::may_export).
+    pub(super) fn handle_progress(&mut self, now: Instant, written: u64, out: &mut Outbox) {
         self.progress.1 = written;
         if self.progress.0 {
-            let has_room = self.budget.missing() == 0;
-            self.taking.take_if(|_| !has_room);
+            let has_room = self.may_export(now, self.taking.map_or(0, |(index, _)| index));
+            if !has_room {
+                // A node that still needs the snapshot asks again. An old request would restart the
+                // export at every pause of execution.
+                (self.taking, self.fetched) = (None, None);
+            }
             out.snapshot_store(if has_room { SnapshotStoreWork::Export } else { SnapshotStoreWork::CancelExport });
         }
     }
@@ -591,7 +608,9 @@ impl Snapshots {
     /// be copied. Does so if another node or an operator wants a snapshot and the checkpoint is new
     /// enough. An export needs neither the applier nor the log.
     pub(super) fn export_if_wanted(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
-        let wanted = self.wishes().filter(|wanted| *wanted > self.newest()).min();
+        // Below its reserve, a node exports only for other nodes, because commits may need them.
+        let own = self.wanted.filter(|_| self.budget.missing() == 0);
+        let wanted = own.into_iter().chain(self.fetched).filter(|wanted| *wanted > self.newest()).min();
         if let Some(saved) = wanted.and_then(|wanted| self.exportable(now, wanted, execution))
             && self.taking.is_none()
             && self.kept.len() < KEPT_MAX
@@ -604,9 +623,21 @@ impl Snapshots {
     /// Returns the latest checkpoint of the on-disk tables, if its log index is at least `min` and
     /// this node may offer it to others as a snapshot now.
     fn exportable(&self, now: Instant, min: LogIndex, execution: &Execution) -> Option<SnapshotInfo> {
-        let is_paused =
-            self.retry_at.is_some_and(|at| now < at && at < Instant::FAR_FUTURE) || self.budget.missing() > 0;
+        let is_paused = self.retry_at.is_some_and(|at| now < at && at < Instant::FAR_FUTURE)
+            || !self.may_export(now, self.checkpoints.index());
         execution.trusted(self.checkpoints.saved().into_iter()).find(|saved| saved.index >= min && !is_paused)
+    }
+
+    /// Whether the disk has room to begin or keep an export of the checkpoint at `index`.
+    ///
+    /// An export writes nothing, but it keeps the pairs that later checkpoints replace. So a node
+    /// below its reserve exports only its newest checkpoint, and only while execution stands still.
+    /// Without this exception, a leader that needs a follower for a majority would commit nothing,
+    /// and so never free any space. The exception demands no free space, because uncommitted
+    /// entries may take all of it down to the floor.
+    fn may_export(&self, now: Instant, index: LogIndex) -> bool {
+        let stands_still = now.since(self.advanced.0) >= STANDSTILL_MIN;
+        self.budget.missing() == 0 || stands_still && index >= self.checkpoints.index()
     }
 
     /// Handles the report that the checkpoint `info`, a save of the service's tables to disk, has
@@ -866,7 +897,8 @@ impl Snapshots {
             // A halted or diverged node takes no snapshot, so the other node must not wait for one.
             let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
             let soon = id == 0
-                && (is_sound && self.can_take_soon(min, cx.raft) || self.exportable(cx.now, min, execution).is_some());
+                && (is_sound && self.can_take_soon(cx.now, min, cx.raft)
+                    || self.exportable(cx.now, min, execution).is_some());
             let written = self.taking.map_or(0, |_| self.progress.1);
             if soon {
                 self.fetched = self.fetched.max(Some(min));
@@ -955,13 +987,17 @@ impl Snapshots {
     }
 
     /// Whether this node is taking a snapshot of at least this index, or can do so at once.
-    fn can_take_soon(&self, min: LogIndex, raft: &Consensus) -> bool {
+    fn can_take_soon(&self, now: Instant, min: LogIndex, raft: &Consensus) -> bool {
         let is_taking = self.taking.is_some_and(|(index, _)| index >= min);
         // Without tables, the snapshot replaces this node's own and frees its journal. So it may use
         // a part of the reserve, as a received one may.
         let len = self.kept.last().map_or(0, |kept| kept.info.len);
-        let fits_reserve = !self.checkpoints.are_used() && self.budget.missing_to_receive(len) == 0;
-        let has_room = !self.checkpoints.has_failed() && (self.budget.missing() == 0 || fits_reserve);
+        let fits = if self.checkpoints.are_used() {
+            self.may_export(now, self.checkpoints.index())
+        } else {
+            self.budget.missing() == 0 || self.budget.missing_to_receive(len) == 0
+        };
+        let has_room = !self.checkpoints.has_failed() && fits;
         is_taking || self.retry_at.is_none() && has_room && raft.commit() >= min
     }
 }
@@ -1150,6 +1186,78 @@ mod tests {
         };
         assert_eq!([(0, 32 << 20), (999, 7 << 20), (1000, 7 << 20)].map(tick), [false, false, true]);
         assert!(parts.snapshots.budget().is_full(), "the room of the snapshot is still reserved");
+    }
+
+    /// A node with tables that has executed three entries, and has a checkpoint at `index`. Only
+    /// the floor of its disk is free.
+    fn short_with_checkpoint(index: LogIndex) -> Parts {
+        let (mut parts, checkpoint) = (executed(3), SnapshotInfo { id: 0, index, ..INFO });
+        parts.snapshots = Snapshots::new(START, &parts.snapshots.config, Some(checkpoint), index, Growth::default());
+        parts.snapshots.set_room(Room { available: 4 << 20, size: 64 << 20 });
+        pass(&mut parts, 0);
+        parts
+    }
+
+    /// Lets a tick pass at this time. Empties the outbox, and returns the snapshot store's work.
+    fn pass(parts: &mut Parts, millis: u64) -> Vec<SnapshotStoreWork> {
+        parts.snapshots.watch_room(at(millis), 3, &parts.execution, &mut parts.out);
+        parts.snapshots.tick(at(millis), &parts.execution, &mut parts.out);
+        parts.snapshots.take_if_due(&parts.execution, &parts.bodies, context!(parts, at(millis)));
+        let work = |output| if let Output::SnapshotStore(work) = output { Some(work) } else { None };
+        parts.outputs().into_iter().filter_map(work).collect()
+    }
+
+    /// Whether the node promises another node a snapshot of entry 3 at this time.
+    fn promises(parts: &mut Parts, millis: u64) -> bool {
+        let fetch = SnapshotFetch { id: 0, min: 3, first: 0, count: 1 };
+        parts.snapshots.handle_fetch(member(3), &fetch, &parts.execution, context!(parts, at(millis)));
+        matches!(parts.sent()[..], [(_, Message::SnapshotMissing(SnapshotMissing { soon: true, .. }))])
+    }
+
+    /// A node below its reserve that has begun to export entry 3 after a second without execution.
+    fn exporting() -> Parts {
+        let mut parts = short_with_checkpoint(3);
+        assert!(promises(&mut parts, 1000));
+        assert_eq!(pass(&mut parts, 1000), [SnapshotStoreWork::Export]);
+        parts
+    }
+
+    #[test]
+    fn a_short_node_offers_its_tables_when_execution_has_stood_still_for_a_second() {
+        for checkpoint in [2, 3] {
+            let mut parts = short_with_checkpoint(checkpoint);
+            assert_eq!([999, 1000].map(|millis| promises(&mut parts, millis)), [false, true]);
+        }
+    }
+
+    #[test]
+    fn a_short_node_cancels_its_export_for_good_when_execution_continues() {
+        let mut parts = exporting();
+        parts.snapshots.handle_progress(at(1001), 1, &mut parts.out);
+        assert_eq!(pass(&mut parts, 1001), [SnapshotStoreWork::Export]);
+        parts.execution = executed(4).execution;
+        assert!(pass(&mut parts, 1002).is_empty());
+        parts.snapshots.handle_progress(at(1003), 2, &mut parts.out);
+        assert_eq!(pass(&mut parts, 1003), [SnapshotStoreWork::CancelExport]);
+        assert!(pass(&mut parts, 3000).is_empty());
+    }
+
+    #[test]
+    fn a_short_node_keeps_its_export_until_it_executes_or_saves_or_has_no_reader() {
+        let exported = || {
+            let mut parts = exporting();
+            parts.snapshots.handle_taken(at(1000), INFO, &parts.execution, &mut parts.out);
+            assert!(pass(&mut parts, 2000).is_empty());
+            parts
+        };
+        let (mut executes, mut saves, mut unread) = (exported(), exported(), exported());
+        executes.execution = executed(4).execution;
+        let newer = SnapshotInfo { id: 0, index: 4, ..INFO };
+        saves.snapshots.handle_saved(at(2001), newer, 0, &saves.execution, &mut saves.out);
+        assert!(pass(&mut unread, 30_999).is_empty());
+        for (mut parts, millis) in [(executes, 2001), (saves, 2001), (unread, 31_000)] {
+            assert_eq!(pass(&mut parts, millis), [SnapshotStoreWork::RemoveBefore(4)]);
+        }
     }
 
     #[test]
