@@ -102,6 +102,9 @@ pub(super) struct Snapshots {
     /// The last tick at which execution had advanced, and the last log index passed to the applier
     /// by then.
     advanced: (Instant, LogIndex),
+    /// Time without execution that counts as a standstill. It doubles whenever execution ends an
+    /// export below the reserve. Otherwise a quiet group would begin one in each pause, for ever.
+    standstill_min: Duration,
     /// Whether the service's tables were saved to disk (a checkpoint) since the last write to the
     /// journal.
     has_new_checkpoint: bool,
@@ -216,6 +219,7 @@ impl Snapshots {
             lost_bytes: 0,
             unstalled: (now, 0),
             advanced: (now, 0),
+            standstill_min: STANDSTILL_MIN,
             budget: Budget::new(config),
             taking: None,
             wanted: None,
@@ -333,7 +337,15 @@ impl Snapshots {
     /// a snapshot once the retry delay has expired. Called at every tick.
     pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         if execution.dispatched() != self.advanced.1 {
+            let exports = self.kept.iter().any(|kept| kept.is_export) || self.taking.is_some() && self.progress.0;
+            if exports && self.stands_still(now) {
+                let longest = self.config.limits.snapshots.keep_after_use.max(STANDSTILL_MIN);
+                self.standstill_min = longest.min(self.standstill_min * 2);
+            }
             self.advanced = (now, execution.dispatched());
+        }
+        if self.budget.missing() == 0 {
+            self.standstill_min = STANDSTILL_MIN;
         }
         self.remove_unused(now, execution, out);
         self.checkpoints.tick(now);
@@ -636,8 +648,11 @@ impl Snapshots {
     /// and so never free any space. The exception demands no free space, because uncommitted
     /// entries may take all of it down to the floor.
     fn may_export(&self, now: Instant, index: LogIndex) -> bool {
-        let stands_still = now.since(self.advanced.0) >= STANDSTILL_MIN;
-        self.budget.missing() == 0 || stands_still && index >= self.checkpoints.index()
+        self.budget.missing() == 0 || self.stands_still(now) && index >= self.checkpoints.index()
+    }
+
+    fn stands_still(&self, now: Instant) -> bool {
+        now.since(self.advanced.0) >= self.standstill_min
     }
 
     /// Handles the report that the checkpoint `info`, a save of the service's tables to disk, has
@@ -793,7 +808,9 @@ impl Snapshots {
         let is_read = self.is_read(now, &self.config.limits.snapshots);
         let is_lent = |kept: &Kept| kept.is_export || kept.info.index < self.newest();
         let lends_snapshot = self.kept.iter().any(is_lent) || self.taking.is_some() && self.progress.0;
-        self.budget.tick(now, is_read && lends_snapshot);
+        // A view that outlasts a refusal belongs to a standstill, so slower clients would save no room.
+        let has_readers = is_read && lends_snapshot && !self.budget.has_refused();
+        self.budget.tick(now, has_readers);
         let missing_bytes = self.budget.missing_for(0);
         self.missing_min = self.missing_min.min(missing_bytes);
         let lacks_room_for_snapshot = self.keep_room_for_snapshot(now, execution.dispatched());
@@ -1239,7 +1256,20 @@ mod tests {
         assert!(pass(&mut parts, 1002).is_empty());
         parts.snapshots.handle_progress(at(1003), 2, &mut parts.out);
         assert_eq!(pass(&mut parts, 1003), [SnapshotStoreWork::CancelExport]);
-        assert!(pass(&mut parts, 3000).is_empty());
+        assert!(!promises(&mut parts, 3001), "the next standstill must be twice as long");
+        assert!(pass(&mut parts, 3002).is_empty());
+        assert!(promises(&mut parts, 3002));
+    }
+
+    #[test]
+    fn a_view_at_a_standstill_slows_no_client_down() {
+        let mut parts = exporting();
+        parts.snapshots.handle_taken(at(1000), INFO, &parts.execution, &mut parts.out);
+        parts.snapshots.kept[0].is_read = true;
+        for millis in [1001, 1002, 11_001, 11_002] {
+            assert!(pass(&mut parts, millis).is_empty());
+            assert!(!parts.snapshots.budget().is_pressed());
+        }
     }
 
     #[test]
