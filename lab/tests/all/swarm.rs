@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // With durability `os`, a start overwrote the marker that had the only copy of a damaged vote.
+        1_027_178_794_060,
         // A follower that heard no leader asked for a read index, and was chosen to reply.
         18_442_243_305_978_042_314,
         // Two voters had moved, and the short terms of a leaving third one put off their search.

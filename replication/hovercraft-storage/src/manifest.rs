@@ -129,11 +129,16 @@ impl Manifest {
     }
 
     /// Syncs the manifest to the disk, if the sync policy requires it.
-    pub(super) fn make_safe(&self) -> Result<(), StorageError> {
+    fn make_safe(&self) -> Result<(), StorageError> {
         match self.safety {
             Safety::Written => Ok(()),
-            Safety::Synced => self.db.sync(),
+            Safety::Synced => self.sync(),
         }
+    }
+
+    /// Syncs the manifest to the disk, whatever the sync policy.
+    pub(super) fn sync(&self) -> Result<(), StorageError> {
+        self.db.sync()
     }
 }
 

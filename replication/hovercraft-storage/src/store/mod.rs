@@ -38,7 +38,8 @@
 //! truncated file.
 //!
 //! A power failure may take the marker, because it is not synced. Until the next start or rest,
-//! damage to the last group then looks like an incomplete write.
+//! damage to the last group then looks like an incomplete write. A start syncs the manifest with
+//! every policy, so what it has recovered from a marker does not depend on that marker any more.
 //!
 //! Stores of other versions are refused.
 
@@ -339,7 +340,8 @@ impl DiskStorage {
         // A segment becomes part of the journal only with its first batch.
         let (mut known_safe, mut written) = (safe.max(header.first + 1), 0);
         // A mark before the end is one whose later values the disk has lost.
-        high_water::read(cursor.file(), header.salt).filter(|mark| *mark >= at).inspect(|mark| cursor.limit(*mark));
+        let limit = high_water::read(cursor.file(), header.salt).filter(|mark| *mark >= at).unwrap_or(u64::MAX);
+        cursor.limit(limit);
         while let Some(record) = cursor.find(header.salt)? {
             known_safe = known_safe.max(record.safe);
             written = written.max(record.number.wrapping_add(1));
@@ -365,9 +367,15 @@ impl DiskStorage {
         self.replace_from(self.log().last() + 1);
         self.index.publish(at, &self.contents.stored().log);
         let (is_torn, has_bookmark) = (has_head && is_broken || written > self.next, marked.is_some());
-        // Complete batches must not appear after new ones. An incomplete one must lose its checksum,
+        // Complete batches must not appear after new ones. Each incomplete one must lose its checksum,
         // because a torn write of this process may have just the bytes that it lacks.
-        let leftover = if written > self.next { u64::MAX } else { u64::from(is_broken) * RECORD_HEADER_LEN as u64 };
+        let leftover = if written > self.next {
+            u64::MAX
+        } else {
+            rest.limit(limit);
+            let later = rest.last_header_end(header.salt, self.next)?.map_or(0, |end| end - at);
+            later.max(u64::from(is_broken) * RECORD_HEADER_LEN as u64)
+        };
         Ok(JournalEnd { salt: header.salt, at, is_torn, leftover, safe, unregistered, has_bookmark })
     }
 
@@ -493,9 +501,13 @@ impl DiskStorage {
         }
         (self.safe, self.known_safe) = (self.next, self.next);
         if self.safe > safe {
-            // This comes first, because a safety marker at the end is about to be overwritten.
             self.register_summary()?;
         }
+        // This comes first, and with every policy. A safety marker at the end is about to be overwritten,
+        // and it may be all that the disk has of a damaged vote. Also, a killed process may have changed
+        // the manifest without syncing it. After a power loss it must not include a segment that is
+        // removed below.
+        self.manifest.sync()?;
         self.registered = (self.contents.position().revision, self.safe);
         // Batches at the end may be lost.
         self.index.interrupt();
@@ -509,9 +521,6 @@ impl DiskStorage {
         }
         let current = Segment::resume(&segment_path(&self.path, self.number), salt, at, leftover, &self.config)?;
         verify!(self.has_batch_from(at, salt) != Ok(true), "no batch of an earlier process lies behind the end");
-        // A killed process may have changed the manifest without syncing it. After a power loss
-        // they must not include a segment that is removed here.
-        self.manifest.make_safe()?;
         unregistered.into_iter().try_for_each(|number| remove_segment(self.files(), &self.path, number))?;
         // A power loss without syncs may undo the renaming of the spare file, and keep the batches
         // that were written to it. They would have the salt of a segment that is yet to begin.

@@ -121,6 +121,27 @@ fn an_idle_store_keeps_its_vote_without_its_last_page() {
     assert_eq!(copy.load().1.hard_state, vote);
 }
 
+/// Only the safety marker has the damaged vote, and the first write of the next process replaces it.
+#[test]
+fn a_vote_that_a_start_has_recovered_survives_a_power_loss_without_syncs() {
+    let directory = TestStore::new();
+    let mut store = directory.open_as(Safety::Written).unwrap();
+    store.load().unwrap();
+    let (vote, at) = (HardState { term: 2, vote: Some(N1) }, store.current_mut().len() as usize);
+    store.write(&Persist { hard_state: Some(vote), first: 1, ..Persist::default() }).unwrap();
+    store.sync().and_then(|()| store.mark_safe()).unwrap();
+    let (marker, damaged) = (store.current_mut().len() as usize, directory.copy());
+    damaged.0.write_back();
+    change_file(&damaged.segment(1), |bytes| bytes[at + 50] ^= 1);
+    let mut restarted = damaged.open_as(Safety::Written).unwrap();
+    assert_eq!(restarted.load().unwrap().hard_state, vote);
+    let torn = damaged.copy();
+    torn.0.lose_power(Loss::Everything);
+    // A torn write leaves neither the marker nor the next batch.
+    change_file(&torn.segment(1), |bytes| bytes[marker + 16..].fill(0));
+    assert_eq!(torn.load().1.hard_state, vote);
+}
+
 #[test]
 fn entries_that_are_given_up_stay_away() {
     let directory = TestStore::new();
