@@ -17,9 +17,6 @@ const READ_AHEAD: usize = 64 << 10;
 /// as failed.
 const UNREADABLE_MAX: u32 = 16;
 
-/// Number of bytes that a disk writes either completely or not at all.
-const SECTOR: u64 = 512;
-
 /// A position in the file of a segment. See the [module](self).
 #[derive(Debug)]
 pub(super) struct Cursor {
@@ -115,25 +112,15 @@ impl Cursor {
         Ok(None)
     }
 
-    /// Reads all that is left, and returns the end of the last header of a record, complete or not.
-    ///
-    /// A header begins with `salt`. If its checksum begins a sector, the disk may lack the salt. Then
-    /// the numbers behind the checksum show the header: they are those of the batch `next` or a later
-    /// one. Other data may look like that too.
-    pub(super) fn last_header_end(&mut self, salt: u64, next: u64) -> Result<Option<u64>, StorageError> {
+    /// Reads all that is left, and returns the end of the last header that begins with `salt`. Its
+    /// record may be incomplete.
+    pub(super) fn last_header_end(&mut self, salt: u64) -> Result<Option<u64>, StorageError> {
         let mut end = None;
         while self.left() > 0 {
-            let at = self.at();
-            let len = (SECTOR - at % SECTOR).min(self.left()) as usize;
+            let (at, len) = (self.at(), self.left().min(READ_AHEAD as u64) as usize);
             let (words, _) = self.peek(len)?[..len].as_chunks::<ALIGNMENT>();
             if let Some(word) = words.iter().rposition(|word| *word == salt.to_be_bytes()) {
                 end = Some(at + (word * ALIGNMENT + RECORD_HEADER_LEN) as u64);
-            } else if let [_checksum, number, safe, ..] = *words {
-                let record = Record { number: u64::from_be_bytes(number), safe: u64::from_be_bytes(safe), batch: &[] };
-                let is_later = record.place().checked_sub(next).is_some_and(|ahead| u32::try_from(ahead).is_ok());
-                if at.is_multiple_of(SECTOR) && is_later && record.safe <= record.place() {
-                    end = Some(at + (RECORD_HEADER_LEN - ALIGNMENT) as u64);
-                }
             }
             self.rest.start += len as u64;
         }

@@ -38,8 +38,8 @@
 //! truncated file.
 //!
 //! A power failure may take the marker, because it is not synced. Until the next start or rest,
-//! damage to the last group then looks like an incomplete write. A start syncs the manifest with
-//! every policy, so what it has recovered from a marker does not depend on that marker any more.
+//! damage to the last group then looks like an incomplete write. A start that skips damage syncs the
+//! manifest with every policy, so what it has recovered from a marker does not depend on that marker.
 //!
 //! Stores of other versions are refused.
 
@@ -168,6 +168,8 @@ struct JournalEnd {
     /// Numbers of leftover segment files that the manifest does not include.
     unregistered: Vec<u64>,
     has_bookmark: bool,
+    /// Whether the last segment lacks a batch that was safe.
+    has_gap: bool,
 }
 
 /// Creating, opening and loading a store.
@@ -350,7 +352,8 @@ impl DiskStorage {
             cursor.check_readable_from(0)?;
             return Err(missing());
         }
-        let at = if known_safe > replay.next() {
+        let has_gap = known_safe > replay.next();
+        let at = if has_gap {
             let mut cursor = Cursor::open(self.files(), &self.path, last, at..u64::MAX)?;
             self.read_records(&header, &mut cursor, known_safe, &mut replay)?
         } else {
@@ -373,10 +376,10 @@ impl DiskStorage {
             u64::MAX
         } else {
             rest.limit(limit);
-            let later = rest.last_header_end(header.salt, self.next)?.map_or(0, |end| end - at);
+            let later = rest.last_header_end(header.salt)?.map_or(0, |end| end - at);
             later.max(u64::from(is_broken) * RECORD_HEADER_LEN as u64)
         };
-        Ok(JournalEnd { salt: header.salt, at, is_torn, leftover, safe, unregistered, has_bookmark })
+        Ok(JournalEnd { salt: header.salt, at, is_torn, leftover, safe, unregistered, has_bookmark, has_gap })
     }
 
     /// Loads the bookmark, a saved result of replaying the older part of the journal, if it matches
@@ -494,7 +497,8 @@ impl DiskStorage {
 
     /// Loads the store. After that, it can be written.
     fn read_all(&mut self) -> Result<Stored, StorageError> {
-        let JournalEnd { salt, at, is_torn, leftover, safe, unregistered, has_bookmark } = self.read_journal()?;
+        let JournalEnd { salt, at, is_torn, leftover, safe, unregistered, has_bookmark, has_gap } =
+            self.read_journal()?;
         // It may name batches that are lost, and later ones will have their numbers and their places.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
             remove_file(self.files(), &bookmark_path(&self.path))?;
@@ -503,11 +507,13 @@ impl DiskStorage {
         if self.safe > safe {
             self.register_summary()?;
         }
-        // This comes first, and with every policy. A safety marker at the end is about to be overwritten,
-        // and it may be all that the disk has of a damaged vote. Also, a killed process may have changed
-        // the manifest without syncing it. After a power loss it must not include a segment that is
-        // removed below.
-        self.manifest.sync()?;
+        // This comes first. A safety marker at the end is about to be overwritten, and it may be all that
+        // the disk has of a damaged vote. Also, a killed process may have changed the manifest without
+        // syncing it. After a power loss it must not include a segment that is removed below. Without
+        // syncs, only damage is worth it, because the manifest names batches that the disk may lack.
+        if has_gap || self.safety() == Safety::Synced {
+            self.manifest.sync()?;
+        }
         self.registered = (self.contents.position().revision, self.safe);
         // Batches at the end may be lost.
         self.index.interrupt();

@@ -116,33 +116,47 @@ fn a_torn_write_does_not_complete_a_dropped_batch() {
 /// No batch of the dropped group is complete, and the first one has not even left its header.
 #[test]
 fn a_torn_write_does_not_complete_a_later_batch_of_a_dropped_group() {
-    for lacks_salt in [false, true] {
-        let directory = TestStore::new();
-        let (mut store, _) = directory.load();
-        write_synced(&mut store, 1, &[1], 100);
-        resize(&mut store, u64::MAX);
-        // The salt of the group's second batch is the last word of a page.
-        let (first, second, mut empty) = (store.current_mut().len() as usize, PAGE as usize - 8, Vec::new());
-        record::put(&mut empty, 0, 0, 0, &store.contents.payload(&batch(2, &[2], 0))).unwrap();
-        store.write(&batch(2, &[2], second - first - empty.len())).unwrap();
-        assert_eq!(store.current_mut().len() as usize, second);
-        write_synced(&mut store, 3, &[2], PAGE as usize);
-        let (end, copy) = (store.current_mut().len() as usize, directory.copy());
-        drop(store);
-        let whole = copy.segment(1).read();
-        let lost = [first..second, if lacks_salt { second..second + 8 } else { 2 * PAGE as usize..end }];
-        for offsets in lost.clone() {
-            change_file(&copy.segment(1), |bytes| bytes[offsets].fill(0));
-        }
-        let (_store, stored) = copy.load();
-        assert_eq!(terms(&stored), [1]);
-        // The next process writes the first batch again, and the bytes that the second one lacks.
-        let copy = copy.copy();
-        for offsets in lost {
-            change_file(&copy.segment(1), |bytes| bytes[offsets.clone()].copy_from_slice(&whole[offsets]));
-        }
-        assert_eq!(terms(&copy.load().1), [1, 2], "lacks its salt: {lacks_salt}");
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    write_synced(&mut store, 1, &[1], 100);
+    resize(&mut store, u64::MAX);
+    // The header of the group's second batch spans two pages.
+    let (first, second, mut empty) = (store.current_mut().len() as usize, PAGE as usize - 8, Vec::new());
+    record::put(&mut empty, 0, 0, 0, &store.contents.payload(&batch(2, &[2], 0))).unwrap();
+    store.write(&batch(2, &[2], second - first - empty.len())).unwrap();
+    assert_eq!(store.current_mut().len() as usize, second);
+    write_synced(&mut store, 3, &[2], PAGE as usize);
+    let (end, copy) = (store.current_mut().len() as usize, directory.copy());
+    drop(store);
+    let whole = copy.segment(1).read();
+    let lost = [first..second, 2 * PAGE as usize..end];
+    for offsets in lost.clone() {
+        change_file(&copy.segment(1), |bytes| bytes[offsets].fill(0));
     }
+    let (_store, stored) = copy.load();
+    assert_eq!(terms(&stored), [1]);
+    // The next process writes the first batch again, and the bytes that the second one lacks.
+    let copy = copy.copy();
+    for offsets in lost {
+        change_file(&copy.segment(1), |bytes| bytes[offsets.clone()].copy_from_slice(&whole[offsets]));
+    }
+    assert_eq!(terms(&copy.load().1), [1, 2]);
+}
+
+/// The manifest must not state that batches are safe which only the system's memory has.
+#[test]
+fn a_start_without_syncs_does_not_turn_a_power_loss_into_damage() {
+    let directory = TestStore::new();
+    let mut store = directory.open_as(Safety::Written).unwrap();
+    store.load().unwrap();
+    directory.0.write_back();
+    write_synced(&mut store, 1, &[1], 100);
+    let killed = directory.copy();
+    let mut restarted = killed.open_as(Safety::Written).unwrap();
+    assert_eq!(restarted.load().unwrap().log.last(), 1);
+    let without_power = killed.copy();
+    without_power.0.lose_power(Loss::Everything);
+    assert_eq!(without_power.try_load().err(), None);
 }
 
 /// The system may show the batches of a failed sync to the next process, and never write them.
