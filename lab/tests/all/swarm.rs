@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // During a slow sync, each measurement offered the room again that waiting batches needed.
+        18_442_248_121_587_325_668,
         // With durability `os`, a start overwrote the marker that had the only copy of a damaged vote.
         1_027_178_794_060,
         // A follower that heard no leader asked for a read index, and was chosen to reply.

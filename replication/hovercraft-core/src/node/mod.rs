@@ -752,7 +752,10 @@ impl Node {
     /// Without any call, the node assumes unlimited space.
     pub fn set_room(&mut self, room: Room) {
         let was_full = self.parts.snapshots.budget().is_full();
-        self.parts.snapshots.set_room(room);
+        // The measurement lacks the batches that wait for a slow disk. One that is written and not
+        // yet synced counts twice until the next measurement, which errs on the safe side.
+        let available = room.available.saturating_sub(self.parts.replica.unpersisted_bytes());
+        self.parts.snapshots.set_room(Room { available, ..room });
         if was_full {
             self.parts.unsettle();
         }

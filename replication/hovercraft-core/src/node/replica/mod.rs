@@ -428,6 +428,11 @@ impl Replica {
         Some((index, term.or_else(|| self.raft.log().term_at(index))?))
     }
 
+    /// Bytes of the new entries in the journal batches that are not persisted yet.
+    pub(super) fn unpersisted_bytes(&self) -> u64 {
+        self.persistence.unpersisted_bytes()
+    }
+
     /// Sends the queued votes and vote requests that were waiting for their term and vote to be
     /// persisted, if that has happened. If `may_promise` is false, drops them instead.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {

@@ -18,6 +18,7 @@ use std::collections::VecDeque;
 
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
+use crate::log::entry::ENTRY_LEN;
 use crate::message::{Message, StateHash};
 use crate::node::output::{Outbox, Output};
 use crate::node::snapshots::Snapshots;
@@ -62,8 +63,9 @@ pub(super) struct Persistence {
     /// as a vote or log entries. It is 0 if there has been no such write yet.
     promised: u64,
     /// Sequence numbers of the journal writes (batches) that are not persisted yet and on which
-    /// other nodes will rely. Examples are those with a vote or log entries.
-    promising: VecDeque<u64>,
+    /// other nodes will rely. Examples are those with a vote or log entries. Each comes with the
+    /// bytes of its new entries.
+    promising: VecDeque<(u64, u64)>,
     /// New information about how far each other member has written its own write-ahead log. This
     /// node saves it with its next disk write.
     peers: Vec<PeerStorage>,
@@ -225,6 +227,12 @@ impl Persistence {
         self.promised
     }
 
+    /// Bytes of the new entries in the batches that are not persisted yet. This includes entries
+    /// that the log has dropped since, because the driver still writes them.
+    pub(super) fn unpersisted_bytes(&self) -> u64 {
+        self.promising.iter().map(|(_, bytes)| bytes).sum()
+    }
+
     /// Notes the current term and vote.
     pub(super) fn hard_state_is(&mut self, hard_state: HardState) {
         if self.hard_state != hard_state {
@@ -312,16 +320,17 @@ impl Persistence {
         let peers = std::mem::take(&mut self.peers);
         let starts = std::mem::take(&mut self.starts);
         let hashes = std::mem::take(&mut self.hashes);
-        if is_promise {
-            self.promising.push_back(number);
-        }
         let log = raft.log();
         let last = log.last();
         let first = changed.unwrap_or(last + 1);
-        let mut records = Vec::new();
+        let (mut records, mut bytes) = (Vec::new(), 0);
         for record in (first..=last).filter_map(|index| log.get(index)) {
             snapshots.written(record);
+            bytes += (ENTRY_LEN + record.body.len()) as u64;
             records.push(record.into());
+        }
+        if is_promise {
+            self.promising.push_back((number, bytes));
         }
         verify!(
             records.is_empty() || compacted.is_none_or(|(index, _)| index < first),
@@ -363,7 +372,7 @@ impl Persistence {
     pub(super) fn persisted_up_to(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
         assert!(number <= self.number, "only existing batches are persisted");
         self.persisted = self.persisted.max(number);
-        while let Some(promised) = self.promising.front().copied().filter(|promising| *promising <= number) {
+        while let Some((promised, _)) = self.promising.front().copied().filter(|(batch, _)| *batch <= number) {
             self.promising.pop_front();
             self.promised = promised;
         }

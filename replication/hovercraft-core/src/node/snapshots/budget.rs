@@ -36,8 +36,8 @@ const REPORT_VALID: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Budget {
     config: Arc<NodeConfig>,
-    /// The last measurement of free disk space, minus the bytes of the entries given to the journal
-    /// since.
+    /// The last measurement of free disk space, minus the bytes of the entries that were not
+    /// persisted then, or were given to the journal since.
     room: Option<Room>,
     /// Size in bytes of the log entries that still have to be passed to the write-ahead log, but
     /// are already deducted from `room`, the estimated free disk space.
