@@ -149,7 +149,7 @@ use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::SnapshotStoreWork;
-use hovercraft_core::start::Startup;
+use hovercraft_core::start::{Identity, Startup};
 use hovercraft_core::{
     Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Skip, Term,
 };
@@ -364,6 +364,15 @@ impl Checkers {
     pub fn stopped(&self, node: NodeId, reason: &StopReason) -> Result {
         let StopReason::ChangedReplies(changed) = reason else { return Ok(()) };
         self.same_state.distrusts(node, changed.index())
+    }
+
+    /// Checks the identity that a newly added node stores. Its process may die before the node runs,
+    /// and the next process then takes the identity for an old one.
+    ///
+    /// # Errors
+    /// See [`epochs`].
+    pub(crate) fn stores_identity(&mut self, identity: &Identity) -> Result {
+        self.epochs.joined(identity.member.node(), &identity.membership)
     }
 
     /// Checks the member identity that a starting process has chosen.

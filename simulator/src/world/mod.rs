@@ -642,21 +642,27 @@ impl World {
                     found => self.judge(found.map(drop)),
                 }
             }
+            Write::Store(identity) if !self.has_ended(identity.cluster) => {
+                let found = self.checkers[self.config.group_of(id)].stores_identity(identity);
+                self.judge(found);
+            }
             _ => {}
         }
         self.hosts[slot(id)].write(write, &self.config);
+    }
+
+    /// Returns whether another cluster has replaced `cluster`.
+    fn has_ended(&self, cluster: ClusterId) -> bool {
+        ![self.latest_cluster.0, self.latest_cluster.1].iter().any(|new| new.agrees_with(cluster))
     }
 
     /// Ends the startup on host `id`: runs the node if the startup has succeeded, and otherwise
     /// retries it.
     fn end_start(&mut self, id: u16, decision: Decision) {
         let Some(starter) = self.host_mut(id).take_starter() else { return };
-        let is_old = |cluster: ClusterId| {
-            ![self.latest_cluster.0, self.latest_cluster.1].iter().any(|new| new.agrees_with(cluster))
-        };
         let what = match decision {
             // A world has one cluster at a time. A real node would wait until its operator empties it.
-            Ok(startup) if !startup.is_stored && is_old(startup.identity.cluster) => {
+            Ok(startup) if !startup.is_stored && self.has_ended(startup.identity.cluster) => {
                 self.hosts[slot(id)].replace_disk(&self.config);
                 "has joined a cluster that has ended"
             }
