@@ -92,6 +92,11 @@ impl Budget {
         was_full && !self.is_full() || was_short && self.missing_for(0) == 0
     }
 
+    /// The estimated free disk space; `None` before the first measurement.
+    pub(super) fn room(&self) -> Option<Room> {
+        self.room
+    }
+
     /// Deducts `bytes`, by which the write-ahead log grows, from the estimated free disk space.
     /// Bytes that `spend_ahead` has deducted in advance are not deducted again.
     #[inline]

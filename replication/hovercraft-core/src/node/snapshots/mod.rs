@@ -140,6 +140,8 @@ pub(super) struct Snapshots {
     written_since_taking: Growth,
     /// When another snapshot may be taken after a failure.
     retry_at: Option<Instant>,
+    /// Free disk space in bytes that ends the wait for `retry_at`, if the failure was lack of room.
+    retry_with: Option<u64>,
     /// The journal was told to drop the entries up to this index.
     compacted: LogIndex,
     /// Number of chunks that the snapshot store is reading for other nodes and operators.
@@ -228,6 +230,7 @@ impl Snapshots {
             written,
             written_since_taking: written,
             retry_at: None,
+            retry_with: None,
             compacted,
             reads: 0,
         }
@@ -549,6 +552,8 @@ impl Snapshots {
         }
         out.counters_mut().snapshots_out_of_space += 1;
         self.retry_later(now);
+        // The removal of the written part frees room too, which alone must not cause another attempt.
+        self.retry_with = self.budget.room().map(|room| room.available + self.progress.1 + room.floor());
     }
 
     /// Notes that the service has failed to write its state for a snapshot.
@@ -563,7 +568,7 @@ impl Snapshots {
     }
 
     fn retry_later(&mut self, now: Instant) {
-        self.taking = None;
+        (self.taking, self.retry_with) = (None, None);
         self.retry_at = self.retry_at.max(Some(now + self.config.limits.snapshots.retry_after));
     }
 
@@ -743,6 +748,10 @@ impl Snapshots {
     pub(super) fn set_room(&mut self, room: Room) {
         if self.budget.set_room(room) {
             self.checkpoints.retry_now();
+        }
+        // No room is reserved during the wait, so the journal would take what has become free.
+        if self.retry_with.take_if(|bytes| room.available >= *bytes).is_some() {
+            self.retry_at.take_if(|at| *at < Instant::FAR_FUTURE);
         }
         self.checkpoints.limit_segment(room.segment_max());
     }
@@ -1203,6 +1212,20 @@ mod tests {
         };
         assert_eq!([(0, 32 << 20), (999, 7 << 20), (1000, 7 << 20)].map(tick), [false, false, true]);
         assert!(parts.snapshots.budget().is_full(), "the room of the snapshot is still reserved");
+    }
+
+    #[test]
+    fn a_snapshot_that_lacked_room_is_tried_again_as_soon_as_a_floor_more_is_free() {
+        let (mut parts, size) = (executed(2), 64 << 20);
+        parts.snapshots.set_room(Room { available: 5 << 20, size });
+        assert!(parts.snapshots.want(2) && begins(&mut parts, START));
+        parts.snapshots.handle_progress(START, 1 << 20, &mut parts.out);
+        parts.snapshots.handle_not_taken(START, 2, &mut parts.out);
+        let begins_with = |available| {
+            parts.snapshots.set_room(Room { available, size });
+            begins(&mut parts, at(1))
+        };
+        assert_eq!([(10 << 20) - 1, 10 << 20].map(begins_with), [false, true]);
     }
 
     /// A node with tables that has executed three entries, and has a checkpoint at `index`. Only
