@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // False alarm: another program made more room than the disk had, and the journal grew into it.
+        572_663_855_715,
         // False alarm: a joining node died after it had stored its first membership, and the check missed that one.
         18_442_245_240_880_577_514,
         // During a slow sync, each measurement offered the room again that waiting batches needed.

@@ -77,14 +77,31 @@ impl SmallDisk {
     /// bytes. Unless another program takes space, the total is three times its state, plus eight
     /// journal segments, plus four times the free-space floor.
     pub(super) fn limits(&mut self, node: Option<&Node>, used: u64, segment: u64) -> (u64, u64) {
+        let whole = 3 * self.state + 8 * segment + 4 * Room { available: 0, size: SIZE }.floor();
         let usable = match self.squeeze {
-            None => 3 * self.state + 8 * segment + 4 * Room { available: 0, size: SIZE }.floor(),
+            None => whole,
             Some((Squeeze::Leaves(_), _, usable)) => usable,
             Some((Squeeze::Tight, ..)) => {
                 self.tight += node.map_or(0, Node::missing_for_snapshot).saturating_sub(1);
                 used + self.tight
             }
         };
-        (SIZE, usable)
+        // Another program cannot add room. Otherwise the disk would shrink when that program ends.
+        (SIZE, usable.min(whole))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_squeeze_makes_the_disk_larger() {
+        let whole = SmallDisk::default().limits(None, 0, 4096);
+        for squeeze in [Squeeze::Tight, Squeeze::Leaves(16)] {
+            let mut disk = SmallDisk::default();
+            disk.squeeze(squeeze, Instant::FAR_FUTURE, whole.1 - 1);
+            assert_eq!(disk.limits(None, whole.1 - 1, 4096), whole);
+        }
     }
 }
