@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // An ignored acknowledgement of a new process left its boot id unstored until the next tick.
+        352_452_260_824,
         // False alarm: another program made more room than the disk had, and the journal grew into it.
         572_663_855_715,
         // False alarm: a joining node died after it had stored its first membership, and the check missed that one.

@@ -17,8 +17,8 @@ use crate::id::{GroupId, LogIndex, NodeId, Term};
 use crate::log::entry::{ENTRY_LEN, Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
-    Append, AppendEntries, AppendEntry, Behind, Envelope, Heartbeat, Installed, Message, RepairFetch, SnapshotChunk,
-    SnapshotFetch,
+    Append, AppendAck, AppendEntries, AppendEntry, Behind, Envelope, Heartbeat, Installed, Message, RepairFetch,
+    SnapshotChunk, SnapshotFetch,
 };
 use crate::node::output::{Destination, Output};
 use crate::service::Class;
@@ -178,6 +178,18 @@ fn entries_that_wait_for_the_disk_count_against_each_measurement() {
     core.node.set_room(room);
     core.append(2, 2, (3, 2), &[2]);
     assert_eq!(core.node.consensus().log().last(), 4);
+}
+
+/// A member that was paused acknowledges to a node that no longer leads. That node has never heard
+/// it before. (Found by the swarm, seed 352452260824.)
+#[test]
+fn a_steady_node_stores_a_new_process_at_once_even_if_it_ignores_its_message() {
+    let mut core = Core::new(&[2], 2);
+    assert!(core.node.is_steady());
+    core.receive(3, 1, &Message::AppendAck(AppendAck::default()));
+    let said = core.outputs();
+    let stores = |output: &Output| matches!(output, Output::Persist(batch) if batch.boot_ids == [(member(3), 3)]);
+    assert!(said.iter().any(stores), "{said:?}");
 }
 
 #[test]

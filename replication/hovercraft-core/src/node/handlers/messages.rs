@@ -16,6 +16,9 @@ use crate::node::parts::Parts;
 /// Handles the message of the member `from`, who is in `term`.
 #[inline]
 pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
+    // Any message may be the first one of its process, whose start must then be stored. That holds
+    // even if the handler ignores the message, such as an acknowledgement for an earlier leader.
+    parts.is_unsettled |= !parts.replica.are_starts_safe();
     match message {
         Message::Append(append) => replication::handle_append(parts, from, term, append),
         Message::AppendAck(ack) => replication::handle_ack(parts, from, term, &ack),

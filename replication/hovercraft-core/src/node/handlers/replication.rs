@@ -365,7 +365,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     if ack.heartbeat || ack.reject.is_some() || !is_in_step || leader.replicator().in_step() != in_step {
         parts.unsettle();
     }
-    parts.is_unsettled |= parts.raft().commit() > commit || waits_for_room(parts) || !parts.replica.are_starts_safe();
+    parts.is_unsettled |= parts.raft().commit() > commit || waits_for_room(parts);
 }
 
 /// Whether this leader has requests or reads that wait for a log entry. They may be held up by the
