@@ -61,11 +61,17 @@ fn lacks_tables(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
         let running = world.running().into_iter().filter(|other| !affected.contains(other));
         running.filter_map(|other| world.node(other)).filter(|peer| node.membership().get(peer.me()).is_some())
     };
-    let is_offered =
-        |index| peers().any(|peer| world.host(peer.me().node().0).volume().intact_term_at(index).is_some());
+    // A follower that is only behind gets entries from a leader alone (protocol.md §7.18).
+    let may_lead = |peer: &Node| {
+        peer.membership().may_lead(peer.me()) && peer.damaged_at().is_none() && peer.stale_store().is_none()
+    };
+    let is_offered = |to: &Node, index: u64| {
+        let mut holders = peers().filter(|&peer| peer.me() == to.me() || may_lead(peer));
+        holders.any(|peer| world.host(peer.me().node().0).volume().intact_term_at(index).is_some())
+    };
     let can_reach = |peer: &Node| {
         let has_state = peer.tables_lost_at().or(peer.damaged_at()).or(peer.diverged_at()).is_none();
-        has_state && peer.stale_store().is_none() && (peer.applied() + 1..=lost_at).all(is_offered)
+        has_state && peer.stale_store().is_none() && (peer.applied() + 1..=lost_at).all(|index| is_offered(peer, index))
     };
     !peers().any(can_reach)
 }

@@ -61,6 +61,10 @@ const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 /// more entries. After this time, it may transfer leadership even to a follower that has not.
 const UNSOUND_LEADS_FOR: Duration = Duration::from_secs(2);
 
+/// How long a leader without a state leads if a follower needs entries that its journal lacks. It
+/// is short so that all voters have a turn before a node reports that nobody offers tables.
+const TURN_WITHOUT_STATE: Duration = Duration::from_millis(500);
+
 /// State of a leader in its term.
 #[derive(Debug)]
 pub(super) struct Leader {
@@ -601,13 +605,17 @@ impl Leader {
     /// The wait ends after [`UNSOUND_LEADS_FOR`], because the followers may be stuck at an entry on
     /// which the service panics. An operator can skip that entry only if the leader is stuck at it
     /// too. A leader whose state is lost keeps waiting even then, unless a follower needs entries
-    /// that the leader's journal lacks.
+    /// that the leader's journal lacks. It does not know which voter has them, so after
+    /// [`TURN_WITHOUT_STATE`] it chooses the next one in turn.
     pub(super) fn abdicate(&self, now: Instant, own: Option<LogIndex>, raft: &Consensus) -> Option<MemberId> {
         let (to, applied) = self.replicator.most_applied(now, raft)?;
+        if own.is_none() && applied == 0 {
+            let is_over = now >= self.elected + TURN_WITHOUT_STATE && self.replicator.has_follower_out_of_reach();
+            return self.replicator.next_in_turn(now, raft).filter(|_| is_over && !raft.is_transferring());
+        }
         let was_sound = own.and_then(|own| raft.log().term_at(own)) == Some(raft.term());
         let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
-        let is_stuck = || has_waited && (own.is_some() || self.replicator.has_follower_out_of_reach());
-        (!raft.is_transferring() && (was_sound || applied > own.unwrap_or(0) || is_stuck())).then_some(to)
+        (!raft.is_transferring() && (was_sound || applied > own.unwrap_or(0) || has_waited)).then_some(to)
     }
 
     /// Chooses the target of a leader transfer when this leader's disk is full. Returns a follower
@@ -649,6 +657,15 @@ mod tests {
         ] {
             parts.acknowledge(at(millis), &mut leader, 3);
             assert_eq!(leader.abdicate(at(millis), own, parts.replica.raft()), successor);
+        }
+    }
+
+    #[test]
+    fn the_turn_passes_to_the_next_voter_that_keeps_up() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        for from in [3, 2] {
+            parts.acknowledge(at(500), &mut leader, from);
+            assert_eq!(leader.replicator.next_in_turn(at(500), parts.replica.raft()), Some(member(from)));
         }
     }
 

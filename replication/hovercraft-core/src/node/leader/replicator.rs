@@ -139,6 +139,14 @@ impl Replicator {
         able.max_by_key(|follower| follower.matched).map(|follower| follower.member)
     }
 
+    /// Among the followers that keep up and may lead, returns the one with the next node id after
+    /// this leader's, or else the one with the lowest. Repeated transfers thus reach each of them.
+    pub(crate) fn next_in_turn(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
+        let me = self.config.me.node().0;
+        let able = self.keeping_up(now).map(|it| it.member).filter(|member| raft.membership().may_lead(*member));
+        able.min_by_key(|member| member.node().0.wrapping_sub(me))
+    }
+
     /// Whether a follower needs entries that the log no longer has.
     pub(crate) fn has_follower_out_of_reach(&self) -> bool {
         self.followers.iter().any(|follower| follower.needs_snapshot)
