@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // False alarm: during the faults, a backup reached only a node that waited for its cluster.
+        828_339_447_968,
         // Two leaders without tables handed over to each other, and never to the voter with the needed entries.
         18_442_245_767_498_707_871,
         // An ignored acknowledgement of a new process left its boot id unstored until the next tick.

@@ -80,13 +80,15 @@ impl Backups {
 }
 
 /// Returns whether injected faults can explain this backup error. The operator then retries the
-/// backup.
+/// backup. `Waiting` is the same as `NoReply`, except that a node outside the cluster has answered.
 pub fn is_exempt(error: &BackupError) -> bool {
     matches!(
         error,
         BackupError::NoLeader(_)
             | BackupError::NoSuchNode
             | BackupError::NotTaken(_)
-            | BackupError::Operator(OperatorError::NoReply { .. } | OperatorError::Refused { .. })
+            | BackupError::Operator(
+                OperatorError::NoReply { .. } | OperatorError::Waiting(_) | OperatorError::Refused { .. }
+            )
     )
 }
