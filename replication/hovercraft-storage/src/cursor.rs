@@ -29,6 +29,7 @@ pub(super) struct Cursor {
     /// If any page could not be read: the end offset of the last such page, the number of such
     /// pages, and the last error.
     unreadable: Option<(u64, u32, StorageError)>,
+    last_header: Option<u64>,
 }
 
 impl Cursor {
@@ -46,6 +47,7 @@ impl Cursor {
             buffer: Vec::new(),
             buffered: offsets.start,
             unreadable: None,
+            last_header: None,
         })
     }
 
@@ -101,30 +103,22 @@ impl Cursor {
         while self.left() >= ALIGNMENT as u64 {
             let words = self.peek(ALIGNMENT)?.chunks_exact(ALIGNMENT);
             let others = words.take_while(|word| **word != salt.to_be_bytes()).count();
-            if others == 0
-                && let Some(len) = self.load_record(salt)?
-                && let Some(Record { number, safe, .. }) = Record::at(self.loaded(), salt)
-            {
-                return Ok(Some(self.pass(number, safe, len)));
+            if others == 0 {
+                self.last_header = Some(self.at());
+                if let Some(len) = self.load_record(salt)?
+                    && let Some(Record { number, safe, .. }) = Record::at(self.loaded(), salt)
+                {
+                    return Ok(Some(self.pass(number, safe, len)));
+                }
             }
             self.rest.start += (others.max(1) * ALIGNMENT) as u64;
         }
         Ok(None)
     }
 
-    /// Reads all that is left, and returns the end of the last header that begins with `salt`. Its
-    /// record may be incomplete.
-    pub(super) fn last_header_end(&mut self, salt: u64) -> Result<Option<u64>, StorageError> {
-        let mut end = None;
-        while self.left() > 0 {
-            let (at, len) = (self.at(), self.left().min(READ_AHEAD as u64) as usize);
-            let (words, _) = self.peek(len)?[..len].as_chunks::<ALIGNMENT>();
-            if let Some(word) = words.iter().rposition(|word| *word == salt.to_be_bytes()) {
-                end = Some(at + (word * ALIGNMENT + RECORD_HEADER_LEN) as u64);
-            }
-            self.rest.start += len as u64;
-        }
-        Ok(end)
+    /// Offset of the last record header that [`Self::find`] has met. Its record may be incomplete.
+    pub(super) fn last_header(&self) -> Option<u64> {
+        self.last_header
     }
 
     /// Fails with the read error of the last unreadable page, if that page ends after `offset`.

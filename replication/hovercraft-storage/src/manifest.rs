@@ -129,7 +129,7 @@ impl Manifest {
     }
 
     /// Syncs the manifest to the disk, if the sync policy requires it.
-    fn make_safe(&self) -> Result<(), StorageError> {
+    pub(super) fn make_safe(&self) -> Result<(), StorageError> {
         match self.safety {
             Safety::Written => Ok(()),
             Safety::Synced => self.sync(),

@@ -342,8 +342,7 @@ impl DiskStorage {
         // A segment becomes part of the journal only with its first batch.
         let (mut known_safe, mut written) = (safe.max(header.first + 1), 0);
         // A mark before the end is one whose later values the disk has lost.
-        let limit = high_water::read(cursor.file(), header.salt).filter(|mark| *mark >= at).unwrap_or(u64::MAX);
-        cursor.limit(limit);
+        high_water::read(cursor.file(), header.salt).filter(|mark| *mark >= at).inspect(|mark| cursor.limit(*mark));
         while let Some(record) = cursor.find(header.salt)? {
             known_safe = known_safe.max(record.safe);
             written = written.max(record.number.wrapping_add(1));
@@ -372,13 +371,9 @@ impl DiskStorage {
         let (is_torn, has_bookmark) = (has_head && is_broken || written > self.next, marked.is_some());
         // Complete batches must not appear after new ones. Each incomplete one must lose its checksum,
         // because a torn write of this process may have just the bytes that it lacks.
-        let leftover = if written > self.next {
-            u64::MAX
-        } else {
-            rest.limit(limit);
-            let later = rest.last_header_end(header.salt)?.map_or(0, |end| end - at);
-            later.max(u64::from(is_broken) * RECORD_HEADER_LEN as u64)
-        };
+        let last_header = cursor.last_header().filter(|header| *header > at).or(is_broken.then_some(at));
+        let headers = last_header.map_or(0, |header| header + RECORD_HEADER_LEN as u64 - at);
+        let leftover = if written > self.next { u64::MAX } else { headers };
         Ok(JournalEnd { salt: header.salt, at, is_torn, leftover, safe, unregistered, has_bookmark, has_gap })
     }
 
@@ -511,9 +506,7 @@ impl DiskStorage {
         // the disk has of a damaged vote. Also, a killed process may have changed the manifest without
         // syncing it. After a power loss it must not include a segment that is removed below. Without
         // syncs, only damage is worth it, because the manifest names batches that the disk may lack.
-        if has_gap || self.safety() == Safety::Synced {
-            self.manifest.sync()?;
-        }
+        if has_gap { self.manifest.sync() } else { self.manifest.make_safe() }?;
         self.registered = (self.contents.position().revision, self.safe);
         // Batches at the end may be lost.
         self.index.interrupt();
