@@ -62,7 +62,7 @@ const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 const UNSOUND_LEADS_FOR: Duration = Duration::from_secs(2);
 
 /// How long a leader without a state leads if a follower needs entries that its journal lacks. It
-/// is short so that all voters have a turn before a node reports that nobody offers tables.
+/// is short so that all voters have a turn before a node reports that no member offers tables.
 const TURN_WITHOUT_STATE: Duration = Duration::from_millis(500);
 
 /// State of a leader in its term.

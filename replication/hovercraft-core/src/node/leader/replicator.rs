@@ -135,7 +135,7 @@ impl Replicator {
         is_fit: impl Fn(MemberId) -> bool,
         raft: &Consensus,
     ) -> Option<MemberId> {
-        let able = self.keeping_up(now).filter(|it| raft.membership().may_lead(it.member) && is_fit(it.member));
+        let able = self.able_to_lead(now, raft).filter(|follower| is_fit(follower.member));
         able.max_by_key(|follower| follower.matched).map(|follower| follower.member)
     }
 
@@ -143,8 +143,9 @@ impl Replicator {
     /// this leader's, or else the one with the lowest. Repeated transfers thus reach each of them.
     pub(crate) fn next_in_turn(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
         let me = self.config.me.node().0;
-        let able = self.keeping_up(now).map(|it| it.member).filter(|member| raft.membership().may_lead(*member));
-        able.min_by_key(|member| member.node().0.wrapping_sub(me))
+        self.able_to_lead(now, raft)
+            .map(|follower| follower.member)
+            .min_by_key(|member| member.node().0.wrapping_sub(me))
     }
 
     /// Whether a follower needs entries that the log no longer has.
@@ -155,8 +156,8 @@ impl Replicator {
     /// Among the followers that keep up and may lead, returns the one with the highest applied
     /// index, and that index.
     pub(crate) fn most_applied(&self, now: Instant, raft: &Consensus) -> Option<(MemberId, LogIndex)> {
-        let able = self.keeping_up(now).filter(|follower| raft.membership().may_lead(follower.member));
-        able.max_by_key(|follower| follower.applied).map(|follower| (follower.member, follower.applied))
+        let best = self.able_to_lead(now, raft).max_by_key(|follower| follower.applied);
+        best.map(|follower| (follower.member, follower.applied))
     }
 
     /// Whether the follower `node` can be chosen to answer the client of the log entry after
@@ -249,6 +250,11 @@ impl Replicator {
     /// Append that the leader sends to all.
     fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> + Clone {
         self.followers.iter().filter(move |follower| follower.keeps_up(now, self.config.timing.fresh))
+    }
+
+    /// The possible targets of a leader transfer: the followers that keep up and may lead.
+    fn able_to_lead(&self, now: Instant, raft: &Consensus) -> impl Iterator<Item = &Progress> {
+        self.keeping_up(now).filter(|follower| raft.membership().may_lead(follower.member))
     }
 }
 

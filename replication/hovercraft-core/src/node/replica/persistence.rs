@@ -18,7 +18,6 @@ use std::collections::VecDeque;
 
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
-use crate::log::entry::ENTRY_LEN;
 use crate::message::{Message, StateHash};
 use crate::node::output::{Outbox, Output};
 use crate::node::snapshots::Snapshots;
@@ -325,8 +324,7 @@ impl Persistence {
         let first = changed.unwrap_or(last + 1);
         let (mut records, mut bytes) = (Vec::new(), 0);
         for record in (first..=last).filter_map(|index| log.get(index)) {
-            snapshots.written(record);
-            bytes += (ENTRY_LEN + record.body.len()) as u64;
+            bytes += snapshots.written(record);
             records.push(record.into());
         }
         if is_promise {

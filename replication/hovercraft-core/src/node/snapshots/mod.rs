@@ -304,13 +304,15 @@ impl Snapshots {
         }
     }
 
-    /// Notes that a record was given to the journal.
-    pub(super) fn written(&mut self, record: &LogRecord) {
+    /// Notes that a record was given to the journal. Returns its size in bytes.
+    pub(super) fn written(&mut self, record: &LogRecord) -> u64 {
+        let len = ENTRY_LEN + record.body.len();
         self.written.add(record);
         self.written_since_taking.add(record);
         self.checkpoints.written(record);
-        self.budget.spend(ENTRY_LEN + record.body.len());
-        self.journal_bytes += (ENTRY_LEN + record.body.len()) as u64;
+        self.budget.spend(len);
+        self.journal_bytes += len as u64;
+        len as u64
     }
 
     /// Returns the index and term up to which the write-ahead log may now be compacted, or `None`
@@ -340,7 +342,7 @@ impl Snapshots {
     /// a snapshot once the retry delay has expired. Called at every tick.
     pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         if execution.dispatched() != self.advanced.1 {
-            let exports = self.kept.iter().any(|kept| kept.is_export) || self.taking.is_some() && self.progress.0;
+            let exports = self.kept.iter().any(|kept| kept.is_export) || self.is_taking_export();
             if exports && self.stands_still(now) {
                 let longest = self.config.limits.snapshots.keep_after_use.max(STANDSTILL_MIN);
                 self.standstill_min = longest.min(self.standstill_min * 2);
@@ -656,6 +658,10 @@ impl Snapshots {
         self.budget.missing() == 0 || self.stands_still(now) && index >= self.checkpoints.index()
     }
 
+    fn is_taking_export(&self) -> bool {
+        self.taking.is_some() && self.progress.0
+    }
+
     fn stands_still(&self, now: Instant) -> bool {
         now.since(self.advanced.0) >= self.standstill_min
     }
@@ -816,7 +822,7 @@ impl Snapshots {
     pub(super) fn watch_room(&mut self, now: Instant, last: LogIndex, execution: &Execution, out: &mut Outbox) -> bool {
         let is_read = self.is_read(now, &self.config.limits.snapshots);
         let is_lent = |kept: &Kept| kept.is_export || kept.info.index < self.newest();
-        let lends_snapshot = self.kept.iter().any(is_lent) || self.taking.is_some() && self.progress.0;
+        let lends_snapshot = self.kept.iter().any(is_lent) || self.is_taking_export();
         // A view that outlasts a refusal belongs to a standstill, so slower clients would save no room.
         let has_readers = is_read && lends_snapshot && !self.budget.has_refused();
         self.budget.tick(now, has_readers);
