@@ -128,7 +128,9 @@ fn tick_as_leader(parts: &mut Parts) {
     leader.watch_catching_up(now, budget.is_any_pressed(now), parts.replica.raft());
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
     let has_room = |member| budget.report_of(now, member).is_none_or(|report| !report.is_full);
-    let with_room = budget.is_full().then(|| leader.make_way(now, has_room, parts.replica.raft())).flatten();
+    // A leader without tables keeps its turn, because its journal may be the one that is needed.
+    let makes_way = budget.is_full() && parts.execution.tables_lost_at().is_none();
+    let with_room = makes_way.then(|| leader.make_way(now, has_room, parts.replica.raft())).flatten();
     let successor = with_room.or_else(|| leader.watch_for_deafness(&mut parts.election, context!(parts)));
     hand_over(parts, successor);
     let Some(leader) = &mut parts.leader else { return };

@@ -606,12 +606,15 @@ impl Leader {
     /// which the service panics. An operator can skip that entry only if the leader is stuck at it
     /// too. A leader whose state is lost keeps waiting even then, unless a follower needs entries
     /// that the leader's journal lacks. It does not know which voter has them, so after
-    /// [`TURN_WITHOUT_STATE`] it chooses the next one in turn.
+    /// [`TURN_WITHOUT_STATE`] it chooses the next one in turn. After each further such time it
+    /// skips one more voter, because one with a full disk may never get the whole log.
     pub(super) fn abdicate(&self, now: Instant, own: Option<LogIndex>, raft: &Consensus) -> Option<MemberId> {
         let (to, applied) = self.replicator.most_applied(now, raft)?;
         if own.is_none() && applied == 0 {
-            let is_over = now >= self.elected + TURN_WITHOUT_STATE && self.replicator.has_follower_out_of_reach();
-            return self.replicator.next_in_turn(now, raft).filter(|_| is_over && !raft.is_transferring());
+            let turns = now.since(self.elected).as_millis() / TURN_WITHOUT_STATE.as_millis();
+            let skipped = usize::try_from(turns).ok()?.checked_sub(1)?;
+            let is_due = self.replicator.has_follower_out_of_reach() && !raft.is_transferring();
+            return self.replicator.next_in_turn(now, skipped, raft).filter(|_| is_due);
         }
         let was_sound = own.and_then(|own| raft.log().term_at(own)) == Some(raft.term());
         let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
@@ -665,7 +668,7 @@ mod tests {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         for from in [3, 2] {
             parts.acknowledge(at(500), &mut leader, from);
-            assert_eq!(leader.replicator.next_in_turn(at(500), parts.replica.raft()), Some(member(from)));
+            assert_eq!(leader.replicator.next_in_turn(at(500), 0, parts.replica.raft()), Some(member(from)));
         }
     }
 

@@ -755,6 +755,10 @@ impl Snapshots {
         if self.budget.set_room(room) {
             self.checkpoints.retry_now();
         }
+        // The measurement at the failure may be older than the write, or than the loss of room. A
+        // later one may still lack the room of the written part.
+        let enough = room.available.max(self.progress.1).saturating_add(room.floor());
+        self.retry_with = self.retry_with.map(|bytes| bytes.min(enough));
         // No room is reserved during the wait, so the journal would take what has become free.
         if self.retry_with.take_if(|bytes| room.available >= *bytes).is_some() {
             self.retry_at.take_if(|at| *at < Instant::FAR_FUTURE);
@@ -1232,6 +1236,23 @@ mod tests {
             begins(&mut parts, at(1))
         };
         assert_eq!([(10 << 20) - 1, 10 << 20].map(begins_with), [false, true]);
+    }
+
+    #[test]
+    fn an_outdated_measurement_neither_delays_nor_causes_the_next_attempt() {
+        // The numbers are MiB, and the floor is 4.
+        for (written, measured) in [(20_u64, [20, 23, 24]), (20, [0, 23, 24]), (0, [5, 8, 9])] {
+            let (mut parts, size) = (executed(2), 64 << 20);
+            parts.snapshots.set_room(Room { available: 20 << 20, size });
+            assert!(parts.snapshots.want(2) && begins(&mut parts, START));
+            parts.snapshots.handle_progress(START, written << 20, &mut parts.out);
+            parts.snapshots.handle_not_taken(START, 2, &mut parts.out);
+            let begins_with = |available: u64| {
+                parts.snapshots.set_room(Room { available: available << 20, size });
+                begins(&mut parts, at(1))
+            };
+            assert_eq!(measured.map(begins_with), [false, false, true]);
+        }
     }
 
     /// A node with tables that has executed three entries, and has a checkpoint at `index`. Only
