@@ -60,7 +60,10 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
     }
     cluster.start(1);
     let counters = ["node.snapshots_received", "node.checkpoints_saved"];
-    until("node 1 has new tables", || counters.iter().all(|name| cluster.counter(1, name) > 0));
+    until("node 1 has new tables", || {
+        assert!(cluster.is_running(1), "node 1 has exited: {:?}", cluster.log(1).lines().last());
+        counters.iter().all(|name| cluster.counter(1, name) > 0)
+    });
     assert!(cluster.log(1).contains("does not match its checksum"), "{}", cluster.log(1));
 
     // A majority needs node 1, and its state must be equal to that of node 2.

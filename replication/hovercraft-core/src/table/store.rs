@@ -180,7 +180,9 @@ impl Store {
             record.write(batch, previous.as_deref().map(Saved::record), &pieces)?;
             places.iter().try_for_each(|(image, id, is_new)| self.write_table(batch, &image.copy, *id, *is_new))
         });
-        committed.map_err(|error| if matches!(error, StorageError::Damaged(_)) { file.fail(&error) } else { error })?;
+        // Another thread may have found damage and renamed the file. The node must then stop with that
+        // error, after which it repairs itself, and not with the error of a missing path.
+        committed.map_err(|error| if matches!(error, StorageError::Full(_)) { error } else { file.fail(&error) })?;
 
         for (image, id, _) in &places {
             image.origin.write().settle(&image.copy.read(), Base::new(&file, *id));

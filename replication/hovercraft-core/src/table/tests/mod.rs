@@ -33,6 +33,8 @@ struct MemoryEngine {
     contents: Mutex<MemoryVersion>,
     is_full: AtomicBool,
     is_damaged: Arc<AtomicBool>,
+    /// A store whose scrub finds damage during the next commit, which then misses its files.
+    scrubbed: Mutex<Option<Arc<Store>>>,
     written: AtomicUsize,
 }
 
@@ -83,6 +85,10 @@ impl Engine for MemoryEngine {
         write(&mut batch)?;
         if self.is_full.load(Ordering::Relaxed) {
             return Err(StorageError::Full("no room".to_owned()));
+        }
+        if let Some(store) = self.scrubbed.lock().unwrap().take() {
+            self.is_damaged.store(true, Ordering::Relaxed);
+            return store.scrub().map(drop).map_err(|_| StorageError::Io("no such file".to_owned()));
         }
         *self.contents.lock().unwrap() = batch.0;
         Ok(())
@@ -362,6 +368,17 @@ fn a_failed_read_reaches_no_service_and_ends_all_checkpoints() {
     assert!(matches!(&error, StorageError::Damaged(what) if what.ends_with("a sector is bad; it is now elsewhere")));
     assert_eq!(frozen.save(&replica.store, &SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }), Err(error));
     assert_eq!(Replica::start(&disk, Holder::default()).store.checkpoint(), None);
+}
+
+#[test]
+fn a_checkpoint_whose_file_is_renamed_meanwhile_fails_with_the_damage() {
+    let disk = Disk::default();
+    let replica = Replica::start(&disk, Holder::default());
+    replica.checkpoint();
+    *disk.engine().scrubbed.lock().unwrap() = Some(Arc::clone(&replica.store));
+    let wanted = SnapshotWanted { index: 2, term: 1, meta: Bytes::new() };
+    let saved = replica.applier.freeze().save(&replica.store, &wanted);
+    assert!(matches!(saved, Err(StorageError::Damaged(_))), "{saved:?}");
 }
 
 /// A state machine whose view encodes its table later, on the thread that writes the snapshot.
