@@ -235,6 +235,8 @@ impl SnapshotStoreHandle {
         if self.is_stopping() {
             return Ok(false);
         }
+        // A failed read of a table unwinds through the service, and so looks like an error of it.
+        self.check_tables()?;
         restored?;
         self.shared.installed.fetch_add(1, Ordering::Relaxed);
         self.report(SnapshotStoreEvent::Installed(opened.info));
