@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // An attacker delivered a lost datagram of `cluster add` after `cluster remove`.
+        827_049_816_727,
         // False alarm: during the faults, a backup reached only a node that waited for its cluster.
         828_339_447_968,
         // Two leaders without tables handed over to each other, and never to the voter with the needed entries.

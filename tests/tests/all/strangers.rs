@@ -87,7 +87,7 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
             AdminCommand::Status,
             AdminCommand::Members,
             AdminCommand::Snapshots,
-            AdminCommand::Remove { node: NodeId(3) },
+            AdminCommand::Remove { node: NodeId(3), up_to: None },
             AdminCommand::Recover { node: entry.node() },
         ];
         let mut packets: Vec<Bytes> =

@@ -133,7 +133,7 @@ fn a_key_without_that_right_cannot_operate_the_group() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     let mut client = Client::open(&mut s, 1, ClientKey::WRITE);
-    let remove = AdminCommand::Remove { node: hovercraft_core::NodeId(other) };
+    let remove = AdminCommand::Remove { node: hovercraft_core::NodeId(other), up_to: None };
     for command in [remove.clone(), AdminCommand::Status, AdminCommand::Snapshots] {
         let answer = client.command(&mut s, leader, &command).expect("the node answers");
         let reply = AdminReply::decode(&answer.body);

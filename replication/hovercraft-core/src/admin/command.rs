@@ -8,7 +8,7 @@ use r2p2::Address;
 
 use super::RefusalReason;
 use crate::id::{ClusterId, Incarnation, LogIndex, NodeId};
-use crate::membership::{Addresses, HostName, UNCLAIMED};
+use crate::membership::{Addresses, HostName, Membership, UNCLAIMED};
 use crate::mixing::mix;
 
 /// Version of the commands and replies of this program. A node refuses commands of newer versions.
@@ -43,6 +43,9 @@ pub enum AdminCommand {
     Remove {
         /// The node to remove.
         node: NodeId,
+        /// The node's last incarnation that the sender knows; 0 if there is none. The leader
+        /// removes no later one, so a late copy of the command has no effect. `None` means any.
+        up_to: Option<Incarnation>,
     },
     /// Transfer leadership.
     Transfer {
@@ -132,7 +135,8 @@ pub struct Applicant {
     /// The node's previous incarnation number, as far as the joining process knows; 0 if there is
     /// none. A node's incarnation number increases each time it rejoins after losing its storage.
     /// The leader removes the old member with this incarnation, if it still exists. It never
-    /// removes a later incarnation, so a delayed duplicate of the command has no effect.
+    /// removes a later incarnation, and does not add the node if a later one was removed. So a
+    /// delayed duplicate of the command has no effect.
     pub after: Incarnation,
     /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
     pub learner: bool,
@@ -182,6 +186,24 @@ impl AdminCommand {
         }
     }
 
+    /// Returns the command for the incarnations that `membership` knows, if it is an operator's
+    /// `add` or `remove`. A late copy of it then cannot undo the opposite command. Other commands
+    /// stay as they are.
+    pub(crate) fn as_of(&self, membership: &Membership) -> Self {
+        match *self {
+            Self::Add(ref applicant) if applicant.boot_id == UNCLAIMED => {
+                // A present member does not count, because it may be the result of this command.
+                let after = membership.removed.get(&applicant.node).copied().unwrap_or(Incarnation(0));
+                Self::Add(Applicant { after, ..applicant.clone() })
+            }
+            Self::Remove { node, .. } => {
+                let last = membership.last_incarnations().get(&node).copied().unwrap_or(Incarnation(0));
+                Self::Remove { node, up_to: Some(last) }
+            }
+            _ => self.clone(),
+        }
+    }
+
     /// Encodes the command.
     pub fn encode(&self) -> Bytes {
         let arguments = match *self {
@@ -205,7 +227,9 @@ impl AdminCommand {
             Self::Init { ref boot_ids } => Arguments::Init(InitMessage {
                 boot_ids: boot_ids.iter().map(|(node, boot_id)| (node.0.into(), *boot_id)).collect(),
             }),
-            Self::Remove { node } => Arguments::Remove(NodeMessage { node: node.0.into() }),
+            Self::Remove { node, up_to } => {
+                Arguments::Remove(RemoveMessage { node: node.0.into(), up_to: up_to.map(|last| last.0) })
+            }
             Self::Transfer { to } => Arguments::Transfer(NodeMessage { node: to.map_or(0, |to| to.0.into()) }),
             Self::Set { ref name, value } => Arguments::Set(SetMessage { name: name.clone(), value }),
             Self::Hold => Arguments::Hold(NoArguments {}),
@@ -263,7 +287,9 @@ impl AdminCommand {
                 let boot_ids = boot_ids.into_iter().map(|(node, boot_id)| Ok((node_id(node)?, boot_id)));
                 Self::Init { boot_ids: boot_ids.collect::<Result<_, _>>()? }
             }
-            Arguments::Remove(node) => Self::Remove { node: node_id(node.node)? },
+            Arguments::Remove(RemoveMessage { node, up_to }) => {
+                Self::Remove { node: node_id(node)?, up_to: up_to.map(Incarnation) }
+            }
             Arguments::Transfer(NodeMessage { node: 0 }) => Self::Transfer { to: None },
             Arguments::Transfer(node) => Self::Transfer { to: Some(node_id(node.node)?) },
             Arguments::Set(SetMessage { name, value }) => Self::Set { name, value },
@@ -369,7 +395,7 @@ enum Arguments {
     #[prost(message, tag = "3")]
     Add(AddMessage),
     #[prost(message, tag = "4")]
-    Remove(NodeMessage),
+    Remove(RemoveMessage),
     #[prost(message, tag = "5")]
     Transfer(NodeMessage),
     #[prost(message, tag = "6")]
@@ -430,6 +456,14 @@ struct SkipMessage {
 struct NodeMessage {
     #[prost(uint32, tag = "1")]
     node: u32,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RemoveMessage {
+    #[prost(uint32, tag = "1")]
+    node: u32,
+    #[prost(uint32, optional, tag = "2")]
+    up_to: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -519,7 +553,8 @@ mod tests {
                 ..Applicant::announced(node, without, false)
             }),
             AdminCommand::Init { boot_ids: [(NodeId(1), 9), (node, UNCLAIMED)].into() },
-            AdminCommand::Remove { node: NodeId(255) },
+            AdminCommand::Remove { node: NodeId(255), up_to: None },
+            AdminCommand::Remove { node, up_to: Some(Incarnation(0)) },
             AdminCommand::Transfer { to: Some(NodeId(3)) },
             AdminCommand::Transfer { to: None },
             AdminCommand::Snapshot { enough: 7 },
@@ -557,7 +592,8 @@ mod tests {
         let transfer = AdminCommand::Transfer { to: Some(NodeId(3)) };
         assert_eq!(transfer.encode(), b"\x08\x01\x12\x08transfer\x2a\x02\x08\x03"[..]);
         assert_eq!(AdminCommand::Snapshot { enough: 0 }.encode(), b"\x08\x01\x12\x08snapshot\x32\x00"[..]);
-        assert_eq!(AdminCommand::Remove { node: NodeId(2) }.encode(), b"\x08\x01\x12\x06remove\x22\x02\x08\x02"[..]);
+        let remove = AdminCommand::Remove { node: NodeId(2), up_to: None };
+        assert_eq!(remove.encode(), b"\x08\x01\x12\x06remove\x22\x02\x08\x02"[..]);
     }
 
     #[test]

@@ -24,8 +24,8 @@ pub enum ChangeError {
     /// address.
     #[error("the leader still hears {0:?} at {1}; stop that process if this one is to replace it")]
     StillRuns(MemberId, Address),
-    /// A node's request to join is outdated: since the request was made, the group has added or
-    /// removed a member with the same node id.
+    /// A request to add or remove a node is outdated: since the request was made, the group has
+    /// added or removed a member with the same node id.
     #[error("the group has added or removed {0} meanwhile")]
     Outdated(NodeId),
     /// Another member has the same address.

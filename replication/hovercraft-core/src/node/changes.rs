@@ -29,7 +29,7 @@ use super::time::Timekeeper;
 use crate::admin::{AdminCommand, AdminReply, Applicant, LeaderHint, Refusal, RefusalReason, cluster_of};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
-use crate::id::{LogIndex, MemberId, NodeId};
+use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind};
 use crate::log::settings::{SettingError, Settings, Skip};
@@ -163,10 +163,10 @@ impl Changes<'_> {
             AdminCommand::Init { .. } => {
                 return refused(RefusalReason::Conflict, "this node belongs to another cluster already");
             }
-            AdminCommand::Remove { node } => {
+            AdminCommand::Remove { node, up_to } => {
                 let committed = raft.committed_membership();
                 let is_removed = committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
-                if is_removed { Ok(Change::None) } else { self.remove(node) }
+                if is_removed { Ok(Change::None) } else { self.remove_up_to(node, up_to) }
             }
             AdminCommand::Transfer { to } if to.is_some() && to == raft.leader().map(MemberId::node) => {
                 Ok(Change::None)
@@ -269,7 +269,7 @@ impl Changes<'_> {
             if !join && !latest.awaited.contains(&node) {
                 return Err(ChangeError::NotListed(node).into());
             }
-            if boot_id != UNCLAIMED && latest.removed.get(&node) > Some(&after) {
+            if latest.removed.get(&node) > Some(&after) {
                 return Err(ChangeError::Outdated(node).into());
             }
             let (id, next) = latest.with_learner(node, addresses, !learner, after)?;
@@ -305,6 +305,15 @@ impl Changes<'_> {
         } else {
             Ok(())
         }
+    }
+
+    /// Begins to remove a node, unless it has had a later incarnation than `up_to`.
+    fn remove_up_to(&self, node: NodeId, up_to: Option<Incarnation>) -> Result<Change, CommandError> {
+        self.may_change()?;
+        if up_to.is_some() && self.raft().membership().last_incarnations().get(&node).copied() > up_to {
+            return Err(ChangeError::Outdated(node).into());
+        }
+        self.remove(node)
     }
 
     /// Begins to remove a node. A leader that would remove itself steps down instead.
@@ -703,7 +712,7 @@ mod tests {
         let changes = changes(&parts, Some(&leader), at(101));
         let admit = |node, at, after, join| {
             let applicant = Applicant::announced(NodeId(node), addresses(at), false);
-            changes.admit(&Applicant { boot_id: 77, after: crate::Incarnation(after), join, ..applicant }).map(drop)
+            changes.admit(&Applicant { boot_id: 77, after: Incarnation(after), join, ..applicant }).map(drop)
         };
         assert_eq!([admit(3, 3, 1, false), admit(3, 9, 1, true), admit(4, 4, 0, true)], [Ok(()), Ok(()), Ok(())]);
         for (refused, error) in [
@@ -714,6 +723,28 @@ mod tests {
             (admit(4, 4, 0, false), ChangeError::NotListed(NodeId(4))),
         ] {
             assert_eq!(refused, Err(error.into()));
+        }
+    }
+
+    #[test]
+    fn a_late_copy_of_add_or_remove_does_not_undo_the_opposite_command() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        let add = AdminCommand::Add(Applicant::announced(NodeId(4), addresses(4), true));
+        let remove = AdminCommand::Remove { node: NodeId(4), up_to: None };
+        let mut copies = Vec::new();
+        for command in [&add, &remove, &add, &remove] {
+            let sent = command.as_of(parts.replica.raft().committed_membership());
+            let decided = changes(&parts, Some(&leader), START).command(&sent);
+            let Ok(Change::Propose(entry)) = decided else { panic!("{sent:?}: {decided:?}") };
+            parts.extend(vec![entry]);
+            parts.acknowledge(START, &mut leader, 2);
+            assert_eq!(changes(&parts, Some(&leader), START).may_change(), Ok(()), "the change is committed");
+            // A retry that has seen the result may be late too.
+            copies.extend([sent, command.as_of(parts.replica.raft().committed_membership())]);
+            for copy in &copies {
+                let decided = changes(&parts, Some(&leader), START).command(copy);
+                assert!(!matches!(decided, Ok(Change::Propose(_))), "{copy:?} after {command:?}");
+            }
         }
     }
 

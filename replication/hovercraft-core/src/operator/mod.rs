@@ -330,7 +330,9 @@ impl<T: Transport> Operator<T> {
             return Ok(None);
         };
         let refused_since = attempts.refused_since.take().filter(|(by, _)| *by == to);
-        let failure = match self.command_to(to, command, end.since(self.now()).min(TIMEOUT)).await {
+        // Each attempt uses its own report, so one from a node that lags behind costs only a retry.
+        let current = command.as_of(&report.membership);
+        let failure = match self.command_to(to, &current, end.since(self.now()).min(TIMEOUT)).await {
             Ok(accepted) => {
                 attempts.may_have_begun = true;
                 if accepted.member.is_some() || !matches!(command, AdminCommand::Add(_)) {
@@ -443,7 +445,7 @@ impl<T: Transport> Operator<T> {
         let is_removed = |report: &MembersReport| {
             report.membership.of_node(node).is_none() && !report.membership.awaited.contains(&node)
         };
-        self.carry_out(&AdminCommand::Remove { node }, timeout, is_removed).await
+        self.carry_out(&AdminCommand::Remove { node, up_to: None }, timeout, is_removed).await
     }
 
     /// Transfers the leadership to the node `to`; with `None`, to any other node. Returns the leader
