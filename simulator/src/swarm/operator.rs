@@ -65,7 +65,7 @@ pub struct Operator {
     /// The options with which nodes start.
     launch: Launch,
     /// Nodes that a command may still add or remove, each with the time by which all datagrams of that
-    /// command have arrived. A late copy would undo the opposite command.
+    /// command have arrived. Until then, even a command that has failed may take effect.
     commanded: BTreeMap<u16, Instant>,
     /// Number of machines that have failed for good.
     deaths: usize,
