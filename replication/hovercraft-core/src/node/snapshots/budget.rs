@@ -47,9 +47,11 @@ pub(crate) struct Budget {
     /// that copy arrives.
     promised: u64,
     /// Bytes of disk space reserved for a snapshot that will let this node compact its write-ahead
-    /// log. While this is set, the node accepts new entries only if the free space covers this
+    /// log. While this is in force, the node accepts new entries only if the free space covers this
     /// reservation plus twice the usual minimum free space.
     for_snapshot: Option<u64>,
+    /// Bytes by which the write-ahead log must still grow before `for_snapshot` is in force.
+    reserves_after: u64,
     /// The last disk report of each member, and when it arrived.
     reports: BTreeMap<MemberId, (DiskReport, Instant)>,
     /// The log index after which this node must keep its entries, because another member still
@@ -76,6 +78,7 @@ impl Budget {
             spent_ahead: 0,
             promised: 0,
             for_snapshot: None,
+            reserves_after: 0,
             reports,
             held: None,
             lends_from: None,
@@ -104,6 +107,7 @@ impl Budget {
         if let Some(room) = &mut self.room {
             room.available = room.available.saturating_sub(bytes.saturating_sub(self.spent_ahead) as u64);
             self.spent_ahead = self.spent_ahead.saturating_sub(bytes);
+            self.reserves_after = self.reserves_after.saturating_sub(bytes as u64);
         }
     }
 
@@ -121,15 +125,17 @@ impl Budget {
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.room.is_some_and(|room| {
-            room.available < self.for_snapshot.map_or(room.floor(), |bytes| 2 * room.floor() + bytes)
+            let reserved = self.for_snapshot.filter(|_| self.spent_ahead as u64 >= self.reserves_after);
+            room.available < reserved.map_or(room.floor(), |bytes| 2 * room.floor() + bytes)
                 || self.promised > 0 && self.missing_for(self.promised) > 0
         })
     }
 
     /// Reserves `bytes` of disk space for a snapshot that this node takes. The reservation is in
-    /// addition to twice the minimum free space (`Room::floor`). `None` ends the reservation.
-    pub(super) fn keep_for_snapshot(&mut self, bytes: Option<u64>) {
-        self.for_snapshot = bytes;
+    /// addition to twice the minimum free space (`Room::floor`). `None` ends the reservation. It
+    /// comes into force when the journal has grown by `after` more bytes.
+    pub(super) fn keep_for_snapshot(&mut self, bytes: Option<u64>, after: u64) {
+        (self.for_snapshot, self.reserves_after) = (bytes, after);
     }
 
     /// Reserves `bytes` of disk space for tables that this node has yet to receive.
@@ -297,15 +303,20 @@ mod tests {
     fn entries_wait_before_they_take_the_room_of_a_snapshot() {
         let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
         budget.set_room(Room { available: 116 * MIB, size: 4096 * MIB });
-        budget.keep_for_snapshot(Some(100 * MIB));
+        budget.keep_for_snapshot(Some(100 * MIB), 0);
         assert!(!budget.is_full());
         budget.spend_ahead(1);
         assert!(budget.is_full());
         budget.spend(1);
-        budget.keep_for_snapshot(Some(100 * MIB - 1));
+        budget.keep_for_snapshot(Some(100 * MIB - 1), 0);
         assert!(!budget.is_full(), "the byte counts once");
-        budget.keep_for_snapshot(None);
+        budget.keep_for_snapshot(None, 0);
         assert!(!budget.is_full());
+        budget.keep_for_snapshot(Some(100 * MIB), 2);
+        budget.spend(1);
+        assert!(!budget.is_full(), "the reservation is not in force yet");
+        budget.spend(1);
+        assert!(budget.is_full());
     }
 
     #[test]

@@ -884,7 +884,10 @@ impl Snapshots {
         let is_requested = can_take && is_stalled && self.wanted < Some(dispatched) && self.want(dispatched);
         // A node that catches up can fill its disk before the next tick, so the limit is set in advance.
         let keeps = can_take && (frees || !is_short) && (!is_stalled || is_requested);
-        self.budget.keep_for_snapshot(keeps.then(|| len.unwrap_or(self.budget.headroom())));
+        // That limit must not apply before the journal is worth a snapshot. Otherwise the node would
+        // be full only until the next tick, at which a leader hands over for nothing.
+        let after = if frees { 0 } else { self.budget.worth_freeing() - self.journal_bytes };
+        self.budget.keep_for_snapshot(keeps.then(|| len.unwrap_or(self.budget.headroom())), after);
         can_take && is_short && frees
     }
 }
@@ -1222,6 +1225,19 @@ mod tests {
         };
         assert_eq!([(0, 32 << 20), (999, 7 << 20), (1000, 7 << 20)].map(tick), [false, false, true]);
         assert!(parts.snapshots.budget().is_full(), "the room of the snapshot is still reserved");
+    }
+
+    #[test]
+    fn a_node_that_becomes_short_between_ticks_is_full_only_if_its_journal_is_worth_a_snapshot() {
+        // The reserve is 12 MiB, and a journal of 2 MiB is worth a snapshot.
+        let (mut parts, size) = (executed(2), 64 << 20);
+        parts.snapshots.set_journal_size(1 << 20);
+        parts.snapshots.set_room(Room { available: 12 << 20, size });
+        parts.snapshots.watch_room(START, 2, &parts.execution, &mut parts.out);
+        parts.snapshots.spend_ahead((1 << 20) - 1);
+        assert!(parts.snapshots.budget().missing() > 0 && !parts.snapshots.budget().is_full());
+        parts.snapshots.spend_ahead(1);
+        assert!(parts.snapshots.budget().is_full());
     }
 
     #[test]
