@@ -78,6 +78,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // False alarm: the nodes kept only three entries, and the check took the limit that was drawn.
+        18_442_244_554_849_583_332,
         // Room was reserved for a snapshot that was not due, so a leader was full for one tick and handed over.
         18_442_241_686_526_556_050,
         // An attacker delivered a lost datagram of `cluster add` after `cluster remove`.

@@ -23,12 +23,13 @@ impl fmt::Display for Options {
             if *nodes == 1 { "node" } else { "nodes" },
             self.mode.name()
         )?;
-        let Self { replier_queue_max, window_entries_max, batch_entries_max, retained_entries_max, .. } = self;
+        let Self { replier_queue_max, window_entries_max, batch_entries_max, .. } = self;
+        let log_entries_max = self.log_entries_max();
         let Self { unordered_max, order_age_max, fetches_max, request_max, .. } = self;
         writeln!(
             f,
             "limits     replier queue B {replier_queue_max}, window P {window_entries_max}, batch \
-             {batch_entries_max}, log {retained_entries_max} entries, unordered set {unordered_max} bodies, order \
+             {batch_entries_max}, log {log_entries_max} entries, unordered set {unordered_max} bodies, order \
              age {order_age_max:?}, fetches {fetches_max}, request {request_max} B"
         )?;
         writeln!(

@@ -211,7 +211,8 @@ pub struct Options {
     pub window_entries_max: usize,
     /// Maximum number of entries in one proposal.
     pub batch_entries_max: usize,
-    /// Number of applied entries that stay in the log.
+    /// Number of applied entries that stay in the log, as drawn. The nodes may get a lower limit:
+    /// [`Self::log_entries_max`].
     pub retained_entries_max: usize,
     /// Number of entries after which a durable node takes a snapshot.
     pub snapshot_after: u64,
@@ -466,6 +467,16 @@ impl Options {
         self.cluster_ids && self.without_sessions() == 0
     }
 
+    /// Returns the number of entries that the nodes keep in memory. A run that crashes nodes while
+    /// they install a snapshot keeps few, so that followers need snapshots.
+    pub fn log_entries_max(&self) -> usize {
+        if self.install_crashes && self.disk.is_some() && !self.panics() {
+            self.retained_entries_max.min(super::traps::RETAINED_MAX)
+        } else {
+            self.retained_entries_max
+        }
+    }
+
     /// Returns the configuration of this run's world.
     pub fn world(&self) -> WorldConfig {
         let mut config = WorldConfig::new(self.seed, self.nodes);
@@ -508,10 +519,7 @@ impl Options {
         node.limits.replier_queue_max = self.replier_queue_max;
         node.limits.window_entries_max = self.window_entries_max;
         node.limits.batch_entries_max = self.batch_entries_max;
-        node.limits.retention.entries_max = self.retained_entries_max;
-        if self.install_crashes && node.durable && !self.panics() {
-            node.limits.retention.entries_max = self.retained_entries_max.min(super::traps::RETAINED_MAX);
-        }
+        node.limits.retention.entries_max = self.log_entries_max();
         node.limits.snapshots.after_entries = self.snapshot_after;
         self.tables.iter().for_each(|tables| tables.configure(&mut node.limits.snapshots));
         node.limits.snapshots.chunks_in_flight_max = self.chunks_max;
@@ -903,6 +911,15 @@ mod tests {
     fn a_seed_always_draws_the_same_options() {
         assert_eq!(Options::draw(7), Options::draw(7));
         assert_ne!(Options::draw(7).to_string(), Options::draw(8).to_string());
+    }
+
+    #[test]
+    fn the_description_states_the_log_limit_that_the_nodes_get() {
+        for seed in 0..200 {
+            let options = Options::draw(seed);
+            let entries_max = options.world().node.limits.retention.entries_max;
+            assert!(options.to_string().contains(&format!("log {entries_max} entries")), "seed {seed}");
+        }
     }
 
     #[test]

@@ -308,7 +308,7 @@ impl SteadyStateCheck<'_> {
         // owed.
         let survive = self.options.mode.is_spread()
             && self.options.order_age_max >= Duration::from_secs(1)
-            && self.options.retained_entries_max > 2 * AT_DEATH;
+            && self.options.log_entries_max() > 2 * AT_DEATH;
         if survive {
             self.lose_copies(world);
         } else {
