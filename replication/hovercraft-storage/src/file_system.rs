@@ -22,7 +22,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_core::storage::{Room, StorageError};
+use hovercraft_core::storage::{DiskSpace, StorageError};
 
 /// Size of a memory page in bytes. Everything written to a segment ends at a page boundary.
 pub const PAGE: u64 = 4096;
@@ -71,7 +71,7 @@ pub trait FileSystem: Debug + Send + Sync {
 
     /// Returns the free space and the size of the file system that holds `path`. `None` if that
     /// fails, or if it reports no size.
-    fn room(&self, path: &Path) -> Option<Room>;
+    fn room(&self, path: &Path) -> Option<DiskSpace>;
 
     /// Creates the directory `path` if it is missing, and makes sure that no other user can change
     /// it. The parent directory must exist.

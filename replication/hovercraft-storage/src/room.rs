@@ -1,13 +1,13 @@
 //! Lets a store start and free disk space even after other programs have filled the disk
 //! (protocol.md §7.19).
 //!
-//! The [floor](Room::floor) is the free space that a node keeps in reserve. While twice that much
+//! The [floor](DiskSpace::floor) is the free space that a node keeps in reserve. While twice that much
 //! is free, the store creates the file `ballast` with half that size, as CockroachDB does. If the
 //! disk is full at a start, the store removes the file and uses the freed space.
 
 use std::path::Path;
 
-use hovercraft_core::storage::{Room, StorageError, io_error};
+use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 
 use crate::config::derive;
 use crate::directory::{remove_file, spare_path};
@@ -16,7 +16,7 @@ use crate::file_system::{Access, Files, WINDOW_BYTES};
 const BALLAST: &str = "ballast";
 
 /// Whether the disk has enough free space to preallocate `bytes`. That requires twice `bytes`, plus
-/// four times `Room::floor`, the free space below which a node accepts no new log entries.
+/// four times `DiskSpace::floor`, the free space below which a node accepts no new log entries.
 pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
     files.room(path).is_none_or(|room| room.available >= 4 * room.floor() + 2 * bytes)
 }
@@ -60,10 +60,10 @@ pub(crate) fn replenish(files: &Files, path: &Path) {
 
 /// Checks whether a file in `directory`, now `len` bytes long, may keep growing. Fails with
 /// [`StorageError::Full`] if the remaining disk space must be kept for the journal (write-ahead
-/// log). A small snapshot may use half of the space reserved for the journal (`Room::floor`),
+/// log). A small snapshot may use half of the space reserved for the journal (`DiskSpace::floor`),
 /// because it allows the journal to be compacted.
 pub(crate) fn check_growth(files: &Files, directory: &Path, len: u64) -> Result<(), StorageError> {
-    let left = |room: Room| room.floor() / 2 + if len > room.floor() / 4 { room.floor() } else { 0 };
+    let left = |room: DiskSpace| room.floor() / 2 + if len > room.floor() / 4 { room.floor() } else { 0 };
     let is_full = files.room(directory).is_some_and(|room| room.available < left(room));
     if is_full { Err(io_error(std::io::ErrorKind::StorageFull.into())) } else { Ok(()) }
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
-use hovercraft_core::storage::{Room, StorageError, io_error};
+use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
 
 use hovercraft_storage::file_system::{Access, File, Files};
@@ -106,7 +106,7 @@ impl Engine for SimulatedEngine {
         let mut batch = Changes { contents, encoded: Vec::new(), last: None };
         write(&mut batch)?;
         // The real engine leaves as much to the journal.
-        let needed = |room: Room| room.floor() / 2 + batch.encoded.len() as u64;
+        let needed = |room: DiskSpace| room.floor() / 2 + batch.encoded.len() as u64;
         if self.place.0.room(&self.place.1).is_some_and(|room| room.available < needed(room)) {
             return Err(StorageError::Full("there is no room for the tables".to_owned()));
         }

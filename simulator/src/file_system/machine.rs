@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use hovercraft_core::storage::Room;
+use hovercraft_core::storage::DiskSpace;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -172,8 +172,8 @@ impl Machine {
         self.size = Some((size, usable));
     }
 
-    pub(super) fn room(&self) -> Option<Room> {
-        self.size.map(|(size, usable)| Room {
+    pub(super) fn room(&self) -> Option<DiskSpace> {
+        self.size.map(|(size, usable)| DiskSpace {
             available: usable.saturating_sub(self.tree.sizes().map(|it| it.1).sum()),
             size,
         })

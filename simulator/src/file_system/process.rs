@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_core::storage::{Room, StorageError, io_error};
+use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 
 use super::contents::{Contents, Values};
 use super::machine::{Change, Machine, Shared};
@@ -95,7 +95,7 @@ impl FileSystem for Process {
         self.change(Change::Other, |machine| machine.tree().rename(path, None))
     }
 
-    fn room(&self, _: &Path) -> Option<Room> {
+    fn room(&self, _: &Path) -> Option<DiskSpace> {
         self.shared.lock().room()
     }
 

@@ -15,7 +15,7 @@ use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::start::{Data, Identity};
-use hovercraft_core::storage::{Journal as _, Persist, Room, Storage, StorageError, Stored};
+use hovercraft_core::storage::{DiskSpace, Journal as _, Persist, Storage, StorageError, Stored};
 use hovercraft_core::table::Store;
 use hovercraft_core::{GroupId, LogIndex, Membership, Node, NodeId};
 use hovercraft_storage::directory::{MANIFEST, SNAPSHOTS};
@@ -338,7 +338,7 @@ impl Drive {
         now: Instant,
         node: Option<&Node>,
         state: &mut u64,
-    ) -> Result<Option<Room>, String> {
+    ) -> Result<Option<DiskSpace>, String> {
         if !self.config.is_small || !self.small.is_due(now) {
             return Ok(None);
         }
@@ -349,7 +349,7 @@ impl Drive {
         let used = self.used();
         let (size, usable) = self.resize(node, used);
         let available = usable.checked_sub(used).ok_or_else(|| format!("its files have {used} bytes of {usable}"))?;
-        Ok(Some(Room { available, size }))
+        Ok(Some(DiskSpace { available, size }))
     }
 
     /// Runs `work` while the disk has no free space. The journal is not affected.
@@ -878,6 +878,6 @@ mod tests {
         drive.put_back(drive.copy());
         assert_eq!(reported(&drive), Some(room));
         drive.squeeze(Squeeze::Leaves(16), Instant::FAR_FUTURE);
-        assert_eq!(reported(&drive), Some(Room { available: room.floor(), ..room }));
+        assert_eq!(reported(&drive), Some(DiskSpace { available: room.floor(), ..room }));
     }
 }

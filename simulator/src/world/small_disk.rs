@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use hovercraft_core::Node;
-use hovercraft_core::storage::Room;
+use hovercraft_core::storage::DiskSpace;
 use r2p2::Instant;
 
 /// The disk size in bytes that the file system reports. It determines the floor, the free space
@@ -44,7 +44,7 @@ impl SmallDisk {
     /// Lets another program take disk space until the time `until`. `used` is the bytes that the
     /// node uses now.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant, used: u64) {
-        let floor = Room { available: 0, size: SIZE }.floor();
+        let floor = DiskSpace { available: 0, size: SIZE }.floor();
         self.tight = if let Squeeze::Leaves(sixteenths) = squeeze { floor * sixteenths / 16 } else { floor * 3 / 2 };
         self.squeeze = Some((squeeze, until, used + self.tight));
     }
@@ -77,7 +77,7 @@ impl SmallDisk {
     /// bytes. Unless another program takes space, the total is three times its state, plus eight
     /// journal segments, plus four times the free-space floor.
     pub(super) fn limits(&mut self, node: Option<&Node>, used: u64, segment: u64) -> (u64, u64) {
-        let whole = 3 * self.state + 8 * segment + 4 * Room { available: 0, size: SIZE }.floor();
+        let whole = 3 * self.state + 8 * segment + 4 * DiskSpace { available: 0, size: SIZE }.floor();
         let usable = match self.squeeze {
             None => whole,
             Some((Squeeze::Leaves(_), _, usable)) => usable,

@@ -8,7 +8,7 @@ use crate::file_system::Trap;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{MemorySnapshotStore, Opened, SnapshotStoreEvent};
 use hovercraft_core::start::{Data, Identity};
-use hovercraft_core::storage::{Journal, MemoryJournal, Persist, Room, StorageError, Stored, Terms};
+use hovercraft_core::storage::{DiskSpace, Journal, MemoryJournal, Persist, StorageError, Stored, Terms};
 use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
@@ -301,7 +301,7 @@ impl Volume {
     }
 
     /// Measures a small disk if that is due; see [`Drive::measure`].
-    pub(super) fn measure(&mut self, now: Instant, node: Option<&Node>, state: &mut u64) -> Option<Room> {
+    pub(super) fn measure(&mut self, now: Instant, node: Option<&Node>, state: &mut u64) -> Option<DiskSpace> {
         self.drive.as_mut()?.measure(now, node, state).unwrap_or_else(|what| {
             let rule = "a node never fills a disk that has the documented size, or its floor free (protocol.md §7.19)";
             self.found = self.found.clone().and(Err(Violation::RuleBroken { rule, node: self.node, what }));

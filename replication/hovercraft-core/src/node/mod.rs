@@ -151,7 +151,7 @@ use crate::membership::{Addresses, HostName, Membership};
 use crate::requests::unordered::UnorderedSet;
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent};
-use crate::storage::{Journal, MemoryJournal, Room, StorageError, Stored};
+use crate::storage::{DiskSpace, Journal, MemoryJournal, StorageError, Stored};
 
 pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
@@ -750,12 +750,12 @@ impl Node {
 
     /// Reports the disk space of a durable node. The driver calls this about ten times a second.
     /// Without any call, the node assumes unlimited space.
-    pub fn set_room(&mut self, room: Room) {
+    pub fn set_room(&mut self, room: DiskSpace) {
         let was_full = self.parts.snapshots.budget().is_full();
         // The measurement lacks the batches that wait for a slow disk. One that is written and not
         // yet synced counts twice until the next measurement, which errs on the safe side.
         let available = room.available.saturating_sub(self.parts.replica.unpersisted_bytes());
-        self.parts.snapshots.set_room(Room { available, ..room });
+        self.parts.snapshots.set_room(DiskSpace { available, ..room });
         if was_full {
             self.parts.unsettle();
         }

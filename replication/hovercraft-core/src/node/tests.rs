@@ -24,7 +24,7 @@ use crate::node::output::{Destination, Output};
 use crate::service::Class;
 use crate::snapshot::{MemorySnapshotStore, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use crate::storage::MemoryJournal;
-use crate::storage::{HardState, Persist, Room, StorageError, Stored, StoredRecord};
+use crate::storage::{DiskSpace, HardState, Persist, StorageError, Stored, StoredRecord};
 use crate::table::carry_out;
 
 /// Address of a sessionless client.
@@ -162,7 +162,7 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
 fn entries_that_wait_for_the_disk_count_against_each_measurement() {
     let mut core = Core::new(&[2], 2);
     let size = 64 << 20;
-    let room = Room { available: Room { available: 0, size }.floor() + ENTRY_LEN as u64, size };
+    let room = DiskSpace { available: DiskSpace { available: 0, size }.floor() + ENTRY_LEN as u64, size };
     core.node.set_room(room);
     core.append(2, 2, (1, 2), &[2, 2]);
     core.node.set_room(room);

@@ -29,11 +29,11 @@
 //! terms as without the damage. The journal then lacks the records of that batch. The node fetches
 //! them from other members, and stores them again ([`Persist::is_repair`]).
 
+mod disk_space;
 pub(crate) mod error;
 pub mod hashes;
 pub mod journal;
 mod record;
-mod room;
 pub(crate) mod snapshot_info;
 pub mod starts;
 mod terms;
@@ -41,11 +41,11 @@ mod terms;
 use bytes::Bytes;
 
 use crate::id::{LogIndex, MemberId, Term};
+pub use crate::storage::disk_space::DiskSpace;
 pub use crate::storage::error::{StorageError, io_error, io_error_at};
 use crate::storage::hashes::ConfirmedHashes;
 pub use crate::storage::journal::{Journal, MemoryJournal};
 pub use crate::storage::record::{ENTRY_LEN, MESSAGE_LEN_MAX, StoredRecord};
-pub use crate::storage::room::Room;
 use crate::storage::snapshot_info::SnapshotInfo;
 use crate::storage::starts::Starts;
 pub use crate::storage::terms::Terms;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use hovercraft_core::storage::{Room, StorageError, io_error, io_error_at};
+use hovercraft_core::storage::{DiskSpace, StorageError, io_error, io_error_at};
 use hovercraft_runtime::storage::{Activity, files};
 use lsm_tree::{Cache, DescriptorTable};
 
@@ -113,10 +113,10 @@ impl Directory {
     }
 
     /// Bytes of disk space that the tables may still use. This is the free space minus half of the
-    /// node's emergency reserve (the [floor](Room::floor)). That half is kept for the write-ahead
+    /// node's emergency reserve (the [floor](DiskSpace::floor)). That half is kept for the write-ahead
     /// log, which must itself write a record in order to release space.
     fn room(&self) -> u64 {
-        files().room(&self.path).map_or(u64::MAX, |room: Room| room.available.saturating_sub(room.floor() / 2))
+        files().room(&self.path).map_or(u64::MAX, |room: DiskSpace| room.available.saturating_sub(room.floor() / 2))
     }
 
     /// Fails with [`StorageError::Full`] unless the tables may use `bytes` more bytes of disk
@@ -128,7 +128,7 @@ impl Directory {
     /// Bytes of disk space that merges may use. Merges leave enough space that the node keeps
     /// accepting log entries, because those entries may delete data.
     pub(super) fn room_for_merges(&self) -> u64 {
-        files().room(&self.path).map_or(u64::MAX, |room: Room| room.available.saturating_sub(room.floor() * 3 / 2))
+        files().room(&self.path).map_or(u64::MAX, |room: DiskSpace| room.available.saturating_sub(room.floor() * 3 / 2))
     }
 
     /// Counts a write that fails for lack of disk space, and returns the error for it.

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use hovercraft_core::storage::{Room, StorageError, io_error};
+use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 use hovercraft_platform::file::{disk_space, drop_cache};
 use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind, PAGE, Window};
 use r2p2_udp::Clock;
@@ -61,9 +61,9 @@ impl FileSystem for OsFileSystem {
         if fs::symlink_metadata(path)?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
     }
 
-    fn room(&self, path: &Path) -> Option<Room> {
+    fn room(&self, path: &Path) -> Option<DiskSpace> {
         // Some user-space file systems report no size.
-        disk_space(path).ok().map(|(available, size)| Room { available, size }).filter(|room| room.size > 0)
+        disk_space(path).ok().map(|(available, size)| DiskSpace { available, size }).filter(|room| room.size > 0)
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), StorageError> {

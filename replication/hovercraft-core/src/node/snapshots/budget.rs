@@ -8,7 +8,7 @@
 //! |---|---|
 //! | half of what it could lend is gone | is *pressed*: it asks the leader to slow clients down |
 //! | below the reserve | is *short*: it gives up all that it has lent, and frees its journal |
-//! | below the [floor](Room::floor) | is *full*: it takes no new entries, and hands over leadership |
+//! | below the [floor](DiskSpace::floor) | is *full*: it takes no new entries, and hands over leadership |
 //!
 //! Members tell each other about this in a [`DiskReport`], but only while there is something to tell.
 
@@ -22,7 +22,7 @@ use super::checkpoints::UNSAVED_MAX;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
 use crate::message::DiskReport;
-use crate::storage::Room;
+use crate::storage::DiskSpace;
 
 /// Interval at which a node tells the other members the state of its disk and which log entries it
 /// needs them to keep. It reports only while that is needed.
@@ -38,7 +38,7 @@ pub(crate) struct Budget {
     config: Arc<NodeConfig>,
     /// The last measurement of free disk space, minus the bytes of the entries that were not
     /// persisted then, or were given to the journal since.
-    room: Option<Room>,
+    room: Option<DiskSpace>,
     /// Size in bytes of the log entries that still have to be passed to the write-ahead log, but
     /// are already deducted from `room`, the estimated free disk space.
     spent_ahead: usize,
@@ -89,14 +89,14 @@ impl Budget {
 
     /// Records a measurement of the free disk space. Returns whether the disk was full or below its
     /// reserve, and no longer is.
-    pub(super) fn set_room(&mut self, room: Room) -> bool {
+    pub(super) fn set_room(&mut self, room: DiskSpace) -> bool {
         let (was_full, was_short) = (self.is_full(), self.missing_for(0) > 0);
         (self.room, self.spent_ahead) = (Some(room), 0);
         was_full && !self.is_full() || was_short && self.missing_for(0) == 0
     }
 
     /// The estimated free disk space; `None` before the first measurement.
-    pub(super) fn room(&self) -> Option<Room> {
+    pub(super) fn room(&self) -> Option<DiskSpace> {
         self.room
     }
 
@@ -132,7 +132,7 @@ impl Budget {
     }
 
     /// Reserves `bytes` of disk space for a snapshot that this node takes. The reservation is in
-    /// addition to twice the minimum free space (`Room::floor`). `None` ends the reservation. It
+    /// addition to twice the minimum free space (`DiskSpace::floor`). `None` ends the reservation. It
     /// comes into force when the journal has grown by `after` more bytes.
     pub(super) fn keep_for_snapshot(&mut self, bytes: Option<u64>, after: u64) {
         (self.for_snapshot, self.reserves_after) = (bytes, after);
@@ -146,12 +146,12 @@ impl Budget {
     /// Bytes of disk space that the node lacks to write `bytes` and still keep its reserve free; 0
     /// if it has enough.
     pub(crate) fn missing_for(&self, bytes: u64) -> u64 {
-        let needed = |room: Room| (2 * room.floor() + self.headroom()).saturating_add(bytes);
+        let needed = |room: DiskSpace| (2 * room.floor() + self.headroom()).saturating_add(bytes);
         self.room.map_or(0, |room| needed(room).saturating_sub(room.available))
     }
 
     /// Returns the bytes of disk space to keep free for unsaved changes to the service's tables.
-    /// This comes on top of the general reserve, which is twice `Room::floor`. That floor is the
+    /// This comes on top of the general reserve, which is twice `DiskSpace::floor`. That floor is the
     /// minimum free space below which a node accepts no log entries.
     pub(super) fn headroom(&self) -> u64 {
         let unsaved = self.config.limits.snapshots.for_checkpoints().after_bytes as u64 * UNSAVED_MAX;
@@ -162,7 +162,7 @@ impl Budget {
     /// `bytes`. The snapshot may use part of the space that is normally kept free. This is allowed
     /// because the node cannot compact its journal until it has the snapshot.
     pub(crate) fn missing_to_receive(&self, bytes: u64) -> u64 {
-        let missing = |room: Room| (room.floor() * 3 / 2).saturating_add(bytes).saturating_sub(room.available);
+        let missing = |room: DiskSpace| (room.floor() * 3 / 2).saturating_add(bytes).saturating_sub(room.available);
         self.room.map_or(0, missing)
     }
 
@@ -283,7 +283,7 @@ mod tests {
         let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
         budget.handle_report(Instant::ZERO, OTHER, DiskReport { needs_after: Some(7), ..DiskReport::default() });
         let mut at = |available| {
-            budget.set_room(Room { available: available * MIB, size: 4096 * MIB });
+            budget.set_room(DiskSpace { available: available * MIB, size: 4096 * MIB });
             budget.tick(Instant::ZERO, false);
             (budget.is_pressed(), budget.missing() / MIB, budget.is_full())
         };
@@ -295,14 +295,14 @@ mod tests {
     #[test]
     fn a_node_receives_a_snapshot_into_its_reserve_but_not_into_its_floor() {
         let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
-        budget.set_room(Room { available: 30 * MIB, size: 4096 * MIB });
+        budget.set_room(DiskSpace { available: 30 * MIB, size: 4096 * MIB });
         assert_eq!([18, 20].map(|len| budget.missing_to_receive(len * MIB)), [0, 2 * MIB]);
     }
 
     #[test]
     fn entries_wait_before_they_take_the_room_of_a_snapshot() {
         let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
-        budget.set_room(Room { available: 116 * MIB, size: 4096 * MIB });
+        budget.set_room(DiskSpace { available: 116 * MIB, size: 4096 * MIB });
         budget.keep_for_snapshot(Some(100 * MIB), 0);
         assert!(!budget.is_full());
         budget.spend_ahead(1);

@@ -55,7 +55,7 @@ use crate::log::entry::ENTRY_LEN;
 use crate::log::{Log, LogRecord};
 use crate::message::{DiskReport, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::snapshot::{Chunk, Reader, SnapshotInfo, SnapshotStoreWork, SnapshotWanted};
-use crate::storage::{Room, StorageError};
+use crate::storage::{DiskSpace, StorageError};
 
 pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub(super) use self::transfer::Transfer;
@@ -751,7 +751,7 @@ impl Snapshots {
         self.budget.spend_ahead(bytes);
     }
 
-    pub(super) fn set_room(&mut self, room: Room) {
+    pub(super) fn set_room(&mut self, room: DiskSpace) {
         if self.budget.set_room(room) {
             self.checkpoints.retry_now();
         }
@@ -1207,7 +1207,7 @@ mod tests {
         // The floor is 4 MiB, and the reserve has more than two floors.
         for (available, is_taken) in [(6 << 20, true), ((6 << 20) - 1, false)] {
             let mut parts = executed(2);
-            parts.snapshots.set_room(Room { available, size: 64 << 20 });
+            parts.snapshots.set_room(DiskSpace { available, size: 64 << 20 });
             fetch(&mut parts, 2, 1);
             assert_eq!(begins(&mut parts, START), is_taken);
         }
@@ -1219,7 +1219,7 @@ mod tests {
         parts.extend(blanks(1));
         parts.snapshots.set_journal_size(8 << 20);
         let tick = |(millis, available)| {
-            parts.snapshots.set_room(Room { available, size: 64 << 20 });
+            parts.snapshots.set_room(DiskSpace { available, size: 64 << 20 });
             parts.snapshots.watch_room(at(millis), 3, &parts.execution, &mut parts.out);
             begins(&mut parts, at(millis))
         };
@@ -1232,7 +1232,7 @@ mod tests {
         // The reserve is 12 MiB, and a journal of 2 MiB is worth a snapshot.
         let (mut parts, size) = (executed(2), 64 << 20);
         parts.snapshots.set_journal_size(1 << 20);
-        parts.snapshots.set_room(Room { available: 12 << 20, size });
+        parts.snapshots.set_room(DiskSpace { available: 12 << 20, size });
         parts.snapshots.watch_room(START, 2, &parts.execution, &mut parts.out);
         parts.snapshots.spend_ahead((1 << 20) - 1);
         assert!(parts.snapshots.budget().missing() > 0 && !parts.snapshots.budget().is_full());
@@ -1243,12 +1243,12 @@ mod tests {
     #[test]
     fn a_snapshot_that_lacked_room_is_tried_again_as_soon_as_a_floor_more_is_free() {
         let (mut parts, size) = (executed(2), 64 << 20);
-        parts.snapshots.set_room(Room { available: 5 << 20, size });
+        parts.snapshots.set_room(DiskSpace { available: 5 << 20, size });
         assert!(parts.snapshots.want(2) && begins(&mut parts, START));
         parts.snapshots.handle_progress(START, 1 << 20, &mut parts.out);
         parts.snapshots.handle_not_taken(START, 2, &mut parts.out);
         let begins_with = |available| {
-            parts.snapshots.set_room(Room { available, size });
+            parts.snapshots.set_room(DiskSpace { available, size });
             begins(&mut parts, at(1))
         };
         assert_eq!([(10 << 20) - 1, 10 << 20].map(begins_with), [false, true]);
@@ -1259,12 +1259,12 @@ mod tests {
         // The numbers are MiB, and the floor is 4.
         for (written, measured) in [(20_u64, [20, 23, 24]), (20, [0, 23, 24]), (0, [5, 8, 9])] {
             let (mut parts, size) = (executed(2), 64 << 20);
-            parts.snapshots.set_room(Room { available: 20 << 20, size });
+            parts.snapshots.set_room(DiskSpace { available: 20 << 20, size });
             assert!(parts.snapshots.want(2) && begins(&mut parts, START));
             parts.snapshots.handle_progress(START, written << 20, &mut parts.out);
             parts.snapshots.handle_not_taken(START, 2, &mut parts.out);
             let begins_with = |available: u64| {
-                parts.snapshots.set_room(Room { available: available << 20, size });
+                parts.snapshots.set_room(DiskSpace { available: available << 20, size });
                 begins(&mut parts, at(1))
             };
             assert_eq!(measured.map(begins_with), [false, false, true]);
@@ -1276,7 +1276,7 @@ mod tests {
     fn short_with_checkpoint(index: LogIndex) -> Parts {
         let (mut parts, checkpoint) = (executed(3), SnapshotInfo { id: 0, index, ..INFO });
         parts.snapshots = Snapshots::new(START, &parts.snapshots.config, Some(checkpoint), index, Growth::default());
-        parts.snapshots.set_room(Room { available: 4 << 20, size: 64 << 20 });
+        parts.snapshots.set_room(DiskSpace { available: 4 << 20, size: 64 << 20 });
         pass(&mut parts, 0);
         parts
     }

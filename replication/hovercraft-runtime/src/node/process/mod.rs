@@ -296,7 +296,7 @@ impl Process {
     }
 
     /// Returns the free space and the size of the disk, if they were measured since the last call.
-    pub(super) fn take_room(&mut self) -> Option<hovercraft_core::storage::Room> {
+    pub(super) fn take_room(&mut self) -> Option<hovercraft_core::storage::DiskSpace> {
         self.vitals.take_room()
     }
 

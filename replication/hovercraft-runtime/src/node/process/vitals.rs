@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use hovercraft_core::storage::Room;
+use hovercraft_core::storage::DiskSpace;
 use hovercraft_platform::process;
 use r2p2::Instant;
 use r2p2_udp::wall_time;
@@ -22,8 +22,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// for the free space, because a failing disk may block that call.
 pub(super) struct Vitals {
     /// Delivers the newest measurement of the disk space, once.
-    rooms: Receiver<Room>,
-    room: Option<Room>,
+    rooms: Receiver<DiskSpace>,
+    room: Option<DiskSpace>,
     /// The channel whose closing ends the thread.
     _stop: Sender<()>,
 }
@@ -50,7 +50,7 @@ impl Vitals {
     }
 
     /// Returns the free space and the size of the disk, if they were measured since the last call.
-    pub(super) fn take_room(&mut self) -> Option<Room> {
+    pub(super) fn take_room(&mut self) -> Option<DiskSpace> {
         self.rooms.try_recv().ok().inspect(|room| self.room = Some(*room))
     }
 
