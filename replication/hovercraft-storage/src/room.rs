@@ -49,7 +49,7 @@ pub(crate) fn release(files: &Files, path: &Path, segment_bytes: u64) -> Result<
 /// short and the disk has enough space. A failure only leaves the store without it.
 pub(crate) fn replenish(files: &Files, path: &Path) {
     let Some(room) = files.room(path).filter(|room| room.available >= 2 * room.floor()) else { return };
-    let (len, ballast) = (room.floor() / 2, path.join(BALLAST));
+    let (len, ballast) = ((room.floor() / 2).min(4 << 20), path.join(BALLAST));
     let found = files.open(&ballast, Access::Read).and_then(|file| file.size());
     if !found.is_ok_and(|found| found >= len) {
         // A file system that compresses would store zeros in no room.

@@ -1,10 +1,15 @@
-//! The free room on a node's disk: [`DiskSpace`].
+//! [`DiskSpace`], and every limit that follows from the size of a disk.
 
-/// Upper bound in bytes on [`DiskSpace::floor`], the free disk space below which a node accepts no new
-/// log entries.
-const FLOOR_MAX: u64 = 8 << 20;
+const MIB: u64 = 1 << 20;
 
-/// A measurement of the free space and the size of a file system, in bytes (protocol.md §7.19).
+/// Upper bound on [`DiskSpace::floor`], so that a node can run on a large disk that is nearly full.
+const FLOOR_MAX: u64 = 256 * MIB;
+/// Upper bound on the space that [`DiskSpace::quota`] sets aside for the WAL and the reserve.
+const OVERHEAD_MAX: u64 = 1024 * MIB;
+
+/// A measurement of a file system, in bytes (protocol.md §7.19).
+///
+/// The limits depend only on `size`, so they are equal on equal disks and do not move with the load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskSpace {
     /// Bytes that this process can still write.
@@ -14,15 +19,41 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// The free space in bytes below which a node accepts no new entries. The remainder is reserved
-    /// for the writes that free space, and for a restart.
+    /// The smallest file system on which a node creates its data directory.
+    pub const SIZE_MIN: u64 = 256 * MIB;
+
+    /// The *floor*: the free space below which a node exits.
+    ///
+    /// Only checkpoints and merges may use it, as their working space, because they free space.
     pub fn floor(self) -> u64 {
         FLOOR_MAX.min(self.size / 16)
     }
 
-    /// Maximum size in bytes of a journal segment on this disk. Only whole segments are freed, so a
-    /// larger one would take the space that the tables need for a checkpoint or a repair.
+    /// The *reserve*: the free space below which a node keeps nothing for other nodes or backups.
+    /// It includes the [floor](Self::floor).
+    pub fn reserve(self) -> u64 {
+        2 * self.floor()
+    }
+
+    /// Returns how many bytes are missing to write `bytes` and stay above the floor.
+    pub fn missing_for(self, bytes: u64) -> u64 {
+        self.floor().saturating_add(bytes).saturating_sub(self.available)
+    }
+
+    /// Maximum size of a WAL segment, which is the unit in which the WAL frees space.
     pub fn segment_max(self) -> u64 {
         self.size / 16
+    }
+
+    /// Upper bound on `limits.snapshot_bytes`, so that the WAL alone never fills the disk.
+    pub fn snapshot_bytes_max(self) -> u64 {
+        self.size / 8
+    }
+
+    /// The logical size of the tables that this disk can hold.
+    ///
+    /// Tables take up to twice their logical size, and a transfer or a backup pins a third copy.
+    pub fn quota(self) -> u64 {
+        (self.size - OVERHEAD_MAX.min(self.size / 4)) / 3
     }
 }
