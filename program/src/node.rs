@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StopReason;
-use hovercraft_core::table::GIVEN_UP;
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{NodeError, StartError};
 use r2p2_udp::Clock;
@@ -121,11 +120,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 return Err(Failure::incompatible(format!("node {id} stopped: {error}")));
             }
             Err(error) if error.is_damage() && repairs.len() < REPAIRS_MAX => {
-                if error.to_string().contains(GIVEN_UP) {
-                    tracing::warn!(node = id, "{GIVEN_UP}. It starts again, and fetches those of another member");
-                } else {
-                    tracing::warn!(node = id, %error, "the node starts again to repair its data. Check the disk");
-                }
+                tracing::warn!(node = id, %error, "the node starts again to repair its data. Check the disk");
                 repairs.push(clock.now());
                 timeout = Some(Watchdog::waiting()?);
             }

@@ -360,7 +360,6 @@ fn to_json(id: u16, reply: &Result<StatusReport, String>) -> Value {
         "ready": report.unready().is_none(),
         "overloaded": report.bottleneck,
         "missing_room_bytes": report.missing_room.as_ref().map(|missing| missing.bytes),
-        "tables_lost_at": report.tables_lost_at,
         "incarnation": report.incarnation,
         "group": report.group,
         "mode": report.mode,

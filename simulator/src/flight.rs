@@ -39,7 +39,7 @@ pub const KINDS: [(&str, &[u8]); 37] = [
     ("snapshot_fetch", &[15]),
     ("snapshot_chunk", &[16]),
     ("snapshot_missing", &[17]),
-    ("disk_report", &[18]),
+    ("hold", &[18]),
     ("installed", &[19]),
     ("arm", &[20]),
     ("armed", &[21]),

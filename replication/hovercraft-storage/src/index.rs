@@ -94,9 +94,12 @@ impl Index {
         contents.segments.front().copied().zip(contents.segments.back().copied())
     }
 
-    /// Total length in bytes of the persisted parts of all segments.
-    pub(super) fn size(&self) -> u64 {
-        self.lock().segments.iter().map(|segment| segment.end).sum()
+    /// Number of persisted bytes from the first point after the entry `index` on.
+    pub(super) fn size_after(&self, index: LogIndex) -> u64 {
+        let contents = self.lock();
+        let Some(point) = contents.points.iter().find(|point| point.first > index) else { return 0 };
+        let segments = contents.segments.iter().filter(|segment| segment.header.number >= point.segment);
+        segments.map(|segment| segment.end).sum::<u64>().saturating_sub(point.at)
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {

@@ -218,8 +218,8 @@ impl Journal for DiskJournal {
         Ok(self.pass.is_none())
     }
 
-    fn size(&self) -> u64 {
-        self.index.size()
+    fn size_after(&self, index: LogIndex) -> u64 {
+        self.index.size_after(index)
     }
 }
 

@@ -8,22 +8,13 @@ use std::sync::Arc;
 use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_core::table::{Engine, EngineFiles};
 
-use crate::codec::checksum;
 use crate::directory::{names_in, remove_file};
-use crate::file_system::{Access, Files};
+use crate::file_system::Files;
 
 /// End of the name of a file of tables. A number precedes it.
 pub const SUFFIX: &str = ".tables";
-/// Name to which a node renames tables that it could not read, or has discarded. They stay until
-/// the node has new tables, or until those need the disk space.
+/// Name to which a node renames tables that it could not read. They stay until it has new ones.
 pub const DAMAGED: &str = "damaged-tables";
-/// Name of the file that describes the newest checkpoint, which is the state saved in the service's
-/// on-disk tables. The file has the facts that a node needs to vote even if the tables are lost,
-/// followed by a checksum.
-pub const LABEL: &str = "checkpoint-label";
-/// Maximum length in bytes of the label file. It holds the facts about the newest checkpoint that a
-/// node needs to vote even if its tables are lost.
-const LABEL_LEN_MAX: u64 = 8 << 20;
 
 /// A function that opens the storage engine at a path, or creates it.
 type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>, StorageError> + Send + Sync;
@@ -100,25 +91,6 @@ impl EngineFiles for TableFiles {
     fn remove_set_aside(&self) -> Result<(), StorageError> {
         let path = self.directory.join(DAMAGED);
         self.files.kind(&path).map_or(Ok(()), |_| remove_file(&self.files, &path))
-    }
-
-    fn put_label(&self, label: &[u8]) -> Result<(), StorageError> {
-        let path = self.directory.join(LABEL);
-        let write = |part: &Path| {
-            let file = self.files.open(part, Access::Replace)?;
-            file.write_all_at(&[label, &checksum(label).to_be_bytes()].concat(), 0)?;
-            file.sync_all().and_then(|()| self.files.rename(part, &path))
-        };
-        write(&path.with_extension("part")).map_err(io_error)?;
-        self.sync_names()
-    }
-
-    fn label(&self) -> Option<Vec<u8>> {
-        let file = self.files.open(&self.directory.join(LABEL), Access::Read).ok()?;
-        let mut bytes = vec![0; file.size().ok()?.min(LABEL_LEN_MAX) as usize];
-        file.read_exact_at(&mut bytes, 0).ok()?;
-        let (label, sum) = bytes.split_last_chunk()?;
-        (checksum(label).to_be_bytes() == *sum).then(|| label.to_vec())
     }
 }
 

@@ -288,11 +288,6 @@ impl Checkers {
         self.same_state.settled(node, false);
     }
 
-    /// Records that a node saves or installs the state of `index`.
-    pub(crate) fn has_state(&mut self, node: NodeId, index: LogIndex) {
-        self.snapshots.has_state(node, index);
-    }
-
     /// Returns the checker of snapshots.
     pub(crate) fn snapshots(&self) -> &snapshots::Snapshots {
         &self.snapshots

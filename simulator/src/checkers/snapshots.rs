@@ -13,7 +13,7 @@ use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::requests::sessionless_dedup::SessionlessDedupLimits;
 use hovercraft_core::snapshot::SnapshotWanted;
-use hovercraft_core::{LogIndex, MemberId, Membership, Node, NodeId, Settings};
+use hovercraft_core::{LogIndex, Membership, Node, NodeId, Settings};
 use r2p2::{Digest, Instant};
 
 use super::{Result, Violation, bound, self_check};
@@ -34,16 +34,14 @@ pub struct Snapshots {
     /// latest first.
     transferred: [Option<u64>; 2],
     interleavings: u64,
-    /// The highest index of a state that each node has saved or received.
-    newest: BTreeMap<NodeId, LogIndex>,
 }
 
 impl Snapshots {
     /// Creates a checker for nodes that remember sessionless writes with these limits. Like
     /// [`super::plain_once`], it relies on half of each limit.
     pub fn new(limits: SessionlessDedupLimits) -> Self {
-        let (memberships, writes, transferred, newest) = Default::default();
-        Self { limits, now: Instant::ZERO, first: None, memberships, writes, transferred, interleavings: 0, newest }
+        let (memberships, writes, transferred) = Default::default();
+        Self { limits, now: Instant::ZERO, first: None, memberships, writes, transferred, interleavings: 0 }
     }
 
     /// Records the time of the world.
@@ -71,25 +69,6 @@ impl Snapshots {
             self.interleavings += u64::from(before == Some(id));
             self.transferred = [Some(id), last];
         }
-    }
-
-    /// Records that a node saves or installs the state of `index`.
-    pub fn has_state(&mut self, node: NodeId, index: LogIndex) {
-        self.newest.entry(node).and_modify(|newest| *newest = index.max(*newest)).or_insert(index);
-    }
-
-    /// Checks that a node may discard its intact tables, whose checkpoint has the index `own`.
-    ///
-    /// # Errors
-    /// The other voters that have ever had a newer state are not a majority.
-    pub fn discards(&self, node: &Node, own: LogIndex) -> Result {
-        let has_newer = |member: MemberId| member != node.me() && self.newest.get(&member.node()) > Some(&own);
-        if node.membership().is_quorum(has_newer) {
-            return Ok(());
-        }
-        let rule = "a node gives up its tables only if a majority has newer ones (protocol.md §7.19)";
-        let what = format!("gives up those of entry {own}, and the nodes have {:?}", self.newest);
-        Err(Violation::RuleBroken { rule, node: node.me().node(), what })
     }
 
     /// Returns how often snapshot transfers have interleaved: a chunk of one snapshot was read

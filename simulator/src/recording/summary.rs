@@ -172,7 +172,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         }
         Message::SnapshotMissing(missing) if missing.soon => "taking a snapshot, ask again".to_owned(),
         Message::SnapshotMissing(_) => "does not have this snapshot".to_owned(),
-        Message::DiskReport(report) => format!("term {term}: {report:?}"),
+        Message::Hold(hold) => format!("term {term}: {hold:?}"),
         Message::Installed(installed) => {
             format!("term {term}: snapshot installed up to entry {} of term {}", installed.index, installed.term)
         }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hovercraft_core::Node;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -38,42 +37,16 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 }
 
 /// Restores the lost data of each damaged node and restarts it, if no member can send that data.
-/// Except for lost tables, it does so only while there is no leader. The protocol would otherwise
+/// It does so only while there is no leader. The protocol would otherwise
 /// wait for ever. Nodes in `affected` have lasting faults and do not count as senders, although a
 /// majority may need one of them.
 pub(super) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
-    let waiting =
-        |id: &u16| world.leader().is_none() && is_lost(world, *id, affected) || lacks_tables(world, *id, affected);
+    let waiting = |id: &u16| world.leader().is_none() && is_lost(world, *id, affected);
     for id in world.running().into_iter().filter(waiting).collect::<Vec<_>>() {
         world.kill(id);
         world.host_mut(id).volume_mut().return_lost_data();
         world.start(id);
     }
-}
-
-/// Whether node `id` has lost its tables, and no other member can replay the log up to the index of
-/// those tables. Nodes in `affected` do not count.
-fn lacks_tables(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
-    let Some((node, lost_at)) = world.node(id).and_then(|node| Some((node, node.tables_lost_at()?))) else {
-        return false;
-    };
-    let peers = || {
-        let running = world.running().into_iter().filter(|other| !affected.contains(other));
-        running.filter_map(|other| world.node(other)).filter(|peer| node.membership().get(peer.me()).is_some())
-    };
-    // A follower that is only behind gets entries from a leader alone (protocol.md §7.18).
-    let may_lead = |peer: &Node| {
-        peer.membership().may_lead(peer.me()) && peer.damaged_at().is_none() && peer.stale_store().is_none()
-    };
-    let is_offered = |to: &Node, index: u64| {
-        let mut holders = peers().filter(|&peer| peer.me() == to.me() || may_lead(peer));
-        holders.any(|peer| world.host(peer.me().node().0).volume().intact_term_at(index).is_some())
-    };
-    let can_reach = |peer: &Node| {
-        let has_state = peer.tables_lost_at().or(peer.damaged_at()).or(peer.diverged_at()).is_none();
-        has_state && peer.stale_store().is_none() && (peer.applied() + 1..=lost_at).all(|index| is_offered(peer, index))
-    };
-    !peers().any(can_reach)
 }
 
 fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {

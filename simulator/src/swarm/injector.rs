@@ -8,6 +8,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::backups::Backups;
+use super::disk_space::{self, Supervisor};
 use super::fault_kinds::{FaultId, FaultKind};
 use super::faults::{Fault, schedule};
 use super::forger::Forger;
@@ -80,6 +81,7 @@ pub(super) struct Injector {
     seals: SealFaults,
     stragglers: Stragglers,
     traps: Traps,
+    supervisor: Supervisor,
     service: ServiceFaults,
     /// End of the fault phase.
     end: Instant,
@@ -153,6 +155,7 @@ impl Injector {
         self.traps
             .unfinished()
             .or_else(|| self.operator.unfinished(world))
+            .or_else(|| disk_space::unfinished(world, &self.operator))
             .or_else(|| self.backups.unfinished())
             .or_else(|| self.rollout.as_ref()?.unfinished(world))
             .or_else(|| self.service.unfinished(world))
@@ -167,6 +170,7 @@ impl Injector {
         self.backups.act(world);
         self.stragglers.act(world);
         self.traps.act(world, &self.operator);
+        self.supervisor.act(world, &self.operator);
         self.service.act(options, world);
         while self.next() <= world.now() {
             match self.due.pop_first() {
@@ -303,10 +307,11 @@ impl Injector {
             }
             FaultKind::Squeeze => {
                 let id = victim(world, rng)?;
-                // Most nodes need a snapshot only after the other faults.
-                let until = if rng.random() { world.now() } else { self.end } + fault.lasts.min(STEP_DELAY_MAX);
+                // Half of these last until the operator frees the space.
+                let until =
+                    if rng.random() { world.now() + fault.lasts.min(STEP_DELAY_MAX) } else { Instant::FAR_FUTURE };
                 let squeeze =
-                    if rng.random_ratio(1, 3) { Squeeze::Tight } else { Squeeze::Leaves(rng.random_range(12..56)) };
+                    if rng.random_ratio(1, 3) { Squeeze::Tight } else { Squeeze::Leaves(rng.random_range(0..56)) };
                 world.host_mut(id).volume_mut().squeeze(squeeze, until);
                 if squeeze == Squeeze::Tight {
                     let others = (1..=world.hosts()).filter(|other| *other != id).map(Party::Node);

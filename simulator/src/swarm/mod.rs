@@ -12,6 +12,7 @@ pub(crate) mod case;
 pub mod coverage;
 mod damage;
 mod description;
+mod disk_space;
 pub mod events;
 mod explorer;
 mod fault_kinds;

@@ -522,6 +522,10 @@ impl Options {
         node.limits.retention.entries_max = self.log_entries_max();
         node.limits.snapshots.after_entries = self.snapshot_after;
         self.tables.iter().for_each(|tables| tables.configure(&mut node.limits.snapshots));
+        if self.storage.is_small {
+            node.limits.snapshots.after_bytes =
+                node.limits.snapshots.after_bytes.min(crate::world::SMALL_DISK.snapshot_bytes_max() as usize);
+        }
         node.limits.snapshots.chunks_in_flight_max = self.chunks_max;
         node.limits.snapshots.hold_entries_max = self.held_entries_max;
         node.limits.snapshots.keep_after_use = Duration::from_millis(500);

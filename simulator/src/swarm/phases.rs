@@ -15,7 +15,7 @@ use super::options::Options;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
 use super::verdict::{Report, Verdict};
 use super::workload::{Workload, age_of_client};
-use super::{background_work, budget, damage, steady_state};
+use super::{background_work, budget, damage, disk_space, steady_state};
 use crate::check::executed::Logs;
 use crate::check::judge;
 use crate::check::observed::Observed;
@@ -161,6 +161,7 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
         return None;
     }
     end_slow_steps(options, world);
+    (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().free_space());
     let mut result = steady_state::meet_again(options, world, workload)
         .and_then(|()| background_work::finish(options, world, workload));
     if options.steady_state {
@@ -201,6 +202,8 @@ fn recover(
         if world.now() >= helps_from {
             damage::return_lost_data(world, injector.affected());
         }
+        let are_clients_served = workload.outstanding(options) == 0 && workload.next() == Instant::FAR_FUTURE;
+        disk_space::apply_remedy(world, injector.affected(), are_clients_served);
         if let Some(what) = steady.overdue_request(world, options.tick) {
             return Some(what);
         }

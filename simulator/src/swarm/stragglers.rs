@@ -42,7 +42,7 @@ const KINDS: &[&[&str]] = &[
     &["append", "append_ack"],
     &["fetch", "bodies", "forward_ids"],
     &["arm", "armed", "members", "members_query", "peer_hello_ack", "refused", "state_hash"],
-    &["behind", "snapshot_chunk", "snapshot_missing", "disk_report", "installed"],
+    &["behind", "snapshot_chunk", "snapshot_missing", "hold", "installed"],
 ];
 
 /// Sender, receiver, packet and UDP payload of a datagram.

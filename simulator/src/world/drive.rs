@@ -29,7 +29,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
-use super::small_disk::{SmallDisk, Squeeze};
+use super::small_disk::{SMALL_DISK, SmallDisk, Squeeze};
 use crate::checkers::durable::Acknowledged;
 use crate::event::DiskFault;
 
@@ -159,8 +159,6 @@ pub(super) struct Drive {
     /// Number of syncs until the next audit.
     audit_in: u64,
     small: SmallDisk,
-    /// Index of the last checkpoint that the node has discarded for lack of disk space.
-    given_up: LogIndex,
 }
 
 impl Drive {
@@ -184,7 +182,6 @@ impl Drive {
             rng,
             audit_in: 0,
             small: SmallDisk::default(),
-            given_up: 0,
         }
     }
 
@@ -268,8 +265,10 @@ impl Drive {
         self.set_fault(self.fault);
     }
 
-    /// Runs `change`, which may bring files back without a write of the node; see
-    /// [`SmallDisk::give_back`].
+    /// Runs `change`, which may bring files back without a write of the node.
+    ///
+    /// A real file system reuses the blocks of a file only when its removal is durable. So a file
+    /// that returns always has its space, which it takes from the other process.
     fn change_files(&mut self, change: impl FnOnce(&mut Self)) {
         let before = self.config.is_small.then(|| self.used());
         change(self);
@@ -310,29 +309,31 @@ impl Drive {
         self.resize(None, used);
     }
 
-    /// Lets the file system of a small disk report its present limits, and returns them; see
-    /// [`SmallDisk::limits`].
-    ///
-    /// The store asks the file system before it takes room, also between two measurements. So this
-    /// must follow at once when the disk is replaced, or another program takes room.
-    fn resize(&mut self, node: Option<&Node>, used: u64) -> (u64, u64) {
-        let (size, usable) = self.small.limits(node, used, self.config.segment_bytes);
-        if self.config.is_small {
-            self.disk.set_size(size, usable);
-        }
-        (size, usable)
+    pub(super) fn is_squeezed(&self) -> bool {
+        self.small.is_squeezed()
     }
 
-    /// Notes that the node gives up the tables of its checkpoint at `index`.
-    pub(super) fn note_given_up(&mut self, index: LogIndex) {
-        self.given_up = index;
+    pub(super) fn free_space(&mut self) {
+        self.small.end_squeeze();
+        self.resize(None, self.used());
+    }
+
+    /// Applies the present capacity of a small disk to its file system, and returns the free space.
+    ///
+    /// The store also asks the file system between two measurements, so this must follow every change.
+    fn resize(&mut self, node: Option<&Node>, used: u64) -> DiskSpace {
+        let usable = self.small.usable(node, used);
+        if self.config.is_small {
+            self.disk.set_size(SMALL_DISK.size, usable);
+        }
+        DiskSpace { available: usable.saturating_sub(used), ..SMALL_DISK }
     }
 
     /// Recomputes the size and free space of a small disk if that is due, and returns them. `state`
     /// is the length of the longest snapshot or table file on any disk so far, and is updated.
     ///
     /// # Errors
-    /// A message that the files of the `node` exceed the usable space.
+    /// A message that the files of the `node` alone have taken the disk below its floor.
     pub(super) fn measure(
         &mut self,
         now: Instant,
@@ -347,9 +348,11 @@ impl Drive {
         *state = self.disk.sizes(has_state).into_iter().fold(*state, u64::max);
         self.small.set_state(*state);
         let used = self.used();
-        let (size, usable) = self.resize(node, used);
-        let available = usable.checked_sub(used).ok_or_else(|| format!("its files have {used} bytes of {usable}"))?;
-        Ok(Some(DiskSpace { available, size }))
+        let space = self.resize(node, used);
+        if space.available < space.floor() && !self.is_squeezed() {
+            return Err(format!("its files have {used} bytes, and leave {}", space.available));
+        }
+        Ok(Some(space))
     }
 
     /// Runs `work` while the disk has no free space. The journal is not affected.
@@ -432,7 +435,7 @@ impl Drive {
             let name = names
                 .filter(|name| {
                     let is_state = name.ends_with(SNAPSHOT_SUFFIX) || name.ends_with(tables::SUFFIX);
-                    is_state || name.starts_with("segment") || [tables::LABEL, "bookmark"].contains(&&name[..])
+                    is_state || name.starts_with("segment") || *name == "bookmark"
                 })
                 .choose(&mut self.rng);
             name.map(|name| directory.join(name)).and_then(|path| {
@@ -539,7 +542,7 @@ impl Drive {
     /// the number of attempts that have crashed.
     ///
     /// An attempt may meet a full or broken disk. The last one does not, so the node stops only at
-    /// its first write.
+    /// its first write or measurement. For the same reason, a squeeze leaves a start half a floor.
     ///
     /// # Errors
     /// The files cannot be loaded.
@@ -553,6 +556,12 @@ impl Drive {
             NextStart::Whole => self.undo_damage(),
         }
         self.undo_fatal_damage();
+        if self.is_squeezed() {
+            let space = self.resize(None, self.used());
+            self.small.give_back((space.floor() / 2).saturating_sub(space.available));
+            self.resize(None, self.used());
+        }
+        self.small.measure_now();
         let mut crashes = 0;
         while self.config.start_crashes && self.rng.random_ratio(1, 3) {
             self.crash_within(START_CHANGES_MAX);
@@ -618,10 +627,7 @@ impl Drive {
             self.exempt_damage(&mut stored, self.stored());
             self.acknowledged.check(&stored, &mut journal)?;
             let (base, _) = stored.log.base();
-            if base > self.given_up
-                && !self.was_damaged
-                && snapshots.iter().chain(&checkpoint).all(|info| info.index < base)
-            {
+            if base > 0 && !self.was_damaged && snapshots.iter().chain(&checkpoint).all(|info| info.index < base) {
                 return Err(format!("neither the journal, nor a snapshot, nor a checkpoint has entry {base}"));
             }
             checkpoint.iter().try_for_each(|info| self.find_checkpoint(&copy, info))?;

@@ -9,7 +9,6 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::snapshot::SnapshotStoreWork;
 use hovercraft_core::start::{Found, Identity, StartConfig, Startup, Write};
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{
@@ -690,11 +689,6 @@ impl Host {
                 }
                 Output::SnapshotStore(work) => {
                     checkers.snapshot_stores(&work);
-                    if let (SnapshotStoreWork::DiscardTables, Some(own), true) =
-                        (&work, self.volume.checkpoint(), checkers.are_on())
-                    {
-                        drained.judge(checkers.snapshots().discards(process.node(), own));
-                    }
                     drained.snapshot_store =
                         drained.snapshot_store.or(self.volume.snapshot_store().push(Job::Work(work)))
                 }

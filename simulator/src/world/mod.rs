@@ -61,7 +61,6 @@ use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::start::{Identity, Refusal, Socket, Startup, Write};
-use hovercraft_core::table::GIVEN_UP;
 use hovercraft_core::{
     ClusterId, Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
 };
@@ -89,6 +88,7 @@ pub use observer::Faults;
 pub use program::{Program, SERVICE_NAME};
 pub use r2p2_seal::Rotation;
 pub use seals::Seals;
+pub(crate) use small_disk::SMALL_DISK;
 pub use small_disk::Squeeze;
 pub use snapshot_store::Step;
 pub use starter::Launch;
@@ -1175,8 +1175,6 @@ impl World {
                 self.judge(self.checkers[self.config.group_of(id)].stopped(NodeId(id), &reason));
                 *self.ended_totals.entry("programs_refused").or_default() +=
                     u64::from(matches!(reason, StopReason::Incompatible(_)));
-                *self.ended_totals.entry("tables_given_up").or_default() +=
-                    u64::from(reason.to_string().contains(GIVEN_UP));
                 let is_damage = reason.is_damage();
                 self.end_process(id, Some(reason));
                 if is_damage {

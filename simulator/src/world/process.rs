@@ -243,7 +243,7 @@ impl Process {
         let output = self.node.poll_output(now);
         let may_wait = match &output {
             Output::Timeout(at, _) => *at >= due,
-            Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_) | Work::Checkpoint(_)),
+            Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_)),
             // A report of the applier moves entries out of the memory, which a leader then reads ahead.
             Output::SnapshotStore(SnapshotStoreWork::ReadJournal { .. }) => self.has_evicted,
             Output::SnapshotStore(work) => matches!(work, SnapshotStoreWork::Export),
@@ -356,8 +356,7 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) -> Option<Work> {
-        if self.is_unflushed && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_) | Work::Checkpoint(_))
-        {
+        if self.is_unflushed && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_)) {
             self.flush(now, drained);
         }
         let is_bundled = is_from_bundle(&work);
@@ -365,18 +364,19 @@ impl Process {
             _ if self.has_lost_state => {}
             Work::Install(info) => drained.judge(self.install(now, info, snapshot_store, checkers)),
             Work::Reset => drained.judge(self.reset(checkers)),
-            Work::Snapshot(wanted) | Work::Checkpoint(wanted) if self.applier.halted().is_some() => {
-                self.node.handle_snapshot_store(now, SnapshotStoreEvent::Ignored(wanted.index));
+            Work::Snapshot(_) if self.applier.halted().is_some() => {
+                self.node.handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));
             }
             _ if self.applier.halted().is_some() => self.overtake_panic(work, checkers),
-            Work::Snapshot(ref wanted) | Work::Checkpoint(ref wanted) => {
+            Work::Snapshot(ref wanted) => {
                 if checkers.are_on() {
-                    checkers.has_state(self.node.me().node(), wanted.index);
                     drained.judge(checkers.snapshots().taken(&self.node, wanted, &self.applier));
                 }
                 drained.judge(self.restored.as_mut().map_or(Ok(()), |copy| copy.restore(&self.applier)));
-                let job = if matches!(work, Work::Snapshot(_)) { Job::Take } else { Job::Save };
-                let wait = snapshot_store.push(job(wanted.clone(), Box::new(self.applier.freeze())));
+                let frozen = Box::new(self.applier.freeze());
+                let is_checkpoint = snapshot_store.store().is_some_and(|store| frozen.belongs_in(store));
+                let job = if is_checkpoint { Job::Save } else { Job::Take };
+                let wait = snapshot_store.push(job(wanted.clone(), frozen));
                 drained.snapshot_store = drained.snapshot_store.or(wait);
             }
             mut work => {
@@ -531,7 +531,6 @@ impl Process {
         }
         assert_eq!(self.applier.applied(), info.index, "the applier continues from the index that the node names");
         self.twin.iter_mut().for_each(|twin| twin.install(&self.applier));
-        checkers.has_state(self.node.me().node(), info.index);
         let installed = checkers.installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);
         self.node.handle_snapshot_store(now, SnapshotStoreEvent::Installed(info));

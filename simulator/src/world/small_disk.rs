@@ -1,7 +1,4 @@
-//! The size of a drive that has no more room than the documents demand (protocol.md §7.19).
-//!
-//! The file system only reports that size, and refuses no write for it. So a node that fills its disk
-//! fails a check, and does not merely stop.
+//! A disk with no more space than the documentation demands (protocol.md §7.19).
 
 use std::time::Duration;
 
@@ -9,85 +6,94 @@ use hovercraft_core::Node;
 use hovercraft_core::storage::DiskSpace;
 use r2p2::Instant;
 
-/// The disk size in bytes that the file system reports. It determines the floor, the free space
-/// that a node keeps, which must exceed a burst of writes in randomised runs.
-const SIZE: u64 = 4 << 20;
+/// The disk that the file system reports. It is scaled down from the real minimum, like the runs.
+pub(crate) const SMALL_DISK: DiskSpace = DiskSpace { available: 0, size: 4 << 20 };
 /// Time between two measurements of a node's free disk space.
 const MEASURED_EVERY: Duration = Duration::from_millis(4);
 
-/// How much room another program leaves on a disk.
+/// How much space another process leaves on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Squeeze {
-    /// The other program takes space once, and leaves this many sixteenths of the floor (the space
-    /// that a node keeps free).
+    /// It takes space once, and leaves this many sixteenths of the [floor](DiskSpace::floor).
     Leaves(u64),
-    /// The other program's usage grows and shrinks, so that the node lacks only one byte for a
-    /// snapshot that it needs.
+    /// It grows and shrinks, so that the node keeps its floor but is one byte short of any snapshot
+    /// that it needs.
     Tight,
 }
 
-/// Simulates a disk with no more space than the documentation demands, of which another program may
-/// take a part. See the [module](self).
+#[derive(Clone, Copy, Debug)]
+struct OtherProcess {
+    squeeze: Squeeze,
+    until: Instant,
+    /// Free bytes that it has left.
+    left: u64,
+    /// Bytes that the node may use in total.
+    usable: u64,
+}
+
+/// The capacity of a small disk, of which another process may take a part.
 #[derive(Debug, Default)]
 pub(super) struct SmallDisk {
-    /// While another program takes disk space: how it does so, the time at which it stops, and the
-    /// bytes that the node may use meanwhile.
-    squeeze: Option<(Squeeze, Instant, u64)>,
-    /// Free space in bytes that the other program leaves under `Squeeze::Tight`.
-    tight: u64,
-    /// Length in bytes of the longest snapshot or table file on any disk, at the last measurement.
+    other: Option<OtherProcess>,
+    /// Size of the largest snapshot or table file on any disk, at the last measurement.
     state: u64,
     measure_at: Instant,
 }
 
 impl SmallDisk {
-    /// Lets another program take disk space until the time `until`. `used` is the bytes that the
-    /// node uses now.
+    /// Lets another process take space until the given time. The node's files have `used` bytes.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant, used: u64) {
-        let floor = DiskSpace { available: 0, size: SIZE }.floor();
-        self.tight = if let Squeeze::Leaves(sixteenths) = squeeze { floor * sixteenths / 16 } else { floor * 3 / 2 };
-        self.squeeze = Some((squeeze, until, used + self.tight));
+        let left = match squeeze {
+            Squeeze::Leaves(sixteenths) => SMALL_DISK.floor() * sixteenths / 16,
+            Squeeze::Tight => SMALL_DISK.floor(),
+        };
+        self.other = Some(OtherProcess { squeeze, until, left, usable: used + left });
     }
 
-    /// Takes `bytes` from the other program, because the node's files have grown by that much
-    /// without a write: a power loss has undone a removal, or a copy has replaced them.
-    ///
-    /// A real file system reuses the blocks of a file only when its removal is durable. So a file
-    /// that returns always has its room, and the node has filled nothing.
+    pub(super) fn is_squeezed(&self) -> bool {
+        self.other.is_some()
+    }
+
+    pub(super) fn end_squeeze(&mut self) {
+        self.other = None;
+    }
+
+    /// Takes `bytes` from the other process.
     pub(super) fn give_back(&mut self, bytes: u64) {
-        if let Some((_, _, usable)) = &mut self.squeeze {
-            *usable += bytes;
+        if let Some(other) = &mut self.other {
+            other.usable += bytes;
         }
     }
 
-    /// Records the length in bytes of the longest snapshot or table file on any disk.
     pub(super) fn set_state(&mut self, bytes: u64) {
         self.state = bytes;
     }
 
-    /// Whether the node should measure its disk now.
-    pub(super) fn is_due(&mut self, now: Instant) -> bool {
-        self.squeeze.take_if(|(_, until, _)| now >= *until);
-        let is_due = now >= self.measure_at;
-        self.measure_at = if is_due { now + MEASURED_EVERY } else { self.measure_at };
-        is_due
+    /// Makes a measurement due, because a new process starts with one.
+    pub(super) fn measure_now(&mut self) {
+        self.measure_at = Instant::ZERO;
     }
 
-    /// Returns the size of the disk, and the total bytes that `node` may use; it now uses `used`
-    /// bytes. Unless another program takes space, the total is three times its state, plus eight
-    /// journal segments, plus four times the free-space floor.
-    pub(super) fn limits(&mut self, node: Option<&Node>, used: u64, segment: u64) -> (u64, u64) {
-        let whole = 3 * self.state + 8 * segment + 4 * DiskSpace { available: 0, size: SIZE }.floor();
-        let usable = match self.squeeze {
-            None => whole,
-            Some((Squeeze::Leaves(_), _, usable)) => usable,
-            Some((Squeeze::Tight, ..)) => {
-                self.tight += node.map_or(0, Node::missing_for_snapshot).saturating_sub(1);
-                used + self.tight
-            }
-        };
-        // Another program cannot add room. Otherwise the disk would shrink when that program ends.
-        (SIZE, usable.min(whole))
+    /// Whether the node should measure its disk now.
+    pub(super) fn is_due(&mut self, now: Instant) -> bool {
+        if now < self.measure_at {
+            return false;
+        }
+        self.other.take_if(|other| now >= other.until);
+        self.measure_at = now + MEASURED_EVERY;
+        true
+    }
+
+    /// Returns the bytes that `node` may use in total, of which it has `used` some.
+    pub(super) fn usable(&mut self, node: Option<&Node>, used: u64) -> u64 {
+        // The sizing formula of docs/tables.md: three copies of the state, the WAL and the reserve.
+        let whole = 3 * self.state + SMALL_DISK.size / 2;
+        let Some(other) = &mut self.other else { return whole };
+        if other.squeeze == Squeeze::Tight {
+            other.left += node.map_or(0, Node::missing_for_snapshot).saturating_sub(1);
+            other.usable = used + other.left;
+        }
+        other.usable.min(whole)
     }
 }
 
@@ -97,11 +103,11 @@ mod tests {
 
     #[test]
     fn no_squeeze_makes_the_disk_larger() {
-        let whole = SmallDisk::default().limits(None, 0, 4096);
+        let whole = SmallDisk::default().usable(None, 0);
         for squeeze in [Squeeze::Tight, Squeeze::Leaves(16)] {
             let mut disk = SmallDisk::default();
-            disk.squeeze(squeeze, Instant::FAR_FUTURE, whole.1 - 1);
-            assert_eq!(disk.limits(None, whole.1 - 1, 4096), whole);
+            disk.squeeze(squeeze, Instant::FAR_FUTURE, whole - 1);
+            assert_eq!(disk.usable(None, whole - 1), whole);
         }
     }
 }

@@ -130,7 +130,7 @@ impl SnapshotStore {
         journal: &mut dyn Journal,
     ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         let event = match self.work.front() {
-            Some(Job::Take(wanted, _)) => Some(SnapshotStoreEvent::NotTaken(wanted.index)),
+            Some(Job::Take(..)) => Some(SnapshotStoreEvent::NotSaved(Some(StorageError::Full("simulated".to_owned())))),
             Some(Job::Work(SnapshotStoreWork::Receive(_) | SnapshotStoreWork::Seal)) => {
                 let receiving = self.kept.receiving();
                 self.kept.abandon()?;
@@ -236,11 +236,6 @@ impl SnapshotStore {
     /// one.
     pub(super) fn sealed_index(&self) -> Option<LogIndex> {
         self.is_sealing().then(|| self.kept.receiving())?.map(|info| info.index)
-    }
-
-    /// If the current job discards the node's tables, returns their checkpoint.
-    pub(super) fn discarded(&self) -> Option<SnapshotInfo> {
-        matches!(self.work.front(), Some(Job::Work(SnapshotStoreWork::DiscardTables))).then(|| self.checkpoint())?
     }
 
     /// Whether the snapshot store is taking a snapshot or a checkpoint.

@@ -300,10 +300,20 @@ impl Volume {
         self.drive.iter_mut().for_each(|drive| drive.squeeze(squeeze, until));
     }
 
+    /// Whether another process takes space on the disk.
+    pub(crate) fn is_squeezed(&self) -> bool {
+        self.drive.as_ref().is_some_and(Drive::is_squeezed)
+    }
+
+    /// Ends a [squeeze](Self::squeeze), as an operator would by deleting the other process's files.
+    pub fn free_space(&mut self) {
+        self.drive.iter_mut().for_each(Drive::free_space);
+    }
+
     /// Measures a small disk if that is due; see [`Drive::measure`].
     pub(super) fn measure(&mut self, now: Instant, node: Option<&Node>, state: &mut u64) -> Option<DiskSpace> {
         self.drive.as_mut()?.measure(now, node, state).unwrap_or_else(|what| {
-            let rule = "a node never fills a disk that has the documented size, or its floor free (protocol.md §7.19)";
+            let rule = "a node stays above the floor of an unshared disk of the documented size (protocol.md §7.19)";
             self.found = self.found.clone().and(Err(Violation::RuleBroken { rule, node: self.node, what }));
             None
         })
@@ -421,7 +431,6 @@ impl Volume {
         }
         if let (Some(drive), Some(mut thread)) = (&mut self.drive, self.thread.take()) {
             drive.crash_within(LAST_CHANGES_MAX);
-            self.snapshot_store.discarded().inspect(|own| drive.note_given_up(own.index));
             // The node does not learn the results.
             let is_snapshot_store_first = self.rng.random();
             if is_snapshot_store_first {
@@ -529,9 +538,6 @@ impl Volume {
     /// of the next job.
     pub(super) fn end_job(&mut self) -> Result<(Option<SnapshotStoreEvent>, Option<Duration>), StorageError> {
         let snapshot_store = &mut self.snapshot_store;
-        if let (Some(drive), Some(own)) = (&mut self.drive, snapshot_store.discarded()) {
-            drive.note_given_up(own.index);
-        }
         let (is_taking, is_sealing) = (snapshot_store.is_taking(), snapshot_store.is_sealing());
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {

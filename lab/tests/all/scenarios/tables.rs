@@ -1,7 +1,9 @@
-//! Nodes that lose their tables, or have no room for new ones (protocol.md §7.18, §7.19).
+//! Nodes that lose their tables, or run out of disk space (protocol.md §7.18, §7.19).
 
 use bytes::Bytes;
+use hovercraft_core::node::StopReason;
 use hovercraft_core::service::{BoxError, decode, encode};
+use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::ByteTable;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use r2p2::Instant;
@@ -64,19 +66,19 @@ fn write(world: &mut World, count: usize) {
 /// Lets the scrub of each of these nodes find its tables damaged, so that it starts again without them.
 fn lose_tables(world: &mut World, ids: &[u16]) {
     ids.iter().for_each(|id| assert!(world.host_mut(*id).volume_mut().damage_snapshot(0)));
-    let is_lost = |world: &World, id: &u16| world.node(*id).is_some_and(|node| node.tables_lost_at().is_some());
+    let is_lost = |world: &World, id: &u16| world.node(*id).is_some_and(|node| node.damaged_at().is_some());
     assert!(world.run_until(20 * SECOND, |world| ids.iter().all(|id| is_lost(world, id))));
 }
 
 #[test]
-fn two_nodes_without_tables_bring_the_third_up_to_date_and_fetch_its_tables() {
+fn two_nodes_without_tables_continue_from_the_older_tables_of_the_third() {
     let mut world = cluster();
     world.kill(3);
     write(&mut world, 4 * CHECKPOINT_AFTER);
     world.isolate(1, &[]);
     lose_tables(&mut world, &[1, 2]);
     world.heal();
-    assert!(world.run_until(5 * SECOND, |world| world.leader().is_some()), "they vote and campaign");
+    assert!(!world.run_until(5 * SECOND, |world| world.leader().is_some()), "they are passive");
     assert!([1, 2].iter().all(|id| world.applier(*id).unwrap().applied() == 0));
     world.start(3);
     write(&mut world, 1);
@@ -86,7 +88,7 @@ fn two_nodes_without_tables_bring_the_third_up_to_date_and_fetch_its_tables() {
 }
 
 #[test]
-fn nodes_without_tables_know_that_their_group_has_grown() {
+fn nodes_without_tables_elect_no_leader_by_an_outdated_membership() {
     let mut world = cluster();
     for id in [4, 5] {
         assert!(world.run_until(5 * SECOND, |world| matches!(world.admit(id, true), Ok(Some(_)))));
@@ -103,36 +105,79 @@ fn nodes_without_tables_know_that_their_group_has_grown() {
     converge(&mut world);
 }
 
+/// The fault model promises no progress here, so the operator has to choose what to lose.
 #[test]
-fn a_node_gives_up_its_tables_only_while_a_majority_reports_newer_ones() {
+fn without_recent_tables_there_are_no_elections_until_the_operator_recovers_the_intact_node() {
     let mut world = cluster();
     world.kill(3);
     write(&mut world, 12 * CHECKPOINT_AFTER);
-    let silent = if world.leader() == Some(1) { 2 } else { 1 };
-    let rule =
-        world.lose_when(move |flight| flight.from == simulator::Party::Node(silent) && flight.what == "disk_report");
+    world.isolate(1, &[]);
+    lose_tables(&mut world, &[1, 2]);
+    world.heal();
     world.start(3);
-    world.host_mut(3).volume_mut().squeeze(Squeeze::Tight, Instant::FAR_FUTURE);
-    let given_up = |world: &mut World| world.counter_totals().get("tables_given_up").is_some_and(|count| *count > 0);
-    assert!(!world.run_until(2 * SECOND, given_up));
-    assert!(world.node(3).unwrap().missing_for_snapshot() > 0);
 
-    world.remove_rule(rule);
-    assert!(world.run_until(SECOND, given_up));
-    let now = world.now();
-    world.host_mut(3).volume_mut().squeeze(Squeeze::Tight, now);
+    let terms = |world: &World| [1, 2, 3].map(|id| world.node(id).unwrap().consensus().term());
+    let before = terms(&world);
+    assert!(!world.run_until(10 * SECOND, |world| world.leader().is_some()));
+    assert_eq!(terms(&world), before);
+
+    assert!(world.recover(1).is_err(), "a node without tables has no state to continue from");
+    world.recover(3).unwrap();
+    assert!(world.run_until(5 * SECOND, |world| world.leader() == Some(3)));
+    world.run_for(SECOND);
+    assert_eq!(world.service::<Tally>(3).0.get(&[0; 20]).unwrap()[..], [1]);
+}
+
+#[test]
+fn a_node_without_space_for_a_transfer_keeps_its_tables_and_holds_no_log() {
+    let mut world = cluster();
+    let checkpoint = world.node(3).unwrap().status(world.now()).snapshot;
+    world.kill(3);
+    write(&mut world, 12 * CHECKPOINT_AFTER);
+    world.host_mut(3).volume_mut().squeeze(Squeeze::Tight, Instant::FAR_FUTURE);
+    world.start(3);
+    world.run_for(2 * SECOND);
+    let status = world.node(3).unwrap().status(world.now());
+    assert_eq!(status.missing_room.unwrap().bytes, 1);
+    assert!(status.snapshot >= checkpoint);
+
+    let last = world.node(1).unwrap().applied();
+    write(&mut world, 12 * CHECKPOINT_AFTER);
+    assert!([1, 2].iter().all(|id| world.node(*id).unwrap().consensus().log().oldest() > last));
+
+    world.host_mut(3).volume_mut().free_space();
     converge(&mut world);
     assert_eq!(counters(&world, 3).snapshots_received, 1);
 }
 
 #[test]
-fn a_leader_with_a_full_disk_hands_over_and_catches_up_when_there_is_room() {
+fn a_leader_below_its_floor_exits_and_catches_up_when_there_is_space() {
     let mut world = cluster();
-    let (full, until) = (world.leader().unwrap(), world.now() + 2 * SECOND);
-    world.host_mut(full).volume_mut().squeeze(Squeeze::Leaves(12), until);
+    let full = world.leader().unwrap();
+    world.host_mut(full).volume_mut().squeeze(Squeeze::Leaves(15), Instant::FAR_FUTURE);
     world.run_for(SECOND / 10);
+    assert!(matches!(world.host(full).stopped(), Some(StopReason::Storage(StorageError::Full(_)))));
     write(&mut world, 10);
-    assert!(world.leader() != Some(full) && world.now() < until && world.running().len() == 3);
-    world.run_for(2 * SECOND);
+
+    world.host_mut(full).volume_mut().free_space();
+    world.start(full);
     converge(&mut world);
+}
+
+#[test]
+fn idle_restarts_keep_the_entries_that_a_follower_has_missed() {
+    let mut world = cluster();
+    world.kill(3);
+    write(&mut world, 5 * CHECKPOINT_AFTER);
+    for _ in 0..3 {
+        for id in [1, 2] {
+            world.kill(id);
+            world.start(id);
+        }
+        world.elect();
+    }
+
+    world.start(3);
+    converge(&mut world);
+    assert_eq!(counters(&world, 3).snapshots_received, 0);
 }

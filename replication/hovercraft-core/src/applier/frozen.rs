@@ -105,6 +105,13 @@ impl Frozen {
         self.origin
     }
 
+    /// Whether this state belongs in a checkpoint of `store` instead of a snapshot file. It does from
+    /// the first write to a table on.
+    pub fn belongs_in(&self, store: &Store) -> bool {
+        let (growth, _) = self.origin;
+        growth > 0 || store.checkpoint().is_some()
+    }
+
     /// Writes a checkpoint of this state to `store`, and then frees the memory of the saved table
     /// changes. It blocks until the checkpoint is synced. Returns the event for the node core.
     ///
@@ -117,10 +124,7 @@ impl Frozen {
         match saved.and_then(|(images, state)| store.commit(wanted, generation, &images, &state.into())) {
             Ok(Some(info)) => Ok(SnapshotStoreEvent::Saved { info, growth }),
             Ok(None) => Ok(SnapshotStoreEvent::NotSaved(None)),
-            Err(error @ (StorageError::Full(_) | StorageError::State(_))) => {
-                Ok(SnapshotStoreEvent::NotSaved(Some(error)))
-            }
-            Err(error) => Err(error),
+            Err(error) => SnapshotStoreEvent::of_failed_save(error),
         }
     }
 

@@ -267,7 +267,7 @@ impl Applier {
                 self.reply_writer.raise_epoch(epoch);
                 Effect::Membership
             }
-            work @ (Work::Snapshot(_) | Work::Checkpoint(_) | Work::Install(_)) => {
+            work @ (Work::Snapshot(_) | Work::Install(_)) => {
                 panic!("the caller must handle work that needs a snapshot store: {work:?}")
             }
         })

@@ -200,13 +200,10 @@ pub enum Work {
         /// The packets of the reply that the client asks for.
         pull: Pull,
     },
-    /// Take a snapshot at this point: call [`Applier::freeze`](super::Applier::freeze), and write
-    /// the result with [`crate::snapshot::keep`] while the applier continues.
+    /// Save the state at this point: call [`Applier::freeze`](super::Applier::freeze), and write the
+    /// result while the applier continues. Use [`Frozen::save`](super::Frozen::save) if it
+    /// [belongs in](super::Frozen::belongs_in) the tables, and [`crate::snapshot::keep`] otherwise.
     Snapshot(SnapshotWanted),
-    /// Save the current state with the node's on-disk tables (a checkpoint). Call
-    /// [`Applier::freeze`](super::Applier::freeze), and write the result with
-    /// [`Frozen::save`](super::Frozen::save) while the applier continues.
-    Checkpoint(SnapshotWanted),
     /// Replace the replicated state. Either load a snapshot from the snapshot store with
     /// [`Applier::restore`](super::Applier::restore), or reopen the state saved in this node's
     /// on-disk tables with [`Applier::resume`](super::Applier::resume). Later work refers to the

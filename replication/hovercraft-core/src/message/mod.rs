@@ -31,7 +31,7 @@ pub use hovercraft_multicast::message::{
 use hovercraft_multicast::message::{Reader, Writer};
 pub use located::Located;
 pub use repair::{Holding, RepairFetch, RepairReply};
-pub use snapshot::{Behind, CHUNKS_MAX, DiskReport, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+pub use snapshot::{Behind, CHUNKS_MAX, Hold, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 
 use crate::id::{LogIndex, Program, Term};
 use crate::membership::Membership;
@@ -100,9 +100,8 @@ pub enum Message {
     SnapshotChunk(SnapshotChunk),
     /// The sender does not have the requested snapshot, or not yet.
     SnapshotMissing(SnapshotMissing),
-    /// Reports the state of the sender's disk, such as a lack of space. It can also ask the
-    /// receiver to keep the log entries that the sender will need after installing a snapshot.
-    DiskReport(DiskReport),
+    /// A request to keep log entries for the sender.
+    Hold(Hold),
     /// The sender has all state up to a committed entry, for example after installing a snapshot.
     Installed(Installed),
     /// Request for entries that the sender's disk has lost.
@@ -272,7 +271,7 @@ impl Message {
             Self::SnapshotFetch(_) => "snapshot_fetch",
             Self::SnapshotChunk(_) => "snapshot_chunk",
             Self::SnapshotMissing(_) => "snapshot_missing",
-            Self::DiskReport(_) => "disk_report",
+            Self::Hold(_) => "hold",
             Self::Installed(_) => "installed",
             Self::RepairFetch(_) => "repair_fetch",
             Self::RepairReply(_) => "repair_reply",
@@ -357,7 +356,7 @@ impl Message {
             Self::Deaf(count) => to.u8(*count),
             Self::Probed(padding) => to.u16(*padding),
             Self::Behind(Behind { min: index }) => to.u64(*index),
-            Self::DiskReport(report) => report.emit(&mut to),
+            Self::Hold(hold) => hold.emit(&mut to),
             Self::StateHash(state) => {
                 to.u64(state.index);
                 to.u64(state.replies);
@@ -498,7 +497,7 @@ impl Message {
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
             kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(bytes, &mut from)?),
             kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
-            kind::DISK_REPORT => Self::DiskReport(DiskReport::parse(&mut from)?),
+            kind::HOLD => Self::Hold(Hold::parse(&mut from)?),
             kind::INSTALLED => Self::Installed(Installed { index: from.number()?, term: from.number()? }),
             kind::REPAIR_FETCH => Self::RepairFetch(RepairFetch::parse(&mut from)?),
             kind::REPAIR_REPLY => Self::RepairReply(RepairReply::parse(bytes, &mut from)?),
@@ -537,7 +536,7 @@ impl Message {
             Self::SnapshotFetch(_) => kind::SNAPSHOT_FETCH,
             Self::SnapshotChunk(_) => kind::SNAPSHOT_CHUNK,
             Self::SnapshotMissing(_) => kind::SNAPSHOT_MISSING,
-            Self::DiskReport(_) => kind::DISK_REPORT,
+            Self::Hold(_) => kind::HOLD,
             Self::Installed(_) => kind::INSTALLED,
             Self::RepairFetch(_) => kind::REPAIR_FETCH,
             Self::RepairReply(_) => kind::REPAIR_REPLY,

@@ -55,36 +55,21 @@ pub struct Behind {
     pub min: LogIndex,
 }
 
-/// A member's report to other members: which log entries it needs them to keep, and the state of
-/// its own disk (protocol.md §7.19).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct DiskReport {
-    /// Set while the sender receives a snapshot or catches up from one: it needs the log entries
-    /// after this index.
-    pub needs_after: Option<LogIndex>,
-    /// Log index up to which the sender has saved the service's state to its on-disk tables (its
-    /// newest checkpoint). It is 0 unless the sender believes that these tables are intact.
-    pub checkpoint: LogIndex,
-    /// Whether the sender has no disk space for a snapshot, and asks the other members for their
-    /// disk reports.
-    pub asks: bool,
-    /// Whether the sender accepts no new entries for lack of disk space.
-    pub is_full: bool,
-    /// Whether the sender is running out of disk space for the data that it keeps for other
-    /// members. It will soon drop that data, unless the leader slows clients down.
-    pub is_pressed: bool,
+/// Asks a member to keep its log while the sender receives a snapshot and catches up from it
+/// (protocol.md §7.4).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Hold {
+    /// The sender needs the entries after this index. `None` releases its hold.
+    pub after: Option<LogIndex>,
 }
 
-impl DiskReport {
+impl Hold {
     pub(super) fn emit(&self, to: &mut Writer) {
-        to.u64(self.needs_after.map_or(0, |index| index + 1));
-        to.u64(self.checkpoint);
-        [self.asks, self.is_full, self.is_pressed].into_iter().for_each(|flag| to.u8(flag.into()));
+        to.u64(self.after.map_or(0, |index| index + 1));
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let (needs_after, checkpoint) = (from.number()?.checked_sub(1), from.number()?);
-        Ok(Self { needs_after, checkpoint, asks: from.bool()?, is_full: from.bool()?, is_pressed: from.bool()? })
+        Ok(Self { after: from.number()?.checked_sub(1) })
     }
 }
 

@@ -339,9 +339,7 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
             let name = crate::membership::HostName::parse(&b"node"[..proof as usize % 4]);
             Message::Located(Located { proof, addresses, name })
         }),
-        (number(), number(), any::<[bool; 3]>()).prop_map(|(after, checkpoint, [asks, is_full, is_pressed])| {
-            Message::DiskReport(DiskReport { needs_after: after.checked_sub(1), checkpoint, asks, is_full, is_pressed })
-        }),
+        number().prop_map(|after| Message::Hold(Hold { after: after.checked_sub(1) })),
         (number(), number()).prop_map(|(index, term)| Message::Installed(Installed { index, term })),
     ]
 }

@@ -203,10 +203,10 @@ impl Changes<'_> {
                 return refused(RefusalReason::Unsupported, why);
             }
             AdminCommand::Snapshot { .. } if self.execution.divergence().diverged_at().is_some() => {
-                return refused(RefusalReason::Busy, "the state of this replica has diverged or is lost; try again");
+                return refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
             }
-            AdminCommand::Snapshot { .. } if self.snapshots.budget().missing() > 0 => {
-                let (node, bytes) = (self.config.me.node(), self.snapshots.budget().missing());
+            AdminCommand::Snapshot { .. } if self.snapshots.missing_to_serve() > 0 => {
+                let (node, bytes) = (self.config.me.node(), self.snapshots.missing_to_serve());
                 let why = format!(
                     "the disk of {node} lacks at least {bytes} bytes of room for a snapshot; make room there, or choose \
                      another node"
@@ -331,9 +331,6 @@ impl Changes<'_> {
         }
         if let Some(leader) = self.raft().leader() {
             return Err(CommandError::NotLost { leader: leader.node() });
-        }
-        if let Some(index) = self.execution.tables_lost_at() {
-            return Err(CommandError::Damaged(index));
         }
         let me = self.config.me;
         let alone = self.raft().membership().alone(me, self.peers.heard()).ok_or(ChangeError::Unknown(me.node()))?;

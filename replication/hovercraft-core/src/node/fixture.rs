@@ -17,7 +17,7 @@ use super::output::{Destination, Outbox, Output};
 use super::peers::{Peers, Received};
 use super::reads::Reads;
 use super::replica::{Duty, Replica};
-use super::snapshots::Snapshots;
+use super::snapshots::{Snapshots, Wal};
 use crate::applier::Work;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
@@ -75,9 +75,11 @@ impl Parts {
         let mut peers = Peers::new(START, &config, &stored, Starts::default(), &mut replica, &mut out);
         peers.follow_membership(&mut Context::new(START, replica.raft(), &mut out));
         while out.pop().is_some() {}
+        let mut snapshots = Snapshots::new(START, &config, None);
+        snapshots.resume(Wal::default());
         Self {
             peers,
-            snapshots: Snapshots::new(START, &config, None, 0, Default::default()),
+            snapshots,
             intake: Intake::new(START, &config, classify),
             execution: Execution::new(&config, Some(replica.raft().log())),
             bodies: Bodies::new(&config, SessionlessDedup::new(config.limits.plain)),

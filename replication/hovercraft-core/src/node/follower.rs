@@ -291,7 +291,7 @@ impl Follower {
     /// bodies, so that Raft can append it. Buffers the remaining entries, and records which bodies
     /// they lack. `None` if nothing can be appended now.
     ///
-    /// `is_full` says that the log or the disk is full. Then only changes of settings or
+    /// `is_full` says that the log is full. Then only changes of settings or
     /// membership, and the first entry of a term, are accepted.
     pub(super) fn prepare(
         &mut self,

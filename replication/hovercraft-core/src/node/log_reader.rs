@@ -86,10 +86,8 @@ impl LogReader {
             out.stop(error.into());
             return Ok(());
         }
-        // A node without tables may be the only one that has the later entries.
-        let unoffered = execution.tables_lost_at().map_or(execution.needs_after(), |_| first);
         let last_journaled = log.first() - 1;
-        replica.forget_journal_up_to(unoffered.min(last_journaled));
+        replica.forget_journal_up_to(execution.needs_after().min(last_journaled));
         Err(error)
     }
 

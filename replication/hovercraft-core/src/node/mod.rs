@@ -204,8 +204,7 @@ impl Node {
     /// first output is [`Output::Stop`]. The node has then neither voted nor stored anything.
     ///
     /// If the journal cannot be read, or the snapshot before it is missing, the node first fetches
-    /// the lost part from other members ([`Self::damaged_at`]). If only the service's on-disk
-    /// tables are lost, the node runs while it fetches them ([`Self::tables_lost_at`]).
+    /// the lost part from other members ([`Self::damaged_at`]).
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if no node can have written this storage, or if a part is lost and
@@ -224,10 +223,6 @@ impl Node {
         let mut restoration = Restoration::new(now, config, stored.clone())?;
         restoration.read(now, journal)?;
         let is_complete = restoration.needed().is_none();
-        if stored.are_tables_lost && !restoration.has_others() {
-            let what = "the file of the tables cannot be read, and the group has no other member";
-            return Err(StorageError::Damaged(what.to_owned()));
-        }
         let (restored, state) = match config.mode {
             _ if !is_complete => {
                 (restoration.interim(), State::Repairing(Box::new(Repair::new(config, restoration, &mut out)?)))
@@ -700,8 +695,7 @@ impl Node {
     /// Describes the data that this node could not read when it started. `None` if there is none,
     /// or once the node has fetched it from other members.
     pub fn lost_data(&self) -> Option<String> {
-        let tables = || self.tables_lost_at().map(|index| format!("the file of tables with the entries up to {index}"));
-        self.repair().map_or_else(tables, Repair::lost_data)
+        self.repair().and_then(Repair::lost_data)
     }
 
     /// Returns a helper with read-only access to the node. The helper decides whether to accept an
@@ -748,22 +742,20 @@ impl Node {
         self.parts.time.set_time_of_day(now, uptime, time, self.parts.leader.as_ref(), &mut self.parts.out);
     }
 
-    /// Reports the disk space of a durable node. The driver calls this about ten times a second.
-    /// Without any call, the node assumes unlimited space.
+    /// Handles a measurement of a durable node's disk (protocol.md §7.19). Below the floor, the node
+    /// stops with [`StorageError::Full`].
+    ///
+    /// The driver calls this about ten times a second, and counts the working space of checkpoints and
+    /// merges as available. Without any call, the node assumes unlimited space.
     pub fn set_room(&mut self, room: DiskSpace) {
-        let was_full = self.parts.snapshots.budget().is_full();
-        // The measurement lacks the batches that wait for a slow disk. One that is written and not
-        // yet synced counts twice until the next measurement, which errs on the safe side.
-        let available = room.available.saturating_sub(self.parts.replica.unpersisted_bytes());
-        self.parts.snapshots.set_room(DiskSpace { available, ..room });
-        if was_full {
-            self.parts.unsettle();
+        if !self.is_stopped() {
+            self.parts.snapshots.handle_disk_space(self.parts.now, room, &mut self.parts.out);
         }
     }
 
     /// Number of bytes of disk space that this node lacks for a snapshot that it must receive.
     pub fn missing_for_snapshot(&self) -> u64 {
-        self.parts.transfer.missing_room(self.parts.snapshots.budget())
+        self.parts.transfer.missing_room(self.parts.snapshots.disk())
     }
 
     /// Handles the addresses that the configuration or a name server currently gives for a node.
@@ -903,14 +895,7 @@ impl Node {
     /// The log index at which this replica's state hash differed from that of a quorum. `None` if
     /// the state has not diverged, or has been replaced since.
     pub fn diverged_at(&self) -> Option<LogIndex> {
-        self.parts.execution.divergence().differs_at()
-    }
-
-    /// If this node has lost the service's on-disk tables: the log index at which they were last
-    /// saved. `None` again once it has fetched the tables from another member. Until then the node
-    /// votes and serves its log, but executes nothing.
-    pub fn tables_lost_at(&self) -> Option<LogIndex> {
-        self.parts.execution.tables_lost_at()
+        self.parts.execution.divergence().diverged_at()
     }
 
     /// The snapshots in the snapshot store, by index, without those that may contain a diverged

@@ -22,7 +22,7 @@ use super::repair::{Repair, RepairSource};
 use super::replica::{Duty, Replica, Restored};
 use super::report::Report;
 use super::scrubber::Scrubber;
-use super::snapshots::{Snapshots, Transfer};
+use super::snapshots::{Snapshots, Transfer, Wal};
 use super::status::{MissingRoom, Queue};
 use super::time::Timekeeper;
 use crate::config::{Mode, NodeConfig};
@@ -80,11 +80,11 @@ impl Parts {
         config: &Arc<NodeConfig>,
         intake: Intake,
         stored: Stored,
-        Restored { log, sessionless, written, journal_bytes }: Restored,
+        Restored { log, sessionless, wal }: Restored,
         is_log_complete: bool,
         mut out: Outbox,
     ) -> Self {
-        let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info).filter(|_| !stored.are_tables_lost);
+        let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
         let start = Start { process: config.process(), loaded: stored.number };
         let starts: Starts = stored.starts.iter().chain([start]).filter(|_| config.durable).collect();
         let execution = Execution::new(config, is_log_complete.then_some(&log));
@@ -105,7 +105,7 @@ impl Parts {
             peers: Peers::new(now, config, &stored, starts, &mut replica, &mut out),
             log_reader: LogReader::new(now, config),
             scrubber: Scrubber::new(now, config),
-            snapshots: Snapshots::new(now, config, snapshot, stored.log.base().0, written),
+            snapshots: Snapshots::new(now, config, snapshot),
             transfer: Transfer::new(config),
             intake,
             execution,
@@ -116,25 +116,23 @@ impl Parts {
             out,
         };
         stored.damaged_snapshots.iter().for_each(|info| parts.snapshots.replace(*info, &mut parts.out));
-        parts.snapshots.set_journal_size(journal_bytes);
-        parts.begin(stored);
+        parts.begin(stored, wal);
         parts
     }
 
     /// Resumes normal operation after this node has repaired its damaged storage. Reinitializes the
     /// node's components from the restored log and from `stored`.
-    pub(super) fn resume(&mut self, Restored { log, sessionless, written, .. }: Restored, stored: Stored) {
+    pub(super) fn resume(&mut self, Restored { log, sessionless, wal }: Restored, stored: Stored) {
         self.execution = Execution::new(&self.config, Some(&log));
         self.bodies = Bodies::new(&self.config, sessionless);
-        self.snapshots.resume(written);
         self.replica.resume(log);
         (self.is_log_complete, self.is_unsettled) = (true, true);
-        self.begin(stored);
+        self.begin(stored, wal);
     }
 
     /// Initialises all components from the restored log. Execution begins only if the log is
     /// complete.
-    fn begin(&mut self, stored: Stored) {
+    fn begin(&mut self, stored: Stored, wal: Wal) {
         if stored.snapshot.as_ref().is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term))) {
             self.replica.await_snapshot_in_journal();
         }
@@ -142,20 +140,12 @@ impl Parts {
         let fits = self.execution.can_execute_all(log, &mut self.out);
         if self.is_log_complete {
             self.execution.expect_hashes(stored.hashes, log, &mut self.out);
-            self.snapshots.restore_journal(log);
-            match stored.snapshot.filter(|_| fits || stored.are_tables_lost) {
-                Some((info, _)) if stored.are_tables_lost => {
-                    self.snapshots.lose_tables(info);
-                    self.execution.lose_tables(info.index, &mut self.out);
-                }
-                Some((info, _)) => {
-                    self.snapshots.remove_leftovers(info, &mut self.out);
-                    self.execution.install(info, log, &mut self.out);
-                }
-                None => {}
+            self.snapshots.resume(wal);
+            if fits && let Some((info, _)) = stored.snapshot {
+                self.snapshots.remove_leftovers(info, &mut self.out);
+                self.execution.install(info, log, &mut self.out);
             }
         } else {
-            self.snapshots.suspend();
             self.out.withhold_replies(true);
         }
         self.peers.follow_request_max(self.replica.raft().settings());
@@ -270,7 +260,7 @@ impl Parts {
     pub(super) fn follow_holds(&mut self) {
         if let Some(leader) = &mut self.leader {
             let raft = self.replica.raft();
-            self.snapshots.budget().holds().for_each(|(member, index)| leader.handle_receiving(member, index, raft));
+            self.snapshots.disk().holds().for_each(|(member, index)| leader.handle_receiving(member, index, raft));
         }
     }
 
@@ -318,8 +308,12 @@ impl Parts {
         let Self { config, election, peers, intake, bodies, execution, time, load, out, .. } = self;
         let (raft, leader) = (self.raft(), self.leader.as_ref());
         let snapshot = self.execution.trusted(self.snapshots.restorable()).last().map_or(0, |info| info.index);
-        let budget = self.snapshots.budget();
-        let missing_room = MissingRoom::find(self.transfer.missing_room(budget), budget.is_full(), budget.missing());
+        let disk = self.snapshots.disk();
+        let missing_room = MissingRoom::find(
+            self.transfer.missing_room(disk),
+            self.snapshots.missing_for_file(),
+            disk.missing_for_others(),
+        );
         Report {
             snapshot,
             missing_room,

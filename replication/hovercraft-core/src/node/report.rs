@@ -80,8 +80,7 @@ impl Report<'_> {
             revoked: settings.revoked.clone(),
             halted: self.execution.halted(),
             halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),
-            diverged_at: divergence.differs_at(),
-            tables_lost_at: divergence.lost_at(),
+            diverged_at: divergence.diverged_at(),
             missing_room: self.missing_room.clone(),
             is_repair_held: divergence.is_repair_held(),
             is_compared: divergence.is_compared(),
@@ -166,8 +165,6 @@ impl Report<'_> {
             Some(NotReady::StaleStore)
         } else if let Some(repair) = self.repair {
             Some(NotReady::Damaged(repair.position()))
-        } else if let Some(index) = self.execution.tables_lost_at() {
-            Some(NotReady::TablesLost(index))
         } else if self.execution.divergence().is_repair_held() {
             Some(NotReady::RepairHeld)
         } else if self.execution.divergence().diverged_at().is_some() {

@@ -122,10 +122,6 @@ pub struct StatusReport {
     /// replica answers no client until it has a fresh state.
     #[prost(uint64, optional, tag = "70")]
     pub diverged_at: Option<u64>,
-    /// If this node has lost the service's on-disk tables: the log index at which they were last
-    /// saved. Absent once the node has fetched tables from another member.
-    #[prost(uint64, optional, tag = "160")]
-    pub tables_lost_at: Option<u64>,
     /// The disk space that this node lacks, if any, and the consequence.
     #[prost(message, optional, tag = "161")]
     pub missing_room: Option<MissingRoom>,
@@ -289,23 +285,21 @@ pub struct MissingRoom {
     /// Lower bound on the disk space that is missing, in bytes.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// The consequence of the missing disk space, as a clause about the node, such as "it takes no
-    /// new entries".
+    /// The consequence of the missing disk space, as a clause about the node.
     #[prost(string, tag = "2")]
     pub effect: String,
 }
 
 impl MissingRoom {
-    /// Describes the most serious shortfall of disk space; `None` if there is none. `for_snapshot`
-    /// is the bytes missing to receive a snapshot, `for_others` the bytes missing to serve backups
-    /// and transfers.
-    pub(super) fn find(for_snapshot: u64, is_full: bool, for_others: u64) -> Option<Self> {
-        let (bytes, effect) = match for_snapshot {
-            1.. => (for_snapshot, "it cannot receive the snapshot that it needs"),
-            0 if is_full => (for_others, "it takes no new entries"),
-            0 => (for_others, "it serves no backup and no transfer"),
-        };
-        (bytes > 0).then(|| Self { bytes, effect: effect.to_owned() })
+    /// Describes the most serious shortage, given the bytes that are missing for each purpose.
+    pub(super) fn find(to_receive: u64, to_save: u64, for_others: u64) -> Option<Self> {
+        let shortages = [
+            (to_receive, "it cannot receive the snapshot that it needs"),
+            (to_save, "it cannot take a snapshot, so its WAL keeps growing"),
+            (for_others, "it keeps nothing for backups and transfers"),
+        ];
+        let (bytes, effect) = shortages.into_iter().find(|(bytes, _)| *bytes > 0)?;
+        Some(Self { bytes, effect: effect.to_owned() })
     }
 }
 
@@ -468,8 +462,6 @@ pub(super) enum NotReady {
     StaleStore,
     #[error("its disk is damaged at entry {0}, and it asks the other members for that")]
     Damaged(LogIndex),
-    #[error("it has lost its tables with the entries up to {0}, and fetches those of another member")]
-    TablesLost(LogIndex),
     #[error("its state differs from that of the majority")]
     Diverged,
     #[error("its state differs from that of a majority with another program, and may be the right one")]

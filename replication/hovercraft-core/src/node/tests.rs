@@ -14,7 +14,7 @@ use super::snapshots::Meta;
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::id::{GroupId, LogIndex, NodeId, Term};
-use crate::log::entry::{ENTRY_LEN, Entry, EntryKind, RequestHead};
+use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
     Append, AppendAck, AppendEntries, AppendEntry, Behind, Envelope, Heartbeat, Installed, Message, RepairFetch,
@@ -24,7 +24,7 @@ use crate::node::output::{Destination, Output};
 use crate::service::Class;
 use crate::snapshot::{MemorySnapshotStore, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use crate::storage::MemoryJournal;
-use crate::storage::{DiskSpace, HardState, Persist, StorageError, Stored, StoredRecord};
+use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
 use crate::table::carry_out;
 
 /// Address of a sessionless client.
@@ -155,29 +155,6 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     core.node.handle_persisted(core.now, first[0].number);
     let later = batches(&mut core);
     assert!(later.iter().any(|batch| batch.compacted == Some((6, 2)) && batch.records.is_empty()), "{later:?}");
-}
-
-/// Otherwise each measurement would offer the same room again, for as long as the disk hangs.
-#[test]
-fn entries_that_wait_for_the_disk_count_against_each_measurement() {
-    let mut core = Core::new(&[2], 2);
-    let size = 64 << 20;
-    let room = DiskSpace { available: DiskSpace { available: 0, size }.floor() + ENTRY_LEN as u64, size };
-    core.node.set_room(room);
-    core.append(2, 2, (1, 2), &[2, 2]);
-    core.node.set_room(room);
-    core.append(2, 2, (3, 2), &[2]);
-    assert_eq!(core.node.consensus().log().last(), 3);
-    // A measurement includes the persisted entries, so they are not subtracted again.
-    for number in 1.. {
-        core.node.handle_persisted(core.now, number);
-        if core.node.consensus().persisted() == 3 {
-            break;
-        }
-    }
-    core.node.set_room(room);
-    core.append(2, 2, (3, 2), &[2]);
-    assert_eq!(core.node.consensus().log().last(), 4);
 }
 
 /// A member that was paused acknowledges to a node that no longer leads. That node has never heard

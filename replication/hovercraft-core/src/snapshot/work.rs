@@ -74,17 +74,11 @@ pub enum SnapshotStoreWork {
     },
     /// Take the next step in converting the newest checkpoint (the incrementally saved state on
     /// disk) into a snapshot that other nodes and backups can read. Results in
-    /// [`SnapshotStoreEvent::Taking`], or after the last step in [`SnapshotStoreEvent::Taken`].
+    /// [`SnapshotStoreEvent::Exporting`], or after the last step in [`SnapshotStoreEvent::Exported`].
     Export,
     /// Cancel the running conversion of a checkpoint (the incrementally saved state on disk) into a
     /// snapshot, and drop its progress. No event reports a result.
     CancelExport,
-    /// Remove the service's on-disk tables, to make room for a newer copy from another member. No
-    /// event reports a result.
-    ///
-    /// If the tables are intact, they are only set aside, and the node stops with an error. After
-    /// the node's restart they count as damaged.
-    DiscardTables,
     /// Check the next part of the service's on-disk tables for damage. Results in
     /// [`SnapshotStoreEvent::TablesScrubbed`].
     ScrubTables,
@@ -104,30 +98,25 @@ pub enum SnapshotStoreWork {
 /// Result of a snapshot store's work.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotStoreEvent {
-    /// A snapshot was taken, and is stored as durably as the node's policy demands.
-    Taken(SnapshotInfo),
-    /// Reports how many bytes of the snapshot in progress have been written so far. The snapshot
-    /// store must send this event for a snapshot of the service's on-disk tables, and may omit it
-    /// for other snapshots.
-    Taking(u64),
-    /// A checkpoint was written and synced: the changes to the service's key-value tables, and the
-    /// rest of the replicated state.
+    /// This many bytes of the state have been saved so far. The store may omit this event.
+    Saving(u64),
+    /// The state was saved, as durably as the node's policy demands.
     Saved {
-        /// Identifies the state that was saved to disk, including its log index and term.
+        /// The snapshot or checkpoint.
         info: SnapshotInfo,
-        /// Total bytes of changes to the service's tables between the start of this node and the
-        /// state that was just saved; see
-        /// [`table_growth`](crate::applier::ApplyReport::table_growth).
+        /// The [`table_growth`](crate::applier::ApplyReport::table_growth) that a checkpoint
+        /// contains; 0 for a snapshot.
         growth: u64,
     },
-    /// The requested checkpoint (a save of the service's tables and the other replicated state) was
-    /// not written. Holds the storage error, or `None` if the reason is that a snapshot has
-    /// replaced the state meanwhile.
+    /// The state was not saved, and nothing of the attempt is left.
+    ///
+    /// The error is [`StorageError::Full`] or [`StorageError::State`]. There is none if the service
+    /// had panicked, or if a snapshot has replaced the state meanwhile.
     NotSaved(Option<StorageError>),
-    /// The request for a snapshot or checkpoint at this log index was ignored, because the service
-    /// had panicked. The node cannot rely on the panic report to learn this. Installing a snapshot
-    /// may revive the service before that report is sent.
-    Ignored(LogIndex),
+    /// A step of [`SnapshotStoreWork::Export`] has ended, after this many bytes in total.
+    Exporting(u64),
+    /// A checkpoint can now be read as this snapshot.
+    Exported(SnapshotInfo),
     /// A chunk was read.
     Read {
         /// The node or operator that has asked for this snapshot chunk.
@@ -184,14 +173,19 @@ pub enum SnapshotStoreEvent {
     },
     /// A snapshot has replaced the state of the applier.
     Installed(SnapshotInfo),
-    /// A snapshot at this index could not be taken, because the disk is full. Nothing of it is
-    /// left.
-    NotTaken(LogIndex),
-    /// The snapshot at this index could not be taken, because the service has failed to write its
-    /// state. The text is the reason. Nothing of the snapshot is left.
-    NotWritten(LogIndex, String),
     /// The snapshot could not be received, because the disk is full. Nothing of it is left.
     NotReceived(SnapshotInfo),
+}
+
+impl SnapshotStoreEvent {
+    /// Returns the event for a save that can be retried, or else the error that stops the node.
+    pub(crate) fn of_failed_save(error: StorageError) -> Result<Self, StorageError> {
+        match error {
+            // A service fails alike on every replica, so a stop would lose a cluster without disks.
+            StorageError::Full(_) | StorageError::State(_) => Ok(Self::NotSaved(Some(error))),
+            _ => Err(error),
+        }
+    }
 }
 
 /// Request to take a snapshot.
@@ -216,11 +210,6 @@ pub fn keep(
     state: Box<dyn SnapshotView>,
 ) -> Result<SnapshotStoreEvent, StorageError> {
     let SnapshotWanted { index, term, ref meta } = *wanted;
-    match snapshot_store.put(index, term, meta, state) {
-        Ok(info) => Ok(SnapshotStoreEvent::Taken(info)),
-        Err(StorageError::Full(_)) => Ok(SnapshotStoreEvent::NotTaken(index)),
-        // Every replica would fail alike, so a stop would lose a cluster that has no disks.
-        Err(StorageError::State(reason)) => Ok(SnapshotStoreEvent::NotWritten(index, reason)),
-        Err(error) => Err(error),
-    }
+    let saved = snapshot_store.put(index, term, meta, state);
+    saved.map(|info| SnapshotStoreEvent::Saved { info, growth: 0 }).or_else(SnapshotStoreEvent::of_failed_save)
 }

@@ -44,8 +44,8 @@ pub trait Journal: Send {
     /// pass.
     fn scrub(&mut self) -> Result<bool, StorageError>;
 
-    /// Number of bytes that the journal takes on the disk, roughly.
-    fn size(&self) -> u64;
+    /// Approximate number of bytes that the records after `index` take on the disk.
+    fn size_after(&self, index: LogIndex) -> u64;
 }
 
 /// A journal in memory, with which tests compare a real one. An empty one serves a node without a disk.
@@ -107,7 +107,8 @@ impl Journal for MemoryJournal {
         Ok(true)
     }
 
-    fn size(&self) -> u64 {
-        self.records.iter().map(|record| (ENTRY_LEN + record.body.len()) as u64).sum()
+    fn size_after(&self, index: LogIndex) -> u64 {
+        let skipped = index.saturating_sub(self.terms.base().0) as usize;
+        self.records.iter().skip(skipped).map(|record| (ENTRY_LEN + record.body.len()) as u64).sum()
     }
 }

@@ -108,8 +108,8 @@ pub struct Persist {
     /// Index and term of the last entry of a persisted snapshot. The log up to there may be
     /// removed. If the stored entry at this index has another term, the whole log must be removed.
     pub compacted: Option<(LogIndex, Term)>,
-    /// Whether this batch begins a fresh part of the journal, because the earlier part is damaged
-    /// or its disk space is needed. The storage keeps this batch and all later ones apart from the
+    /// Whether this batch begins a fresh part of the journal, because the earlier part is damaged.
+    /// The storage keeps this batch and all later ones apart from the
     /// earlier ones. Once their records are compacted, a restart reads nothing of the earlier
     /// batches. The flag itself is not stored.
     pub starts_afresh: bool,
@@ -162,9 +162,6 @@ pub struct Stored {
     /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver fills
     /// it in ([`crate::table::load_newest`]).
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
-    /// Whether the service's on-disk tables are lost. `snapshot` then describes their last saved
-    /// state (checkpoint), of which only the metadata is left.
-    pub are_tables_lost: bool,
     /// Newer snapshots in the snapshot store that cannot be read.
     pub damaged_snapshots: Vec<SnapshotInfo>,
 }

@@ -168,38 +168,6 @@ impl Record {
     }
 }
 
-/// The metadata of a checkpoint (the state saved in the on-disk tables) that a node needs in order
-/// to vote in elections. It is also stored outside the tables' file, so it survives the loss of the
-/// tables.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Label {
-    format: u16,
-    owner: u64,
-    index: LogIndex,
-    term: Term,
-    /// Length in bytes of the key-value pairs in the saved tables.
-    len: u64,
-    meta: Vec<u8>,
-}
-
-impl Label {
-    pub(super) fn emit(record: &Record) -> Bytes {
-        let &Record { format, owner, index, term, .. } = record;
-        encode(&Self { format, owner, index, term, len: record.info().len, meta: record.meta.clone() })
-    }
-
-    /// Decodes the summary of a checkpoint, the replicated state last saved to disk. The summary is
-    /// stored outside the service's tables. Returns the checkpoint's log position, length and
-    /// metadata.
-    ///
-    /// `owner` is the random id of this node's storage. Returns `None` if `bytes` are invalid or
-    /// belong to a different storage.
-    pub(super) fn parse(bytes: &[u8], owner: u64) -> Option<(SnapshotInfo, Bytes)> {
-        let label = decode::<Self>(bytes).ok().filter(|label| (label.format, label.owner) == (FORMAT, owner))?;
-        Some((SnapshotInfo { id: 0, index: label.index, term: label.term, len: label.len }, label.meta.into()))
-    }
-}
-
 /// Cuts `rest` into content-defined pieces. Within the bounds of `PIECE_LEN`, each boundary depends
 /// only on the 64 bytes before it.
 pub(super) fn cut(mut rest: Bytes) -> impl Iterator<Item = Bytes> {

@@ -8,12 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use bytes::Bytes;
 
 use super::import::Import;
-use super::record::{Label, Record};
+use super::record::Record;
 use super::saved::Saved;
 use super::stream::Image;
 use super::view::{Export, Step, View};
 use super::{Batch, ByteTable, EngineFiles, TableId};
-use crate::id::LogIndex;
 use crate::panics::catch;
 use crate::service::table::bytewise::WeakTable;
 use crate::service::table::file::{Base, Directory, TableFile};
@@ -44,9 +43,6 @@ pub struct Store {
     /// the conversion in progress, if any. The threads that execute log entries need this lock only
     /// to install a snapshot.
     views: Mutex<(Vec<View>, Option<Box<Export>>)>,
-    /// Log index of the last checkpoint whose summary (label) this process has written beside the
-    /// files of the tables; 0 if none. The lock is held while a summary is written.
-    labelled: Mutex<LogIndex>,
 }
 
 #[derive(Default)]
@@ -73,7 +69,7 @@ struct State {
 impl Store {
     /// Finds the newest intact checkpoint (a save of the service's tables) in `files` that belongs
     /// to the journal with the id `owner`. It reads no table contents, and removes no file. The
-    /// other files stay until there are newer tables, or until those need their disk space.
+    /// other files stay until there are newer tables.
     ///
     /// # Errors
     ///
@@ -104,21 +100,19 @@ impl Store {
         }
         numbers.retain(|number| state.saved.as_ref().is_none_or(|saved| saved.file().number() != *number));
         state.leftovers = numbers;
-        let (state, committing, views, labelled) = (state.into(), Mutex::default(), Mutex::default(), Mutex::default());
-        Ok(Arc::new(Self { directory, owner, state, committing, views, labelled }))
+        Ok(Arc::new(Self {
+            directory,
+            owner,
+            state: state.into(),
+            committing: Mutex::default(),
+            views: Mutex::default(),
+        }))
     }
 
     /// The newest checkpoint (the replicated state as last saved with the tables on disk), with the
     /// metadata that the node stored in it.
     pub fn checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
         self.state().saved.as_ref().map(|saved| (saved.record().info(), saved.record().wanted().meta))
-    }
-
-    /// Returns the log position, length and metadata of the state last saved to disk, like
-    /// [`checkpoint`](Self::checkpoint). This method reads a summary that is stored outside the
-    /// service's tables, so it works even if the tables are lost.
-    pub fn labelled_checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
-        Label::parse(&self.directory.files.label()?, self.owner)
     }
 
     /// Checks that no read of the service's on-disk tables has failed. Call it before sending the
@@ -189,7 +183,6 @@ impl Store {
         }
         let saved = Saved::new(file, record);
         self.adopt(&saved, places.iter().map(|(image, id, _)| (*id, image.origin.downgrade())).collect());
-        self.put_label(saved.record())?;
         self.remove_leftovers().map(|()| Some(saved.record().info()))
     }
 
@@ -228,23 +221,6 @@ impl Store {
             .iter()
             .filter(|old| !Arc::ptr_eq(old.file(), saved.file()))
             .for_each(|old| old.file().set_obsolete(true));
-    }
-
-    /// Saves a summary (label) of the on-disk state that `record` describes, unless this process
-    /// has already saved one that is at least as new. The summary is kept outside the file that
-    /// holds the service's tables, so it survives damage to that file.
-    ///
-    /// If the disk is full, the old summary stays and no error is returned. The only consequence is
-    /// that the node cannot vote if its tables get damaged.
-    fn put_label(&self, record: &Record) -> Result<(), StorageError> {
-        let mut labelled = lock(&self.labelled);
-        if record.info().index > *labelled {
-            match self.directory.files.put_label(&Label::emit(record)) {
-                Err(StorageError::Full(_)) => {}
-                written => *labelled = written.map(|()| record.info().index)?,
-            }
-        }
-        Ok(())
     }
 
     /// Checks the next part of the on-disk tables for damage. Returns whether that has completed a
@@ -326,20 +302,6 @@ impl Store {
         self.check().and_then(|()| files.remove_set_aside())
     }
 
-    /// Deletes this node's on-disk tables, to make room for a copy from another member.
-    ///
-    /// Damaged tables are deleted at once. Intact tables need two calls with a restart in between.
-    /// The first call durably sets them aside, so that they count as damaged after the restart. The
-    /// second call deletes them.
-    ///
-    /// # Errors
-    /// [`StorageError::Damaged`] if this call has set intact tables aside. The node must then
-    /// restart.
-    pub(crate) fn discard(&self) -> Result<(), StorageError> {
-        let saved = self.state().saved.clone();
-        saved.map_or_else(|| self.remove_leftovers(), |saved| Err(saved.file().give_up()))
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
@@ -348,8 +310,8 @@ impl Store {
 /// Methods that let other nodes and backups read the state saved on disk as if it were a snapshot.
 impl Store {
     /// Performs the next step of turning the newest checkpoint (the state last saved to disk) into
-    /// a snapshot for other nodes and backups. Returns [`SnapshotStoreEvent::Taking`], or after the
-    /// last step [`SnapshotStoreEvent::Taken`].
+    /// a snapshot for other nodes and backups. Returns [`SnapshotStoreEvent::Exporting`], or after the
+    /// last step [`SnapshotStoreEvent::Exported`].
     ///
     /// # Errors
     /// As for [`check`](Self::check).
@@ -364,13 +326,13 @@ impl Store {
         Ok(match step {
             Step::Partial(export, read) => {
                 views.1 = Some(export);
-                SnapshotStoreEvent::Taking(read)
+                SnapshotStoreEvent::Exporting(read)
             }
             Step::Complete(view) => {
                 let info = view.info();
                 let is_new = views.0.iter().all(|other| other.info() != info);
                 views.0.extend(is_new.then_some(view));
-                SnapshotStoreEvent::Taken(info)
+                SnapshotStoreEvent::Exported(info)
             }
         })
     }
@@ -422,7 +384,7 @@ impl Store {
         }
         let saved = import.finish(self.owner, wanted)?;
         lock(&self.views).0.push(View::new(Arc::clone(&saved), id));
-        self.put_label(saved.record()).and_then(|()| self.remove_leftovers())
+        self.remove_leftovers()
     }
 
     /// Writes the `state` of a backup to disk, so that the node's next start continues from it.
@@ -439,7 +401,7 @@ impl Store {
             import.push(&buffer[..len])?;
         }
         let saved = import.finish(self.owner, wanted)?;
-        self.put_label(saved.record()).map(|()| saved.record().info())
+        Ok(saved.record().info())
     }
 }
 

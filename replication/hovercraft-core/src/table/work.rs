@@ -26,7 +26,6 @@ pub fn carry_out(
             store().cancel_export();
             Ok(None)
         }
-        SnapshotStoreWork::DiscardTables => return store().discard().map(|()| None),
         SnapshotStoreWork::ScrubTables => {
             return store().scrub().map(|ends_pass| Some(SnapshotStoreEvent::TablesScrubbed(ends_pass)));
         }
@@ -61,10 +60,6 @@ pub fn carry_out(
 /// committed to the on-disk tables in `store`. The checkpoint supersedes all snapshots up to its
 /// index.
 ///
-/// If there is a gap between the saved state and the journal's first entry, the checkpoint's tables
-/// may have been lost. The function then falls back on a summary of the checkpoint that is stored
-/// outside the tables.
-///
 /// # Errors
 /// [`StorageError::Version`] if another version has written a snapshot.
 pub fn load_newest(
@@ -87,11 +82,6 @@ pub fn load_newest(
                 break;
             }
         }
-    }
-    if stored.snapshot_index() < stored.log.base().0 {
-        let label = store.labelled_checkpoint().filter(|(info, _)| stored.log.term_at(info.index) == Some(info.term));
-        stored.are_tables_lost = label.is_some();
-        stored.snapshot = label.or(stored.snapshot.take());
     }
     Ok(())
 }

@@ -148,7 +148,6 @@ const EXPORTED: &[&str] = &[
     "hovercraft_applier_requests_on_workers_total",
     "hovercraft_log_lines_dropped_total",
     "hovercraft_node_bundles_received_total",
-    "hovercraft_node_checkpoints_failed_total",
     "hovercraft_node_checkpoints_saved_total",
     "hovercraft_node_waits_for_checkpoints_total",
     "hovercraft_snapshot_store_snapshot_chunks_received_total",

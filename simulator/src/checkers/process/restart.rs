@@ -145,7 +145,7 @@ impl Restart {
                 self.executed(info.index);
                 false
             }
-            Work::Snapshot(_) | Work::Checkpoint(_) => true,
+            Work::Snapshot(_) => true,
             work => work.is_optional(),
         };
         require(!uses_state || self.unverified_until.is_none(), node, SILENCE, || format!("asks for {work:?}"))

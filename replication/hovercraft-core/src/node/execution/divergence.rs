@@ -10,8 +10,6 @@
 //! If the quorum runs another program, the diverged replica may have the last right state. Its
 //! repair is then *held* until an operator decides, or until a quorum runs its program.
 //!
-//! A node whose tables are *lost* is treated like a diverged one (§7.18).
-//!
 //! If no hash has a quorum, only an operator can decide. A replica then *defers* to its leader: it
 //! counts as diverged if the leader has another hash.
 
@@ -43,9 +41,6 @@ const DISPUTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// with snapshots.
 const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 
-/// Time between two error logs saying that no member can supply the tables that this node has lost.
-const LOST_REPORT_PAUSE: Duration = Duration::from_secs(60);
-
 /// Compares this replica's state hashes with those of the other replicas, and tracks whether its
 /// state has diverged.
 #[derive(Debug)]
@@ -68,9 +63,6 @@ pub(crate) struct Divergence {
     /// The index at which a quorum had a different state hash than this replica. Cleared when the
     /// state is replaced.
     diverged_at: Option<LogIndex>,
-    /// Set if this node has lost the service's on-disk tables. It is the earliest time at which the
-    /// node logs again that no member can supply a copy.
-    lost: Option<Instant>,
     /// Whether this replica keeps its state although it differs from that of a quorum, instead of
     /// repairing it. That quorum runs a different program, so this replica's state may be the
     /// correct one.
@@ -108,19 +100,6 @@ impl Divergence {
     /// the state is replaced.
     pub(crate) fn diverged_at(&self) -> Option<LogIndex> {
         self.diverged_at
-    }
-
-    /// Returns [`Self::diverged_at`] if this node has lost the tables that store the service's
-    /// state. `None` if its state is intact, or merely differs from that of the other replicas.
-    pub(crate) fn lost_at(&self) -> Option<LogIndex> {
-        self.lost.and(self.diverged_at)
-    }
-
-    /// Returns the log index at which this replica's state hash differed from that of a quorum; see
-    /// [`Self::diverged_at`]. Returns `None` if the replica's state is correct, and also if the
-    /// replica has lost its state.
-    pub(crate) fn differs_at(&self) -> Option<LogIndex> {
-        self.diverged_at.filter(|_| self.lost.is_none())
     }
 
     /// Whether the diverged state must be kept and not replaced by a snapshot, because it may be
@@ -175,7 +154,6 @@ impl Divergence {
             round: (Instant::ZERO, 0),
             confirmed: 0,
             diverged_at: None,
-            lost: None,
             is_repair_held: false,
             is_compared: false,
             dispute: None,
@@ -441,33 +419,6 @@ impl Divergence {
         }
     }
 
-    /// Notes that the node has restarted without the service's on-disk tables, which it had saved
-    /// at log index `index`. It executes nothing until it has fetched them from another member.
-    pub(super) fn note_lost(&mut self, index: LogIndex, out: &mut Outbox) {
-        tracing::warn!(
-            node = %self.config.me.node(), index,
-            "the file of tables of this node cannot be read or is missing. The node votes and serves its log, but executes \
-             nothing until it has fetched the tables of another member. Unless you have deleted or replaced a file, check its disk"
-        );
-        out.counters_mut().snapshots_damaged += 1;
-        (self.diverged_at, self.trusted_from, self.lost) = (Some(index), index, Some(Instant::ZERO));
-        out.withhold_work(true);
-    }
-
-    /// Periodically logs an error if this node has lost the service's on-disk tables and
-    /// `is_in_vain` is true. `is_in_vain` means that no other member can supply a copy of the
-    /// tables.
-    pub(super) fn report_lost(&mut self, now: Instant, is_in_vain: bool) {
-        if let Some(due) = self.lost.as_mut().filter(|due| is_in_vain && now >= **due) {
-            *due = now + LOST_REPORT_PAUSE;
-            tracing::error!(
-                node = %self.config.me.node(), index = self.trusted_from,
-                "no member offers intact tables that reach this entry, and this node keeps its damaged files. Start the \
-                 members that do not run, and wait for one that catches up. If there is none, a backup is needed"
-            );
-        }
-    }
-
     /// Stops all use of this replica's state, which has diverged at log index `index`. From now on,
     /// only a snapshot at the index `untouched` or later is trusted to replace the state.
     fn quarantine(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
@@ -500,7 +451,7 @@ impl Divergence {
         self.is_repair_held = false;
         if self.diverged_at.take().is_some() {
             tracing::warn!(node = %me.node(), index, "this replica continues from the state of another member");
-            out.counters_mut().states_repaired += u64::from(self.lost.take().is_none());
+            out.counters_mut().states_repaired += 1;
             out.withhold_work(false);
         }
     }

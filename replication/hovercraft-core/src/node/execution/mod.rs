@@ -184,13 +184,7 @@ impl Execution {
 
     /// Returns the index after which this node may still have to execute entries.
     pub(super) fn needs_after(&self) -> LogIndex {
-        self.applied.max(self.installing.or(self.tables_lost_at()).unwrap_or(0))
-    }
-
-    /// Returns the log index at which the service's on-disk tables were last saved, if those tables
-    /// have since been lost. Returns `None` if they are not lost, or a snapshot has replaced them.
-    pub(super) fn tables_lost_at(&self) -> Option<LogIndex> {
-        self.divergence.lost_at()
+        self.applied.max(self.installing.unwrap_or(0))
     }
 
     /// Index of the entry on which the service has panicked on this node, if any.
@@ -201,6 +195,11 @@ impl Execution {
     /// The log position at which the service has panicked on this node, if it has.
     pub(super) const fn halt(&self) -> Option<Halt> {
         self.halt
+    }
+
+    /// Whether the service has neither panicked nor diverged.
+    pub(super) fn is_sound(&self) -> bool {
+        self.halt.is_none() && self.divergence.diverged_at().is_none()
     }
 
     /// The comparison of this replica's state with those of the other members.
@@ -225,8 +224,7 @@ impl Execution {
     /// while its state is unverified or diverged, or its service has panicked. The operator can
     /// then still go back to the previous program.
     pub(super) fn agrees_to_upgrade(&self) -> bool {
-        let is_sound = self.halt.is_none() && self.divergence.diverged_at().is_none();
-        is_sound && self.is_verified()
+        self.is_sound() && self.is_verified()
     }
 
     /// Notes that the applier has executed the entries up to `index`. Returns how many of their
@@ -550,19 +548,6 @@ impl Execution {
         kept.filter(move |info| info.index >= trusted_from)
     }
 
-    /// Records that the service's on-disk tables, last saved at log index `index`, are lost. The
-    /// node executes nothing until it has received a snapshot.
-    pub(super) fn lose_tables(&mut self, index: LogIndex, out: &mut Outbox) {
-        self.dispatched = index;
-        self.divergence.note_lost(index, out);
-    }
-
-    /// Periodically logs an error while this node has lost the service's on-disk tables and no
-    /// member can supply a copy. `is_in_vain` says whether that is the case.
-    pub(super) fn report_lost_tables(&mut self, now: Instant, is_in_vain: bool) {
-        self.divergence.report_lost(now, is_in_vain);
-    }
-
     /// Registers the state hashes that were `stored` before a restart, so that replaying `log` can
     /// be checked against them.
     pub(super) fn expect_hashes(&mut self, mut stored: ConfirmedHashes, log: &Log, out: &mut Outbox) {
@@ -607,7 +592,7 @@ impl Execution {
     /// cannot compute it.
     pub(super) fn confirm_before_stop(&mut self, cx: &mut Context<'_>) -> bool {
         let last = *self.stops_at.get_or_insert(cx.raft.log().last());
-        let is_sound = self.is_verified() && self.halt.is_none() && self.divergence.diverged_at().is_none();
+        let is_sound = self.is_verified() && self.is_sound();
         if !is_sound || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
@@ -669,8 +654,7 @@ impl Execution {
     /// node replays its log after a restart, to check that a new executable computes the same
     /// results as the old.
     pub(super) fn keeps_state(&self) -> bool {
-        let is_replaying = self.halt.is_none() && self.divergence.diverged_at().is_none();
-        self.divergence.is_repair_held() || is_replaying && self.replay.expects_other_program()
+        self.divergence.is_repair_held() || self.is_sound() && self.replay.expects_other_program()
     }
 
     /// Accepts the leader's replicated state as correct, on an operator's command. This settles the

@@ -96,10 +96,10 @@ pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Messag
             parts.snapshots.handle_fetch(from, &fetch, &parts.execution, context!(parts));
         }
         Message::SnapshotChunk(chunk) => {
-            parts.transfer.handle_chunk(from, chunk, parts.snapshots.budget(), execution, cx)
+            parts.transfer.handle_chunk(from, chunk, parts.snapshots.disk(), execution, cx)
         }
-        Message::DiskReport(report) => {
-            parts.snapshots.handle_report(cx.now, from, report);
+        Message::Hold(hold) => {
+            parts.snapshots.handle_hold(cx.now, from, hold);
             parts.follow_holds();
         }
         Message::SnapshotMissing(missing) => parts.transfer.handle_missing(from, missing, execution, cx),
@@ -195,5 +195,5 @@ fn handle_repair_fetch(parts: &mut Parts, from: MemberId, term: Term, fetch: Rep
         // Otherwise this node could take no snapshot for the member, whose vote a leader may need.
         parts.step(|raft| raft.commit_known(fetch.index, term));
     }
-    parts.repair_source.handle_fetch(from, fetch, None, parts.execution.tables_lost_at().is_none(), context!(parts));
+    parts.repair_source.handle_fetch(from, fetch, None, context!(parts));
 }

@@ -21,13 +21,7 @@ pub(crate) fn take_requests(parts: &mut Parts) {
 pub(crate) fn handle_message(parts: &mut Parts, repair: &mut Repair, from: MemberId, message: Message) {
     match message {
         Message::RepairFetch(fetch) => {
-            parts.repair_source.handle_fetch(
-                from,
-                fetch,
-                Some(repair.stored()),
-                !repair.stored().are_tables_lost,
-                context!(parts),
-            );
+            parts.repair_source.handle_fetch(from, fetch, Some(repair.stored()), context!(parts));
         }
         Message::RepairReply(reply) => repair.handle_reply(parts.now, from, reply, &mut parts.replica, &mut parts.out),
         other => messages::handle_transfer(parts, from, other),
@@ -64,7 +58,7 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
         parts.next_tick = parts.now + parts.config.timing.tick;
         parts.peers.tick(parts.now, |_| false, &mut parts.replica, &mut parts.out);
         parts.repair_source.tick(parts.now);
-        snapshot_store::report_disk(parts);
+        snapshot_store::tick(parts);
         parts.advance();
     }
     parts.transfer.advance(&parts.execution, context!(parts));
@@ -86,7 +80,7 @@ pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
     if repair.advance(parts.now, &parts.peers, &parts.replica, &mut parts.transfer, &mut parts.out) {
         return true;
     }
-    parts.snapshots.export_if_wanted(parts.now, &parts.execution, &mut parts.out);
+    parts.snapshots.advance(&parts.execution, &parts.bodies, context!(parts));
     parts.replica.persist_without_compaction(&mut parts.snapshots, &mut parts.out);
     parts.observe_load(None);
     false

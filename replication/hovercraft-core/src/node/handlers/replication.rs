@@ -16,19 +16,16 @@ use r2p2::server::Via;
 use r2p2::wire::Mark;
 
 use super::commands;
-use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::Entry;
 use crate::message::{AggCommit, Append, AppendAck, AppendEntry};
 use crate::node::bodies::Queued;
 use crate::node::context::context;
-use crate::node::execution::Execution;
 use crate::node::follower::Follower;
 use crate::node::intake::{ClientRequest, Incoming, Intake};
 use crate::node::leader::Leader;
 use crate::node::parts::Parts;
 use crate::node::reads::{self, ReadIndexNeed};
-use crate::node::snapshots::Snapshots;
 
 /// Dispatches each fully received client message to its handler. Returns whether at least one was a
 /// request for the log, and none was a duplicate.
@@ -125,7 +122,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     }
     let reads = if parts.execution.is_verified() { parts.reads.dispatch(parts.execution.dispatched(), cx) } else { 0 };
     parts.execution.end_round(cx.now, reads);
-    parts.snapshots.take_if_due(&parts.execution, &parts.bodies, cx);
+    parts.snapshots.advance(&parts.execution, &parts.bodies, cx);
     // A direct read needs a new read index if another leader has replaced the entry at its index.
     parts.is_unsettled |= parts.out.counters().direct_reads_displaced > displaced;
     parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
@@ -199,7 +196,7 @@ fn may_order(parts: &Parts) -> bool {
 /// Appends the pending requests to the log, with one proposal per batch.
 fn order(parts: &mut Parts) {
     while parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0) {
-        let may_order = (parts.steady.is_some() || may_order(parts)) && !parts.snapshots.budget().is_full();
+        let may_order = parts.steady.is_some() || may_order(parts);
         let Some(leader) = &mut parts.leader else { return };
         let cx = context!(parts);
         leader.orderer_mut().drop_unorderable(&mut parts.intake, &mut parts.bodies, cx);
@@ -233,7 +230,7 @@ pub(super) fn propose_read_index(parts: &mut Parts) -> bool {
 /// Handles the Append of the member `from`, who leads `term`.
 pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, mut append: Append) {
     if Follower::admits(term, &append, &mut parts.out) && accepts_leader(parts, from, term) {
-        let is_full = |follower: &Follower| is_full(follower, &parts.snapshots, parts.replica.raft(), &parts.execution);
+        let is_full = |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);
         parts.follower.note_arrival(&append, is_full);
         parts.reads.handle_read_indexes(&mut append, &mut parts.out);
         take_append(parts, from, append);
@@ -284,18 +281,12 @@ pub(super) fn retry_pending_appends(parts: &mut Parts) {
 /// request body this node lacks. Returns whether any part of the message was passed to Raft.
 fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     // The log is compacted here too, and not only after entries were applied: a service that hangs
-    // must not keep old entries. A node that has lost its service's tables also drops unapplied
-    // entries, and later reads them from the journal.
-    let is_lost = parts.execution.tables_lost_at().is_some();
-    let passed = if is_lost { parts.raft().applicable() } else { parts.execution.applied() };
-    parts.replica.compact(passed, parts.snapshots.budget().held());
-    let is_full = is_full(&parts.follower, &parts.snapshots, parts.raft(), &parts.execution);
+    // must not keep old entries.
+    parts.replica.compact(parts.execution.applied(), parts.snapshots.disk().held());
+    let is_full = parts.follower.is_full(parts.raft(), &parts.execution);
     let prepared = parts.follower.prepare(append, is_full, &mut parts.bodies, context!(parts));
     let Some((prefix, prepared_append)) = prepared else { return false };
-    let before = parts.raft().log().bytes();
     parts.step(|raft| raft.step_append(from, raft.term(), prefix));
-    // One late body can release many pending Appends before any of them reaches the journal.
-    parts.snapshots.spend_ahead(parts.replica.raft().log().bytes().saturating_sub(before));
     parts.follower.appended(prepared_append, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
     true
 }
@@ -416,12 +407,5 @@ pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
         None => parts.follower.note_replies(at, answered),
     }
     let held = parts.leader.as_ref().and_then(|leader| leader.replicator().held(now));
-    parts.replica.compact(index, held.into_iter().chain(parts.snapshots.budget().held()).min());
-}
-
-/// Whether this follower must reject further log entries, because its disk is full or its log has
-/// reached its size limit.
-#[inline]
-fn is_full(follower: &Follower, snapshots: &Snapshots, raft: &Consensus, execution: &Execution) -> bool {
-    snapshots.budget().is_full() || execution.tables_lost_at().is_none() && follower.is_full(raft, execution)
+    parts.replica.compact(index, held.into_iter().chain(parts.snapshots.disk().held()).min());
 }

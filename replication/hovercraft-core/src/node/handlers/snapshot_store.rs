@@ -9,23 +9,23 @@ use crate::node::context::context;
 use crate::node::follower::Follower;
 use crate::node::parts::Parts;
 use crate::node::snapshots::Meta;
-use crate::snapshot::{Sealed, SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork};
+use crate::snapshot::{Sealed, SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::StorageError;
 
 /// Handles a report of the snapshot store, or of the applier about a snapshot.
 pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
     let (now, execution, cx) = (parts.now, &parts.execution, context!(parts));
     match event {
-        SnapshotStoreEvent::Taken(info) => parts.snapshots.handle_taken(now, info, execution, cx.out),
-        SnapshotStoreEvent::Taking(written) => parts.snapshots.handle_progress(now, written, cx.out),
+        SnapshotStoreEvent::Saving(bytes) => parts.snapshots.handle_saving(bytes),
         SnapshotStoreEvent::Saved { info, growth } => {
-            parts.snapshots.handle_saved(now, info, growth, execution, cx.out)
+            parts.snapshots.handle_saved(now, info, growth, cx.out);
+            parts.snapshots.remove_unused(now, execution, cx.out);
         }
-        SnapshotStoreEvent::NotSaved(error) => parts.snapshots.handle_not_saved(now, error.as_ref(), cx.out),
-        SnapshotStoreEvent::Ignored(index) => parts.snapshots.handle_ignored(index),
-        SnapshotStoreEvent::NotTaken(index) => parts.snapshots.handle_not_taken(now, index, cx.out),
-        SnapshotStoreEvent::NotWritten(index, reason) => {
-            parts.snapshots.handle_not_written(now, index, &reason, cx.out)
+        SnapshotStoreEvent::NotSaved(error) => parts.snapshots.handle_not_saved(now, error, cx.out),
+        SnapshotStoreEvent::Exporting(bytes) => parts.snapshots.handle_exporting(bytes, cx.out),
+        SnapshotStoreEvent::Exported(info) => {
+            parts.snapshots.handle_exported(now, info, cx.out);
+            parts.snapshots.remove_unused(now, execution, cx.out);
         }
         SnapshotStoreEvent::Read { to, info, chunk } => parts.snapshots.send_chunk(to, info, chunk, execution, cx),
         SnapshotStoreEvent::NotHere { to, id, .. } => parts.snapshots.refuse_chunk(to, id, cx),
@@ -55,7 +55,7 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
             parts.transfer.handle_written(number, received, execution, cx)
         }
         SnapshotStoreEvent::NotReceived(info) => {
-            parts.transfer.handle_no_room(now, info, parts.snapshots.budget(), cx.out)
+            parts.transfer.handle_no_room(now, info, parts.snapshots.disk(), cx.out)
         }
         SnapshotStoreEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
             take_snapshot(parts, info, |parts| {
@@ -155,30 +155,24 @@ pub(super) fn judge_state(parts: &mut Parts) {
 }
 
 /// Transfers leadership if this node leads, and fetches a fresh state, because this replica's state
-/// has diverged or is lost.
+/// has diverged.
 pub(super) fn repair_state(parts: &mut Parts) {
-    let (now, is_lost) = (parts.now, parts.execution.tables_lost_at().is_some());
-    let own = (!is_lost).then(|| parts.execution.applied());
+    let now = parts.now;
+    let own = parts.execution.applied();
     hand_over(parts, parts.leader.as_ref().and_then(|leader| leader.abdicate(now, own, parts.raft())));
     if let Some(min) = parts.execution.repair_state(parts.snapshots.kept(), context!(parts)) {
         let followers = if parts.execution.divergence().defers() { &[] } else { parts.peers.sources() };
-        parts.transfer.fetch(now, min, followers, is_lost, parts.replica.raft());
+        parts.transfer.fetch(now, min, followers, parts.replica.raft());
     }
-    parts.execution.report_lost_tables(now, parts.transfer.is_in_vain(now));
 }
 
-/// Sends the other members a disk report if one is due, which says what part of the log they must
-/// keep for this node. Also frees disk space for an incoming snapshot if necessary. Called at every
-/// tick of Raft's clock.
-pub(super) fn report_disk(parts: &mut Parts) {
+/// Expires what this node keeps for others, and renews its own hold on their logs.
+pub(super) fn tick(parts: &mut Parts) {
     let cx = context!(parts);
-    parts.snapshots.await_tables(parts.execution.tables_lost_at().map(|_| parts.transfer.received_bytes()));
-    let needs = parts.transfer.tick(parts.snapshots.budget(), &parts.execution, cx);
-    let Some(report) = parts.snapshots.report(cx.now, needs, &parts.execution) else { return };
-    parts.peers.members().iter().for_each(|member| cx.send(member.node(), &Message::DiskReport(report)));
-    let missing = parts.transfer.missing_room(parts.snapshots.budget());
-    let is_kept = parts.execution.keeps_state() || parts.execution.installing().is_some();
-    if missing > 0 && !is_kept && parts.snapshots.may_discard_tables(cx.now, missing, cx.raft) {
-        cx.out.snapshot_store(SnapshotStoreWork::DiscardTables);
+    parts.snapshots.tick(cx.now, &parts.execution, cx.out);
+    if let Some(hold) = parts.transfer.tick(parts.snapshots.disk(), &parts.execution, cx) {
+        for member in parts.peers.members() {
+            cx.send(member.node(), &Message::Hold(hold));
+        }
     }
 }

@@ -104,11 +104,7 @@ fn tick(parts: &mut Parts) {
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
         snapshot_store::repair_state(parts);
     }
-    if parts.snapshots.watch_room(now, parts.replica.raft().log().last(), &parts.execution, &mut parts.out) {
-        parts.replica.start_journal_afresh();
-    }
-    snapshot_store::report_disk(parts);
-    parts.snapshots.tick(now, &parts.execution, &mut parts.out);
+    snapshot_store::tick(parts);
     parts.scrubber.tick(now, parts.snapshots.restorable().last(), &mut parts.out);
     parts.log_reader.tick(now, &mut parts.replica);
     parts.repair_source.tick(now);
@@ -124,14 +120,9 @@ fn tick_as_leader(parts: &mut Parts) {
     }
     check_time_of_day(parts);
     let Some(leader) = &mut parts.leader else { return };
-    let budget = parts.snapshots.budget();
-    leader.watch_catching_up(now, budget.is_any_pressed(now), parts.replica.raft());
+    leader.watch_catching_up(now, false, parts.replica.raft());
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
-    let has_room = |member| budget.report_of(now, member).is_none_or(|report| !report.is_full);
-    // A leader without tables keeps its turn, because its journal may be the one that is needed.
-    let makes_way = budget.is_full() && parts.execution.tables_lost_at().is_none();
-    let with_room = makes_way.then(|| leader.make_way(now, has_room, parts.replica.raft())).flatten();
-    let successor = with_room.or_else(|| leader.watch_for_deafness(&mut parts.election, context!(parts)));
+    let successor = leader.watch_for_deafness(&mut parts.election, context!(parts));
     hand_over(parts, successor);
     let Some(leader) = &mut parts.leader else { return };
     let successor = leader.watch_for_standstill(parts.execution.applied(), context!(parts));

@@ -61,10 +61,6 @@ const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 /// more entries. After this time, it may transfer leadership even to a follower that has not.
 const UNSOUND_LEADS_FOR: Duration = Duration::from_secs(2);
 
-/// How long a leader without a state leads if a follower needs entries that its journal lacks. It
-/// is short so that all voters have a turn before a node reports that no member offers tables.
-const TURN_WITHOUT_STATE: Duration = Duration::from_millis(500);
-
 /// State of a leader in its term.
 #[derive(Debug)]
 pub(super) struct Leader {
@@ -594,9 +590,9 @@ impl Leader {
         Some(to)
     }
 
-    /// Chooses a successor for this leader, whose service state has diverged or is lost. Returns
+    /// Chooses a successor for this leader, whose service state has diverged. Returns
     /// the follower with the highest applied index, or `None` if no transfer should start now.
-    /// `own` is this leader's applied index, or `None` if its state is lost.
+    /// `own` is this leader's applied index.
     ///
     /// A leader that diverged during its own term hands over at once. A leader that was elected
     /// without a usable state waits until a follower has applied more than `own`. Otherwise, if all
@@ -604,33 +600,12 @@ impl Leader {
     ///
     /// The wait ends after [`UNSOUND_LEADS_FOR`], because the followers may be stuck at an entry on
     /// which the service panics. An operator can skip that entry only if the leader is stuck at it
-    /// too. A leader whose state is lost keeps waiting even then, unless a follower needs entries
-    /// that the leader's journal lacks. It does not know which voter has them, so after
-    /// [`TURN_WITHOUT_STATE`] it chooses the next one in turn. After each further such time it
-    /// skips one more voter, because one with a full disk may never get the whole log.
-    pub(super) fn abdicate(&self, now: Instant, own: Option<LogIndex>, raft: &Consensus) -> Option<MemberId> {
+    /// too.
+    pub(super) fn abdicate(&self, now: Instant, own: LogIndex, raft: &Consensus) -> Option<MemberId> {
         let (to, applied) = self.replicator.most_applied(now, raft)?;
-        if own.is_none() && applied == 0 {
-            let turns = now.since(self.elected).as_millis() / TURN_WITHOUT_STATE.as_millis();
-            let skipped = usize::try_from(turns).ok()?.checked_sub(1)?;
-            let is_due = self.replicator.has_follower_out_of_reach() && !raft.is_transferring();
-            return self.replicator.next_in_turn(now, skipped, raft).filter(|_| is_due);
-        }
-        let was_sound = own.and_then(|own| raft.log().term_at(own)) == Some(raft.term());
+        let was_sound = raft.log().term_at(own) == Some(raft.term());
         let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
-        (!raft.is_transferring() && (was_sound || applied > own.unwrap_or(0) || has_waited)).then_some(to)
-    }
-
-    /// Chooses the target of a leader transfer when this leader's disk is full. Returns a follower
-    /// that keeps up with the log and has free disk space according to `has_room`. `None` if there
-    /// is no such follower, or a transfer is already under way.
-    pub(super) fn make_way(
-        &self,
-        now: Instant,
-        has_room: impl Fn(MemberId) -> bool,
-        raft: &Consensus,
-    ) -> Option<MemberId> {
-        self.replicator.successor_among(now, has_room, raft).filter(|_| !raft.is_transferring())
+        (!raft.is_transferring() && (was_sound || applied > own || has_waited)).then_some(to)
     }
 }
 
@@ -652,23 +627,9 @@ mod tests {
     fn a_leader_that_was_elected_with_a_diverged_state_hands_over_after_a_pause() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         // No follower has executed more than entry 99, which is not of this term.
-        for (millis, own, successor) in [
-            (1999, Some(99), None),
-            (2000, None, None),
-            (2000, Some(0), Some(member(3))),
-            (2000, Some(99), Some(member(3))),
-        ] {
+        for (millis, own, successor) in [(1999, 99, None), (2000, 0, Some(member(3))), (2000, 99, Some(member(3)))] {
             parts.acknowledge(at(millis), &mut leader, 3);
             assert_eq!(leader.abdicate(at(millis), own, parts.replica.raft()), successor);
-        }
-    }
-
-    #[test]
-    fn the_turn_passes_to_the_next_voter_that_keeps_up() {
-        let (mut parts, mut leader) = Parts::leading(|_| {});
-        for from in [3, 2] {
-            parts.acknowledge(at(500), &mut leader, from);
-            assert_eq!(leader.replicator.next_in_turn(at(500), 0, parts.replica.raft()), Some(member(from)));
         }
     }
 

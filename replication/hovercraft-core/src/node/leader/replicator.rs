@@ -124,34 +124,7 @@ impl Replicator {
     /// Returns the best target for a leader transfer: the follower with the longest log among those
     /// that keep up and may lead.
     pub(crate) fn successor(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
-        self.successor_among(now, |_| true, raft)
-    }
-
-    /// Returns the best target for a leader transfer, as [`Self::successor`] does, among the
-    /// followers for which `is_fit` holds.
-    pub(crate) fn successor_among(
-        &self,
-        now: Instant,
-        is_fit: impl Fn(MemberId) -> bool,
-        raft: &Consensus,
-    ) -> Option<MemberId> {
-        let able = self.able_to_lead(now, raft).filter(|follower| is_fit(follower.member));
-        able.max_by_key(|follower| follower.matched).map(|follower| follower.member)
-    }
-
-    /// Among the followers that keep up and may lead, returns the one with the next node id after
-    /// this leader's, or else the one with the lowest. Repeated transfers thus reach each of them.
-    /// The first `skipped` followers in that cyclic order are left out.
-    pub(crate) fn next_in_turn(&self, now: Instant, skipped: usize, raft: &Consensus) -> Option<MemberId> {
-        let me = self.config.me.node().0;
-        let mut able: Vec<MemberId> = self.able_to_lead(now, raft).map(|follower| follower.member).collect();
-        able.sort_by_key(|member| member.node().0.wrapping_sub(me));
-        able.get(skipped.checked_rem(able.len())?).copied()
-    }
-
-    /// Whether a follower needs entries that the log no longer has.
-    pub(crate) fn has_follower_out_of_reach(&self) -> bool {
-        self.followers.iter().any(|follower| follower.needs_snapshot)
+        self.able_to_lead(now, raft).max_by_key(|follower| follower.matched).map(|follower| follower.member)
     }
 
     /// Among the followers that keep up and may lead, returns the one with the highest applied
@@ -1301,34 +1274,6 @@ mod tests {
             let ack = AppendAck { matched: 1, read_question: 1, heartbeat, ..AppendAck::default() };
             leader.replicator.note_ack(at(60), at(60), member(2), &ack, parts.replica.raft());
             assert_eq!(leader.replicator.successor(at(60), parts.replica.raft()), successor);
-        }
-    }
-
-    #[test]
-    fn the_turn_visits_each_voter_and_no_other_follower() {
-        let parts = Parts::new(|_| {});
-        for (me, expected) in [(1, [2, 3, 2]), (2, [3, 1, 3]), (3, [1, 2, 1])] {
-            let config = Arc::new(NodeConfig::new(member(me), group()));
-            // Node 4 is no voter.
-            let others: Vec<MemberId> = (1..=4).filter(|id| *id != me).map(member).collect();
-            let mut replicator = Replicator::new(START, &config, &others, 1, 0);
-            for follower in &mut replicator.followers {
-                (follower.in_step, follower.answered) = (true, Some(START));
-            }
-            let chosen = [0, 1, 2].map(|skipped| replicator.next_in_turn(START, skipped, parts.replica.raft()));
-            assert_eq!(chosen, expected.map(|id| Some(member(id))));
-        }
-    }
-
-    #[test]
-    fn a_leader_without_a_state_waits_for_one_turn_and_tries_another_voter_after_each_further_one() {
-        let (mut parts, mut leader) = Parts::leading(|_| {});
-        leader.replicator.set_members(START, &[2, 3, 4].map(member));
-        leader.replicator.followers[2].needs_snapshot = true;
-        for (millis, to) in [(499, None), (500, Some(2)), (999, Some(2)), (1000, Some(3)), (1500, Some(2))] {
-            parts.acknowledge(at(millis), &mut leader, 2);
-            parts.acknowledge(at(millis), &mut leader, 3);
-            assert_eq!(leader.abdicate(at(millis), None, parts.replica.raft()), to.map(member), "{millis}");
         }
     }
 

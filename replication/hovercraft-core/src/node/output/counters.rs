@@ -226,19 +226,16 @@ r2p2::counters! {
     entries_replaced,
     /// Snapshots taken.
     snapshots_taken,
-    /// Snapshots not taken, or not received, because there was no room.
+    /// Snapshots and checkpoints that were not saved or received for lack of disk space.
     snapshots_out_of_space,
     /// Times that a lack of disk space made this node drop the log entries or snapshot data that it
     /// kept for other members or backups.
     holds_given_up,
-    /// Snapshots not taken, because the service could not write its state.
+    /// Snapshots and checkpoints not saved, because the service could not write its state.
     snapshots_failed,
     /// Checkpoints written. A checkpoint saves the changes to the service's key-value tables, and
     /// the rest of the replicated state, to disk.
     checkpoints_saved,
-    /// Checkpoints not written, because the disk was full or the service could not write its
-    /// fields.
-    checkpoints_failed,
     /// Times that execution waited for the service's tables to be saved to disk, because they
     /// changed faster than the disk could write them.
     waits_for_checkpoints,

@@ -245,7 +245,6 @@ impl Repair {
     pub(super) fn give_up(&mut self, replica: &mut Replica, out: &mut Outbox) -> Result<(), CommandError> {
         match self.restoration.needed() {
             Some(Needed::Snapshot(index, _)) => return Err(CommandError::Damaged(index)),
-            _ if self.stored().are_tables_lost => return Err(CommandError::Damaged(self.stored().snapshot_index())),
             Some(Needed::Entry(..)) if self.search.take().is_some() => self.drop_rest(replica, out),
             None if self.is_given_up => {}
             Some(Needed::Entry(..)) | None => return Err(CommandError::Reading),
@@ -282,8 +281,7 @@ impl Repair {
     }
 
     /// Restarts the repair of this node's damaged storage from a snapshot that it has received.
-    /// Does so only if the snapshot is newer than the stored one, or replaces lost tables of the
-    /// service.
+    /// Does so only if the snapshot is newer than the stored one.
     ///
     /// # Errors
     /// See [`Restoration::new`].
@@ -293,8 +291,8 @@ impl Repair {
         info: SnapshotInfo,
         meta: Bytes,
     ) -> Result<(), StorageError> {
-        if info.index + u64::from(self.stored().are_tables_lost) > self.stored().snapshot_index() {
-            let stored = Stored { snapshot: Some((info, meta)), are_tables_lost: false, ..self.stored().clone() };
+        if info.index > self.stored().snapshot_index() {
+            let stored = Stored { snapshot: Some((info, meta)), ..self.stored().clone() };
             self.restoration = Restoration::new(now, &self.config, stored)?;
             (self.search, self.last_source) = (None, None);
         }

@@ -218,7 +218,8 @@ impl Search {
             tracing::error!(
                 %node, replies,
                 "{what} is damaged on this node, and no other member has all of it. The node does not vote without it, \
-                 and tries to join the intact parts of the members. If the cluster gets no leader, restore a backup"
+                 keeps its files, and keeps asking. If the cluster gets no leader, a backup is needed, or `hovercraft \
+                 cluster recover` on a member with intact data. Both lose the writes that they do not contain"
             );
         } else {
             tracing::error!(

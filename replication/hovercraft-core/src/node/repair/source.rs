@@ -36,14 +36,12 @@ impl RepairSource {
 
     /// Answers a member that asks for log entries to repair its storage, or starts to read those
     /// entries from disk. `damaged` is `Some` while this node repairs its own storage. The answer
-    /// then relies on those stored contents, because Raft's log is incomplete. The node offers a
-    /// snapshot instead of entries only if `has_state` is true.
+    /// then relies on those stored contents, because Raft's log is incomplete.
     pub(in crate::node) fn handle_fetch(
         &mut self,
         from: MemberId,
         fetch: RepairFetch,
         damaged: Option<&Stored>,
-        has_state: bool,
         cx: &mut Context<'_>,
     ) {
         let (log, index) = (cx.raft.log(), fetch.index);
@@ -53,8 +51,8 @@ impl RepairSource {
         };
         let snapshot = damaged.map_or(base, Stored::snapshot_index);
         // An entry that has left the memory is executed, so a snapshot can replace it.
-        let without_entry = if damaged.is_none() && has_state { Holding::Compacted } else { Holding::Unreadable };
-        let holding = if index <= snapshot && has_state {
+        let without_entry = if damaged.is_none() { Holding::Compacted } else { Holding::Unreadable };
+        let holding = if index <= snapshot {
             Holding::Compacted
         } else if index <= base {
             Holding::Unreadable

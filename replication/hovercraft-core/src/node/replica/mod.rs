@@ -404,7 +404,7 @@ impl Replica {
     }
 
     /// Makes the next write start a new part of the write-ahead log, separate from all earlier
-    /// writes. This is used when the current part is damaged, or when its disk space is needed.
+    /// writes. This is used when the current part is damaged.
     pub(super) fn start_journal_afresh(&mut self) {
         self.persistence.start_afresh();
     }
@@ -426,11 +426,6 @@ impl Replica {
         out.set_stored(self.persistence.promised());
         let (index, term) = reached?;
         Some((index, term.or_else(|| self.raft.log().term_at(index))?))
-    }
-
-    /// Bytes of the new entries in the journal batches that are not persisted yet.
-    pub(super) fn unpersisted_bytes(&self) -> u64 {
-        self.persistence.unpersisted_bytes()
     }
 
     /// Sends the queued votes and vote requests that were waiting for their term and vote to be

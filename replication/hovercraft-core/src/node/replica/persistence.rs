@@ -62,9 +62,8 @@ pub(super) struct Persistence {
     /// as a vote or log entries. It is 0 if there has been no such write yet.
     promised: u64,
     /// Sequence numbers of the journal writes (batches) that are not persisted yet and on which
-    /// other nodes will rely. Examples are those with a vote or log entries. Each comes with the
-    /// bytes of its new entries.
-    promising: VecDeque<(u64, u64)>,
+    /// other nodes will rely. Examples are those with a vote or log entries.
+    promising: VecDeque<u64>,
     /// New information about how far each other member has written its own write-ahead log. This
     /// node saves it with its next disk write.
     peers: Vec<PeerStorage>,
@@ -226,12 +225,6 @@ impl Persistence {
         self.promised
     }
 
-    /// Bytes of the new entries in the batches that are not persisted yet. This includes entries
-    /// that the log has dropped since, because the driver still writes them.
-    pub(super) fn unpersisted_bytes(&self) -> u64 {
-        self.promising.iter().map(|(_, bytes)| bytes).sum()
-    }
-
     /// Notes the current term and vote.
     pub(super) fn hard_state_is(&mut self, hard_state: HardState) {
         if self.hard_state != hard_state {
@@ -322,13 +315,13 @@ impl Persistence {
         let log = raft.log();
         let last = log.last();
         let first = changed.unwrap_or(last + 1);
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
         for record in (first..=last).filter_map(|index| log.get(index)) {
-            bytes += snapshots.written(record);
+            snapshots.written(record);
             records.push(record.into());
         }
         if is_promise {
-            self.promising.push_back((number, bytes));
+            self.promising.push_back(number);
         }
         verify!(
             records.is_empty() || compacted.is_none_or(|(index, _)| index < first),
@@ -370,7 +363,7 @@ impl Persistence {
     pub(super) fn persisted_up_to(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
         assert!(number <= self.number, "only existing batches are persisted");
         self.persisted = self.persisted.max(number);
-        while let Some((promised, _)) = self.promising.front().copied().filter(|(batch, _)| *batch <= number) {
+        while let Some(promised) = self.promising.front().copied().filter(|batch| *batch <= number) {
             self.promising.pop_front();
             self.promised = promised;
         }

@@ -12,7 +12,7 @@ use r2p2::Instant;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, Term};
 use crate::log::{Log, LogRecord, read_cache};
-use crate::node::snapshots::{Growth, Meta};
+use crate::node::snapshots::{Meta, Wal};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::storage::{HardState, Journal, StorageError, Stored, StoredRecord};
 
@@ -20,10 +20,7 @@ use crate::storage::{HardState, Journal, StorageError, Stored, StoredRecord};
 pub(crate) struct Restored {
     pub(crate) log: Log,
     pub(crate) sessionless: SessionlessDedup,
-    /// Number and size of the entries after the snapshot.
-    pub(crate) written: Growth,
-    /// Size of the whole journal in bytes.
-    pub(crate) journal_bytes: u64,
+    pub(crate) wal: Wal,
 }
 
 /// The snapshot or log entry that a [`Restoration`] needs next to rebuild the node's log after a
@@ -69,7 +66,8 @@ impl Restoration {
         let is_replaced = stored.log.is_replaced_by((log.last(), log.last_term()));
         let last = if is_replaced { log.last() } else { stored.log.last() };
         let log = if config.durable { log.with_journal(true).with_earlier(&stored.log) } else { log };
-        let restored = Restored { log, sessionless, written: Growth::default(), journal_bytes: 0 };
+        let wal = Wal::new(&stored.log, stored.snapshot.as_ref().map(|(info, _)| *info));
+        let restored = Restored { log, sessionless, wal };
         Ok(Self { config: Arc::clone(config), stored, restored, last })
     }
 
@@ -114,7 +112,7 @@ impl Restoration {
     /// # Errors
     /// See [`Self::append`].
     pub(crate) fn read(&mut self, now: Instant, journal: &mut dyn Journal) -> Result<(), StorageError> {
-        self.restored.journal_bytes = journal.size();
+        self.restored.wal.measure_retained(&self.stored.log, journal);
         while let Some(Needed::Entry(index, _)) = self.needed() {
             let read = journal.read(index, read_cache::run_bytes(&self.config.limits.retention));
             if self.append(now, &self.readable(index, read))? == 0 {
@@ -153,11 +151,11 @@ impl Restoration {
                 )));
             }
             let record = LogRecord::of_stored(now, index, record.clone()).map_err(|error| self.explain(error))?;
-            let Restored { log, sessionless, written, .. } = &mut self.restored;
+            let Restored { log, sessionless, wal } = &mut self.restored;
             if record.entry.is_request() && record.entry.request.session.is_none() {
                 sessionless.ordered(now, &record.entry);
             }
-            written.add(&record);
+            wal.append(&record);
             log.append(record);
         }
         let committed = self.confirmed().min(self.log().last());
@@ -192,7 +190,7 @@ impl Restoration {
             .with_settings(so_far.settings_at(index).clone());
         log.resume_from(self.stored.hard_state, index);
         let sessionless = SessionlessDedup::new(self.config.limits.plain);
-        Restored { log, sessionless, written: Growth::default(), journal_bytes: self.restored.journal_bytes }
+        Restored { log, sessionless, wal: Wal::default() }
     }
 
     /// Ends the restoration. Returns the state that has been restored so far, and the contents of

@@ -18,17 +18,17 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use super::budget::Budget;
+use super::disk::Disk;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::flow::RoundTrip;
 use crate::id::{LogIndex, MemberId, Term};
-use crate::message::{CHUNKS_MAX, DiskReport, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+use crate::message::{CHUNKS_MAX, Hold, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::node::context::Context;
 use crate::node::execution::Execution;
 use crate::node::output::Outbox;
 use crate::node::status::Queue;
-use crate::snapshot::{CHUNK_LEN, ChunkWindow, Received, Sealed, SnapshotInfo, SnapshotStoreWork, chunk_checksum};
+use crate::snapshot::{ChunkWindow, Received, Sealed, SnapshotInfo, SnapshotStoreWork, chunk_checksum};
 use crate::table::EARLY_CHUNKS_MAX;
 
 /// Maximum number of chunks in flight from a source that has missed its last deadline.
@@ -68,11 +68,11 @@ const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// because starting over would cost as much. The wait never exceeds the setting `keep_after_use`.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
 
-/// Time without any progress after which the search for a snapshot counts as failed.
-const IN_VAIN_AFTER: Duration = Duration::from_secs(5);
+/// Interval at which a node repeats its [`Hold`].
+const HOLD_EVERY: Duration = Duration::from_millis(100);
 
-/// A gap of at least this length between two ticks means that the process was paused.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Minimum time for which members honor a [`Hold`], so that it survives a few lost repetitions.
+pub(super) const HOLD_LIFETIME_MIN: Duration = Duration::from_secs(1);
 
 /// Pause, as a multiple of `retry_after`, before a node that lacked disk space for a snapshot asks
 /// whether a smaller snapshot is available. The question is expensive: the sending member must read
@@ -89,16 +89,20 @@ pub(crate) struct Transfer {
     catching_up: Option<(Instant, LogIndex)>,
     /// When the snapshot transfer, or the catch-up after it, last made progress.
     progress_at: Instant,
-    /// The time since which this process has run without a long pause, and the time of its last
-    /// tick.
-    awake: (Instant, Instant),
+    /// When to repeat the hold, if the members were asked for one.
+    repeat_hold_at: Option<Instant>,
 }
 
 impl Transfer {
     /// Creates the state with no transfer under way.
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
-        let (config, awake) = (Arc::clone(config), Default::default());
-        Self { config, receiver: None, catching_up: None, progress_at: Instant::ZERO, awake }
+        Self {
+            config: Arc::clone(config),
+            receiver: None,
+            catching_up: None,
+            progress_at: Instant::ZERO,
+            repeat_hold_at: None,
+        }
     }
 
     /// Starts or continues fetching a snapshot that covers at least the log index `min`. This node
@@ -144,15 +148,10 @@ impl Transfer {
     }
 
     /// Starts to fetch a snapshot with an index of at least `min` from one of `members`, to replace
-    /// this node's state. That state is lost if `is_lost`, and has diverged otherwise. For a
-    /// diverged state, nothing happens unless another node is known to lead. A lost state needs no
-    /// leader, and this node may itself lead.
-    pub(crate) fn fetch(&mut self, now: Instant, min: LogIndex, members: &[MemberId], is_lost: bool, raft: &Consensus) {
-        let sources = match raft.other_leader() {
-            Some(leader) => self.sources(leader, members, raft),
-            None if is_lost && !members.is_empty() => members.to_vec(),
-            None => return,
-        };
+    /// this node's diverged state. Does nothing unless another node is known to lead.
+    pub(crate) fn fetch(&mut self, now: Instant, min: LogIndex, members: &[MemberId], raft: &Consensus) {
+        let Some(leader) = raft.other_leader() else { return };
+        let sources = self.sources(leader, members, raft);
         match &mut self.receiver {
             Some(receiver) => receiver.set_sources(sources),
             None => self.receiver = Some(Receiver::new(now, min, sources)),
@@ -195,7 +194,7 @@ impl Transfer {
         &mut self,
         from: MemberId,
         message: SnapshotChunk,
-        budget: &Budget,
+        disk: &Disk,
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
@@ -226,8 +225,8 @@ impl Transfer {
             if receiver.needed_room.is_some() && now < receiver.ask_at && receiver.is_resting {
                 return;
             }
-            if budget.missing_to_receive(room_for(info)) > 0 {
-                return self.wait_for_room(now, info, budget, cx.out);
+            if disk.missing_above_floor(room_for(info)) > 0 {
+                return self.wait_for_room(now, info, disk, cx.out);
             }
             receiver.needed_room = None;
             receiver.chunks = Some(Chunks::new(receiver.asked_at, receiver.has_retransmitted, info, chunks_max));
@@ -303,21 +302,22 @@ impl Transfer {
     }
 
     /// Handles the report that the snapshot store has no room for the snapshot.
-    pub(crate) fn handle_no_room(&mut self, now: Instant, info: SnapshotInfo, budget: &Budget, out: &mut Outbox) {
+    pub(crate) fn handle_no_room(&mut self, now: Instant, info: SnapshotInfo, disk: &Disk, out: &mut Outbox) {
         if self.receiver.as_mut().and_then(|it| it.chunks.take_if(|chunks| chunks.info == info)).is_some() {
-            self.wait_for_room(now, info, budget, out);
+            self.wait_for_room(now, info, disk, out);
             // The measurement has promised room in vain, or is out of date.
             let retry_at = now + self.config.limits.snapshots.retry_after;
             self.receiver.iter_mut().for_each(|receiver| receiver.room_checked_from = retry_at);
         }
     }
 
-    fn wait_for_room(&mut self, now: Instant, info: SnapshotInfo, budget: &Budget, out: &mut Outbox) {
+    fn wait_for_room(&mut self, now: Instant, info: SnapshotInfo, disk: &Disk, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else { return };
-        let (index, len, missing_bytes) = (info.index, info.len, budget.missing_to_receive(room_for(info)));
+        let (index, len, missing_bytes) = (info.index, info.len, disk.missing_above_floor(room_for(info)));
         tracing::warn!(
             node = %self.config.me.node(), index, len, missing_bytes,
-            "no room for a snapshot that this node needs. It waits until its disk has that room"
+            "not enough disk space for a snapshot that this node needs, so it waits. Free some space or enlarge the \
+             disk; `status` lists any files that can be deleted"
         );
         out.counters_mut().snapshots_out_of_space += 1;
         (receiver.needed_room, receiver.room_checked_from) = (Some(room_for(info)), now);
@@ -325,34 +325,19 @@ impl Transfer {
     }
 
     /// Number of bytes that the disk lacks for the snapshot that this node needs.
-    pub(crate) fn missing_room(&self, budget: &Budget) -> u64 {
+    pub(crate) fn missing_room(&self, disk: &Disk) -> u64 {
         self.receiver
             .as_ref()
             .and_then(|receiver| receiver.needed_room)
-            .map_or(0, |bytes| budget.missing_to_receive(bytes))
+            .map_or(0, |bytes| disk.missing_above_floor(bytes))
     }
 
-    /// Number of bytes of the snapshot that have arrived or are asked for.
-    pub(crate) fn received_bytes(&self) -> u64 {
-        self.receiver.as_ref().and_then(|it| it.chunks.as_ref()).map_or(0, |chunks| chunks.next * CHUNK_LEN as u64)
-    }
-
-    /// Whether this node has waited so long for the members to send a snapshot that perhaps none of
-    /// them has one.
-    pub(crate) fn is_in_vain(&self, now: Instant) -> bool {
-        let is_idle =
-            |it: &Receiver| it.needed_room.is_none() && it.chunks.is_none() && now >= it.began + IN_VAIN_AFTER;
-        // A process that was paused has asked no member.
-        let has_asked = now.since(self.awake.1) < PAUSE_MIN && now >= self.awake.0 + IN_VAIN_AFTER;
-        self.receiver.as_ref().is_some_and(is_idle) && now >= self.progress_at + IN_VAIN_AFTER && has_asked
-    }
-
-    /// Tracks the free disk space and the progress of the incoming snapshot. Called at every tick.
-    /// Returns a report that tells the other members which log entries to keep for this node. The
-    /// report may also ask them for the state of their disks.
-    pub(crate) fn tick(&mut self, budget: &Budget, execution: &Execution, cx: &mut Context<'_>) -> DiskReport {
-        let (now, commit, missing) = (cx.now, cx.raft.commit(), self.missing_room(budget));
-        self.awake = (if now.since(self.awake.1) < PAUSE_MIN { self.awake.0 } else { now }, now);
+    /// Resumes a transfer that has waited for disk space. Returns the hold to send to all members, if
+    /// one is due.
+    pub(crate) fn tick(&mut self, disk: &Disk, execution: &Execution, cx: &mut Context<'_>) -> Option<Hold> {
+        let now = cx.now;
+        let commit = cx.raft.commit();
+        let missing = self.missing_room(disk);
         self.catching_up.take_if(|(since, _)| execution.up_to_date_at() >= Some(*since));
         if let Some((_, before)) = self.catching_up.as_mut().filter(|(_, before)| commit > *before) {
             (*before, self.progress_at) = (commit, now);
@@ -371,7 +356,14 @@ impl Transfer {
             None => self.catching_up.map(|_| commit),
         };
         let has_progress = now.since(self.progress_at) < self.config.limits.snapshots.keep_after_use;
-        DiskReport { needs_after: needs_after.filter(|_| has_progress), asks: missing > 0, ..DiskReport::default() }
+        if needs_after.is_none() || !has_progress {
+            return self.repeat_hold_at.take().map(|_| Hold { after: None });
+        }
+        if self.repeat_hold_at.is_some_and(|at| now < at) {
+            return None;
+        }
+        self.repeat_hold_at = Some(now + HOLD_EVERY);
+        Some(Hold { after: needs_after })
     }
 
     /// Handles a received snapshot that has failed its final check; `sealed` says why. Missing
@@ -437,7 +429,7 @@ impl Transfer {
     }
 
     /// Whether the incoming snapshot transfer can be abandoned. It can if this node already has
-    /// everything that the snapshot contains, or leads and has not lost its tables. It also can if
+    /// everything that the snapshot contains, or leads. It also can if
     /// this node must preserve its own diverged state, which may be the correct one. False while
     /// the complete snapshot is being verified.
     fn is_needless(&self, raft: &Consensus, execution: &Execution) -> bool {
@@ -445,8 +437,7 @@ impl Transfer {
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
         let is_sealing = receiver.chunks.as_ref().is_some_and(|chunks| chunks.is_sealing);
         let is_held = execution.divergence().is_repair_held();
-        let is_needless =
-            raft.is_leader() && execution.tables_lost_at().is_none() || index < useful_from(raft, execution) || is_held;
+        let is_needless = raft.is_leader() || index < useful_from(raft, execution) || is_held;
         is_needless && !is_sealing
     }
 
@@ -586,8 +577,6 @@ struct Receiver {
     has_retransmitted: bool,
     /// Whether the transfer is pausing, and sends no request before `ask_at`.
     is_resting: bool,
-    /// Time at which this node began to ask the other members for a snapshot.
-    began: Instant,
     /// Bytes of disk space that the snapshot needs, while the node waits for that much to be free.
     needed_room: Option<u64>,
     /// Earliest time at which a snapshot download that waits for `needed_room` bytes of disk space
@@ -619,7 +608,6 @@ impl Receiver {
             asked_at: now,
             has_retransmitted: false,
             is_resting: true,
-            began: now,
             needed_room: None,
             room_checked_from: now,
             chunks: None,
@@ -883,7 +871,7 @@ mod tests {
         transfer.handle_chunk(
             member(from),
             SnapshotChunk { info, chunk },
-            parts.snapshots.budget(),
+            parts.snapshots.disk(),
             &parts.execution,
             context!(parts, START),
         );
@@ -919,8 +907,8 @@ mod tests {
                 transfer.handle_missing(member(3), missing, &parts.execution, context!(parts, START));
             }
             transfer.catch_up(min, parts.peers.sources(), &parts.execution, context!(parts, later));
-            let report = transfer.tick(parts.snapshots.budget(), &parts.execution, context!(parts, later));
-            assert_eq!(report.needs_after, needs_after, "{is_taking}, {min}");
+            let hold = transfer.tick(parts.snapshots.disk(), &parts.execution, context!(parts, later));
+            assert_eq!(hold.and_then(|hold| hold.after), needs_after, "{is_taking}, {min}");
         }
     }
 

@@ -33,13 +33,6 @@ pub trait EngineFiles: Debug + Send + Sync {
     /// Removes the file that `set_aside` has renamed to hide it from the list of table files, if
     /// there is one.
     fn remove_set_aside(&self) -> Result<(), StorageError>;
-
-    /// Atomically replaces the *label*, a small value stored beside the files, and syncs it.
-    fn put_label(&self, label: &[u8]) -> Result<(), StorageError>;
-
-    /// Returns the label, a small value stored beside the engine's files; `None` if it is missing
-    /// or damaged.
-    fn label(&self) -> Option<Vec<u8>>;
 }
 
 /// Ordered maps from bytes to bytes in one file. A map that was never written is empty.

@@ -13,10 +13,6 @@ use crate::storage::StorageError;
 /// disk.
 pub const UNREADABLE: &str = "the file of the tables cannot be read";
 
-/// The error text with which a node stops after it has discarded its own tables, to make room for
-/// newer ones from another member.
-pub const GIVEN_UP: &str = "this node has given up the file of its tables, because newer ones do not fit beside it";
-
 /// The files of a node's tables, and the first failure to read one.
 #[derive(Debug)]
 pub(crate) struct Directory {
@@ -101,13 +97,6 @@ impl TableFile {
             // An engine may refuse reads after a failed write, although its last commit is intact.
             _ => self.name.directory.failure.get_or_init(|| error.clone()).clone(),
         }
-    }
-
-    /// Stops using this file of the service's tables, although it is undamaged, to make room on
-    /// disk for a newer copy from another member. Returns the error with which the node must then
-    /// stop.
-    pub(crate) fn give_up(&self) -> StorageError {
-        self.set_aside(GIVEN_UP.to_owned())
     }
 
     fn set_aside(&self, mut what: String) -> StorageError {

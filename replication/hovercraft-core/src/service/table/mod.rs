@@ -32,7 +32,7 @@ mod undo;
 
 pub use bytewise::{ByteTable, Pairs};
 pub use engine::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
-pub use file::{GIVEN_UP, UNREADABLE};
+pub use file::UNREADABLE;
 pub(crate) use layout::{Entered, InForce, TableType};
 pub use migrating::MigratingTable;
 pub use range::{Range, StartsWith};

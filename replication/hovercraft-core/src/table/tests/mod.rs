@@ -24,9 +24,9 @@ use crate::storage::StorageError;
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 type Failed = Result<(), StorageError>;
 
-/// Files in memory, and their label.
+/// Files in memory.
 #[derive(Clone, Debug, Default)]
-struct Disk(Arc<Mutex<BTreeMap<u64, Arc<MemoryEngine>>>>, Arc<Mutex<Option<Vec<u8>>>>);
+struct Disk(Arc<Mutex<BTreeMap<u64, Arc<MemoryEngine>>>>);
 
 #[derive(Debug, Default)]
 struct MemoryEngine {
@@ -63,15 +63,6 @@ impl EngineFiles for Disk {
 
     fn remove_set_aside(&self) -> Failed {
         Ok(())
-    }
-
-    fn put_label(&self, label: &[u8]) -> Failed {
-        *self.1.lock().unwrap() = Some(label.to_vec());
-        Ok(())
-    }
-
-    fn label(&self) -> Option<Vec<u8>> {
-        self.1.lock().unwrap().clone()
     }
 }
 
@@ -176,7 +167,7 @@ impl Replica {
     /// Returns a snapshot store with a view of the newest checkpoint.
     fn export(&self) -> (DurableSnapshotStore, SnapshotInfo) {
         loop {
-            if let SnapshotStoreEvent::Taken(info) = self.store.export().unwrap() {
+            if let SnapshotStoreEvent::Exported(info) = self.store.export().unwrap() {
                 return (self.snapshot_store(), info);
             }
         }
@@ -504,9 +495,8 @@ fn a_pair_that_the_engine_has_changed_is_in_no_view() {
     disk.engine().commit(&mut |batch| batch.write(1, &mut [changed.clone()].into_iter())).unwrap();
     let store = Replica::start(&disk, Holder::default()).store;
     let last =
-        std::iter::repeat_with(|| store.export()).find(|step| !matches!(step, Ok(SnapshotStoreEvent::Taking(_))));
+        std::iter::repeat_with(|| store.export()).find(|step| !matches!(step, Ok(SnapshotStoreEvent::Exporting(_))));
     assert!(matches!(last, Some(Err(StorageError::Damaged(_)))) && store.check().is_err());
-    assert_eq!(store.labelled_checkpoint().map(|(info, _)| info.index), Some(1), "the label outlasts the tables");
 }
 
 #[test]

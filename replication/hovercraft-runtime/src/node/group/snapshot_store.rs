@@ -178,21 +178,18 @@ impl Drop for SnapshotThread {
 }
 
 impl SnapshotStoreHandle {
-    /// Queues a job that writes a snapshot of the `frozen` state.
-    pub(super) fn take(&self, wanted: SnapshotWanted, frozen: Frozen) {
-        self.push(Job::Take(wanted, Box::new(frozen)));
-    }
-
-    /// Queues a job that writes a checkpoint of the `frozen` state. Of the tables, a checkpoint
-    /// saves only the changes.
+    /// Queues a job that writes the `frozen` state, as a checkpoint or as a snapshot file.
     pub(super) fn save(&self, wanted: SnapshotWanted, frozen: Frozen) {
-        self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
+        if self.tables.as_ref().is_some_and(|tables| frozen.belongs_in(tables.store())) {
+            self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
+        } else {
+            self.push(Job::Take(wanted, Box::new(frozen)));
+        }
     }
 
-    /// Reports that no snapshot or checkpoint is written for `wanted`, because the service has
-    /// panicked.
-    pub(super) fn ignore(&self, wanted: &SnapshotWanted) {
-        self.report(SnapshotStoreEvent::Ignored(wanted.index));
+    /// Reports that the state is not saved, because the service has panicked.
+    pub(super) fn skip_save(&self) {
+        self.report(SnapshotStoreEvent::NotSaved(None));
     }
 
     /// Returns an error if a read of a table has failed. After such an error, the node must send no
@@ -323,7 +320,11 @@ fn run_jobs(
         shared.done.fetch_add(1, Ordering::Relaxed);
         if let Some(event) = event? {
             let counter = match &event {
-                SnapshotStoreEvent::Taken(_) => Some(&shared.taken),
+                SnapshotStoreEvent::Saved { info, .. } | SnapshotStoreEvent::Exported(info)
+                    if !info.is_checkpoint() =>
+                {
+                    Some(&shared.taken)
+                }
                 SnapshotStoreEvent::Read { .. } => Some(&shared.read),
                 SnapshotStoreEvent::Received { received: Received::Refused(_), .. } => Some(&shared.refused),
                 SnapshotStoreEvent::Received { .. } => Some(&shared.received),
@@ -397,7 +398,7 @@ impl<T: Write> Write for Interrupted<'_, T> {
         let (before, written) = (self.len, self.inner.write(bytes)?);
         self.len += written as u64;
         if before / REPORT_EVERY < self.len / REPORT_EVERY {
-            self.handle.report(SnapshotStoreEvent::Taking(self.len));
+            self.handle.report(SnapshotStoreEvent::Saving(self.len));
         }
         Ok(written)
     }

@@ -83,9 +83,9 @@ impl StoredState {
         let mut snapshots = FileSnapshotStore::inspect(&files(), &path.join(SNAPSHOTS))?;
         let tables = Tables::inspect(&path.join(SNAPSHOTS), identity.boot_id)?;
         let stored = with_snapshot(stored, &mut snapshots, &tables)?;
-        let is_intact = stored.damaged_snapshots.is_empty() && !stored.are_tables_lost;
+        let is_intact = stored.damaged_snapshots.is_empty();
         let newest = stored.snapshot.as_ref().map(|(info, _)| *info);
-        let tables = newest.filter(|info| info.is_checkpoint() && !stored.are_tables_lost).map(|info| (tables, info));
+        let tables = newest.filter(|info| info.is_checkpoint()).map(|info| (tables, info));
         let membership = identity.membership;
         let node_config = config.node_config(identity.member, identity.boot_id, membership);
         // The core only restores its log. It gets no request, so it classifies none.

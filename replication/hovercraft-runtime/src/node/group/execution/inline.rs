@@ -128,11 +128,8 @@ impl Execution for Inline {
             let mut stage_times = stage_times.filter(|_| applier.halted().is_none());
             end = end_min.max(begun + work.slice());
             match work {
-                Work::Snapshot(wanted) | Work::Checkpoint(wanted) if applier.halted().is_some() => {
-                    self.snapshot_store.ignore(&wanted)
-                }
-                Work::Snapshot(wanted) => self.snapshot_store.take(wanted, applier.freeze()),
-                Work::Checkpoint(wanted) => self.snapshot_store.save(wanted, applier.freeze()),
+                Work::Snapshot(_) if applier.halted().is_some() => self.snapshot_store.skip_save(),
+                Work::Snapshot(wanted) => self.snapshot_store.save(wanted, applier.freeze()),
                 Work::Install(info) => {
                     self.progress = Some(Progress { halt: None, ..Progress::of(applier, now) });
                     let placeholder = Slot::Restoring(crossbeam_channel::never());

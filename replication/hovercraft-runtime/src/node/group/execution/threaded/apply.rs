@@ -246,11 +246,8 @@ impl ApplyThread {
         }
         self.is_unflushed = true;
         match work {
-            Work::Snapshot(wanted) | Work::Checkpoint(wanted) if self.applier.halted().is_some() => {
-                self.snapshot_store.ignore(&wanted)
-            }
-            Work::Snapshot(wanted) => self.snapshot_store.take(wanted, self.applier.freeze()),
-            Work::Checkpoint(wanted) => self.snapshot_store.save(wanted, self.applier.freeze()),
+            Work::Snapshot(_) if self.applier.halted().is_some() => self.snapshot_store.skip_save(),
+            Work::Snapshot(wanted) => self.snapshot_store.save(wanted, self.applier.freeze()),
             Work::Install(info) => {
                 // The channel stays empty if the snapshot store has failed, which it reports
                 // itself, or if the node stops.

@@ -1,0 +1,127 @@
+//! The free space on a node's disk, and the log that the node holds for other members
+//! (protocol.md §7.19).
+
+use std::collections::BTreeMap;
+
+use r2p2::Instant;
+
+use crate::id::{LogIndex, MemberId};
+use crate::storage::DiskSpace;
+
+/// Decides what fits on the disk. Without a measurement, everything does.
+#[derive(Debug, Default)]
+pub(crate) struct Disk {
+    space: Option<DiskSpace>,
+    holds: BTreeMap<MemberId, Hold>,
+    /// The lowest index in `holds` if they are granted, cached for the write path.
+    held: Option<LogIndex>,
+    refusal: Option<Refusal>,
+}
+
+/// A member's request to keep the log entries after an index.
+#[derive(Clone, Copy, Debug)]
+struct Hold {
+    after: LogIndex,
+    until: Instant,
+}
+
+/// A period in which the node keeps nothing for others, because it has just dropped what it kept.
+/// Another attempt would use the freed space immediately and fail in the same way.
+#[derive(Clone, Copy, Debug)]
+struct Refusal {
+    missing_bytes: u64,
+    until: Instant,
+}
+
+impl Disk {
+    pub(super) fn set_space(&mut self, space: DiskSpace) {
+        self.space = Some(space);
+    }
+
+    /// Returns how many bytes are missing to write `bytes` and stay above the floor.
+    pub(crate) fn missing_above_floor(&self, bytes: u64) -> u64 {
+        self.space.map_or(0, |space| space.missing_for(bytes))
+    }
+
+    /// Returns how many bytes are missing to write `bytes` and stay above the reserve.
+    pub(super) fn missing_above_reserve(&self, bytes: u64) -> u64 {
+        self.space.map_or(0, |space| space.reserve().saturating_add(bytes).saturating_sub(space.available))
+    }
+
+    /// Returns how many bytes are missing to keep anything for other members or backups.
+    pub(crate) fn missing_for_others(&self) -> u64 {
+        let refused = self.refusal.map_or(0, |refusal| refusal.missing_bytes);
+        self.missing_above_reserve(0).max(refused)
+    }
+
+    /// Stops granting holds and pins until the given time.
+    pub(super) fn refuse(&mut self, missing_bytes: u64, until: Instant) {
+        self.refusal = Some(Refusal { missing_bytes, until });
+        self.held = None;
+    }
+
+    /// The index after which this node keeps all log entries for other members.
+    #[inline]
+    pub(crate) fn held(&self) -> Option<LogIndex> {
+        self.held
+    }
+
+    /// The requested holds, whether or not they are granted.
+    pub(crate) fn holds(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
+        self.holds.iter().map(|(member, hold)| (*member, hold.after))
+    }
+
+    /// Replaces the hold of `member`, or releases it if `after` is `None`.
+    pub(super) fn set_hold(&mut self, member: MemberId, after: Option<LogIndex>, until: Instant) {
+        match after {
+            Some(after) => self.holds.insert(member, Hold { after, until }),
+            None => self.holds.remove(&member),
+        };
+        self.grant_holds();
+    }
+
+    /// Expires the holds and the refusal.
+    pub(super) fn tick(&mut self, now: Instant) {
+        self.holds.retain(|_, hold| now < hold.until);
+        self.refusal.take_if(|refusal| now >= refusal.until);
+        self.grant_holds();
+    }
+
+    fn grant_holds(&mut self) {
+        self.held = match self.missing_for_others() {
+            0 => self.holds.values().map(|hold| hold.after).min(),
+            _ => None,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::{at, member};
+
+    #[test]
+    fn a_hold_lasts_until_it_expires_except_during_a_refusal() {
+        let mut disk = Disk::default();
+        disk.set_hold(member(2), Some(7), at(30));
+        assert_eq!(disk.held(), Some(7));
+
+        disk.refuse(100, at(15));
+        assert_eq!(disk.missing_for_others(), 100);
+        for (millis, held) in [(14, None), (15, Some(7)), (30, None)] {
+            disk.tick(at(millis));
+            assert_eq!(disk.held(), held);
+        }
+    }
+
+    #[test]
+    fn no_hold_is_granted_below_the_reserve() {
+        let empty = DiskSpace { available: 0, size: DiskSpace::SIZE_MIN };
+        for (available, held) in [(empty.reserve(), Some(7)), (empty.reserve() - 1, None)] {
+            let mut disk = Disk::default();
+            disk.set_space(DiskSpace { available, ..empty });
+            disk.set_hold(member(2), Some(7), at(30));
+            assert_eq!(disk.held(), held);
+        }
+    }
+}

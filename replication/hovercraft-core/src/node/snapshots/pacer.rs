@@ -1,0 +1,112 @@
+//! Bounds the table changes that wait in memory for a checkpoint (protocol.md §7.18).
+
+use std::time::Duration;
+
+use r2p2::Instant;
+
+/// Limit on the unsaved changes, as a multiple of the amount that triggers a checkpoint.
+const UNSAVED_MAX: u64 = 4;
+/// A checkpoint is due after this time however little has changed, because deleted rows occupy
+/// disk space until then.
+const UNSAVED_FOR_MAX: Duration = Duration::from_secs(60);
+
+/// Slows execution down to the speed at which checkpoints are written.
+///
+/// While a checkpoint runs, a quarter of the remaining allowance is available immediately, and the
+/// rest is released ever more slowly. With a fixed limit, execution would run at full speed and then
+/// stall until the checkpoint ends.
+#[derive(Debug)]
+pub(super) struct Pacer {
+    /// Bytes of changes that trigger a checkpoint.
+    threshold: u64,
+    /// The applier's latest [`table_growth`](crate::applier::ApplyReport::table_growth).
+    growth: u64,
+    saved_growth: u64,
+    /// When the latest save started.
+    started: Instant,
+    unsaved_at_start: u64,
+    last_duration: Duration,
+    /// Bytes of unsaved changes at which execution currently pauses.
+    limit: u64,
+}
+
+impl Pacer {
+    pub(super) fn new(now: Instant, threshold: u64) -> Self {
+        Self {
+            threshold,
+            growth: 0,
+            saved_growth: 0,
+            started: now,
+            unsaved_at_start: 0,
+            last_duration: Duration::ZERO,
+            limit: u64::MAX,
+        }
+    }
+
+    /// Ignores a lower value, because the reports of the applier and the store can overtake each other.
+    pub(super) fn set_growth(&mut self, growth: u64) {
+        self.growth = self.growth.max(growth);
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        self.unsaved() > 0
+    }
+
+    pub(super) fn is_checkpoint_due(&self, now: Instant) -> bool {
+        self.unsaved() >= self.threshold || now >= self.started + UNSAVED_FOR_MAX
+    }
+
+    pub(super) fn is_at_limit(&self) -> bool {
+        self.unsaved() >= self.limit
+    }
+
+    pub(super) fn start(&mut self, now: Instant) {
+        self.started = now;
+        self.unsaved_at_start = self.unsaved();
+        self.tick(now);
+    }
+
+    /// Raises the limit.
+    pub(super) fn tick(&mut self, now: Instant) {
+        let unsaved_max = self.threshold.saturating_mul(UNSAVED_MAX);
+        let usual = self.last_duration.as_secs_f64() + 0.01;
+        let elapsed = now.since(self.started).as_secs_f64();
+        let withheld = unsaved_max.saturating_sub(self.unsaved_at_start) as f64 * 0.75 * usual / (usual + elapsed);
+        self.limit = unsaved_max - withheld as u64;
+    }
+
+    /// Records a checkpoint that contains the changes up to `growth`.
+    pub(super) fn finish(&mut self, now: Instant, growth: u64) {
+        self.set_growth(growth);
+        self.saved_growth = growth;
+        self.last_duration = now.since(self.started);
+    }
+
+    fn unsaved(&self) -> u64 {
+        self.growth - self.saved_growth
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::at;
+
+    #[test]
+    fn execution_slows_down_while_changes_wait_for_the_disk() {
+        let mut pacer = Pacer::new(at(0), 100);
+        pacer.start(at(0));
+        // The limit starts at a quarter of 400 bytes, and halves its distance to that at 10 and 30 ms.
+        for (millis, limit) in [(0, 101), (10, 251), (30, 326)] {
+            pacer.tick(at(millis));
+            pacer.set_growth(limit - 2);
+            assert!(!pacer.is_at_limit());
+            pacer.set_growth(limit);
+            assert!(pacer.is_at_limit());
+        }
+
+        pacer.finish(at(40), 300);
+        assert!(!pacer.is_at_limit() && !pacer.is_checkpoint_due(at(59_999)));
+        assert!(pacer.is_checkpoint_due(at(60_000)));
+    }
+}

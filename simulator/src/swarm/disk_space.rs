@@ -1,0 +1,82 @@
+//! The supervisor and the operator of nodes whose disks another process fills (protocol.md §7.19).
+//!
+//! The operator frees space only where a node asks for it. While the fault model promises progress,
+//! it does not even do that until the clients are served (docs/fault-model.md).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hovercraft_core::node::StopReason;
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::{MemberId, Node};
+use r2p2::Instant;
+
+use super::operator::Operator;
+use crate::{Party, World};
+
+/// Interval at which nodes that have exited for lack of space are started again.
+const RESTART_EVERY: Duration = Duration::from_millis(100);
+
+/// Restarts nodes that have exited for lack of space, as systemd would.
+#[derive(Debug, Default)]
+pub(super) struct Supervisor {
+    restart_at: Instant,
+}
+
+impl Supervisor {
+    pub(super) fn act(&mut self, world: &mut World, operator: &Operator) {
+        if !world.config().storage.is_small || world.now() < self.restart_at {
+            return;
+        }
+        self.restart_at = world.now() + RESTART_EVERY;
+        for id in 1..=world.hosts() {
+            if has_exited(world, id) && !world.is_starting(id) {
+                world.count("restarts_for_space");
+                operator.restart(world, id);
+            }
+        }
+    }
+}
+
+/// Frees space on the nodes that report a shortage, unless they are expected to do without.
+pub(super) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clients_served: bool) {
+    for id in 1..=world.hosts() {
+        let is_asking = world.host(id).volume().is_squeezed() && (has_exited(world, id) || reports_shortage(world, id));
+        if is_asking && (are_clients_served || !is_progress_promised(world, affected)) {
+            world.count("disks_freed_by_operator");
+            world.host_mut(id).volume_mut().free_space();
+        }
+    }
+}
+
+/// Describes a node that is still down for lack of space.
+pub(super) fn unfinished(world: &World, operator: &Operator) -> Option<String> {
+    let id = (1..=world.hosts()).find(|id| has_exited(world, *id) && operator.may_restart(world, *id))?;
+    Some(format!("n{id} has exited for lack of disk space"))
+}
+
+/// Whether a majority of every known membership runs with intact state and enough disk space.
+fn is_progress_promised(world: &World, affected: &BTreeSet<u16>) -> bool {
+    let is_healthy = |member: MemberId| {
+        let id = member.node().0;
+        let is_running = world.node(id).is_some_and(|node| node.me() == member && has_intact_state(node));
+        is_running
+            && world.applier(id).is_some_and(|applier| applier.halted().is_none())
+            && !affected.contains(&id)
+            && !reports_shortage(world, id)
+    };
+    let mut nodes = (1..=world.hosts()).filter_map(|id| world.node(id));
+    world.newest_membership().is_quorum(is_healthy) && nodes.all(|node| node.membership().is_quorum(is_healthy))
+}
+
+fn has_intact_state(node: &Node) -> bool {
+    node.damaged_at().is_none() && node.diverged_at().is_none() && node.stale_store().is_none()
+}
+
+fn has_exited(world: &World, id: u16) -> bool {
+    matches!(world.host(id).stopped(), Some(StopReason::Storage(StorageError::Full(_))))
+}
+
+fn reports_shortage(world: &World, id: u16) -> bool {
+    world.node(id).is_some_and(|node| node.status(world.local_now(Party::Node(id))).missing_room.is_some())
+}
