@@ -266,7 +266,7 @@ impl Overload {
             }
         }
         let (light, prompt) = (setup.flow(Pace::Rate(self.light(peak))), setup.prompt() + self.operation_time() * 4);
-        // Clients stay slow while a follower fetches what a full link has dropped (protocol.md §7.2).
+        // A follower must first fetch what a full link has dropped (protocol.md §7.2).
         // That may be most of the overload's requests.
         require(experiment.catch_up(&light, ADAPTATION_MAX), || {
             format!("a follower has not caught up {ADAPTATION_MAX:?} after the overload")

@@ -176,59 +176,30 @@ fn a_node_that_catches_up_leaves_room_for_clients() {
     share_a_narrow_link(&mut s, leader, away);
 }
 
-/// §7.2 [a node that restarts under load never catches up]
-///
-/// Clients offer twice as much as links of 20 Mbit/s carry, and a follower is down for 3 s. The
-/// clients must keep a part of their rate while it catches up, and get all of it back afterwards.
+/// §7.2: clients offer twice as much as links of 20 Mbit/s carry, and a follower is down for 3 s.
+/// They keep their rate when it returns, and it catches up once they leave it half of its link.
 #[test]
-fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
-    let setup = narrow_links();
-    let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(1000.0))]);
-    let leader = experiment.world().leader().expect("an experiment begins with a leader");
-    let away = leader % 3 + 1;
-    experiment.world_mut().kill(away);
-    experiment.offer(&flows, 3000 * MS);
-    experiment.world_mut().start(away);
-    let second = |_| {
-        let span = experiment.offer(&flows, 1000 * MS);
-        let last = |id| last(experiment.world(), id);
-        (experiment.measure(&span, 0).answered(), last(leader) - last(away))
-    };
-    let seconds: Vec<_> = (0..11).map(second).collect();
-    println!("answers, and entries behind: {seconds:?}");
-    assert!(seconds.iter().all(|(answered, _)| *answered > 80));
-    assert!(seconds[9..].iter().all(|(answered, behind)| *answered > 450 && *behind < 50));
-    assert_eq!(experiment.elections(), 0);
-}
-
-/// §7.2 [the help begins while clients are nearly idle, and keeps them so]
-///
-/// A follower returns with a long backlog, and loses most Appends at first. Then the load rises to
-/// a quarter of the link.
-#[test]
-fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
+fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls() {
     let setup = narrow_links();
     let mut experiment = Experiment::new(&setup);
+    let heavy = [setup.flow(Pace::Rate(1000.0))];
     let leader = experiment.world().leader().expect("an experiment begins with a leader");
     let away = leader % 3 + 1;
     experiment.world_mut().kill(away);
-    experiment.offer(&[setup.flow(Pace::Rate(500.0))], 8000 * MS);
+    experiment.offer(&heavy, 3000 * MS);
     experiment.world_mut().start(away);
-    let (until, mut packets) = (experiment.world().now() + 1500 * MS, 0);
-    experiment.world_mut().lose_when(move |flight| {
-        let is_lossy = flight.at < until && flight.to == Party::Node(away) && flight.what == "fragment";
-        packets += u32::from(is_lossy);
-        is_lossy && packets % 3 == 0
-    });
-    experiment.offer(&[setup.flow(Pace::Rate(40.0))], 1500 * MS);
-    let second = |_| {
-        let span = experiment.offer(&[setup.flow(Pace::Rate(150.0))], 1000 * MS);
-        let last = |id| last(experiment.world(), id);
-        (experiment.measure(&span, 0).answered(), last(leader) - last(away))
-    };
-    let seconds: Vec<_> = (0..5).map(second).collect();
-    println!("answers, and entries behind: {seconds:?}");
-    assert!(seconds[3..].iter().all(|(answered, behind)| *answered > 75 && *behind > 100));
+
+    let behind = |experiment: &Experiment| last(experiment.world(), leader) - last(experiment.world(), away);
+    for _ in 0..5 {
+        let span = experiment.offer(&heavy, 1000 * MS);
+        let answered = experiment.measure(&span, 0).answered();
+        println!("{answered} answers, {} entries behind", behind(&experiment));
+        assert!(answered > 450);
+    }
+
+    experiment.offer(&[setup.flow(Pace::Rate(100.0))], 20_000 * MS);
+    assert!(behind(&experiment) < 50, "{} entries behind", behind(&experiment));
+    assert_eq!(experiment.elections(), 0);
 }
 
 /// §7.2 [one write of 50 kB stops a follower for ever, whose link queues 30 kB]

@@ -120,7 +120,6 @@ fn tick_as_leader(parts: &mut Parts) {
     }
     check_time_of_day(parts);
     let Some(leader) = &mut parts.leader else { return };
-    leader.watch_catching_up(now, false, parts.replica.raft());
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
     let successor = leader.watch_for_deafness(&mut parts.election, context!(parts));
     hand_over(parts, successor);

@@ -45,8 +45,6 @@ pub(super) struct CatchUp {
     arrived_sent: Instant,
     /// Round trip of the latest Append that has reached the follower.
     round_trip: Option<Duration>,
-    /// When an Append last met a standing queue, or was reported lost by the follower.
-    congested_at: Option<Instant>,
     /// For each gap in the follower's log, the time at which the leader last retransmitted the
     /// missing entries. The key is the gap's last index.
     repairs: BTreeMap<LogIndex, Instant>,
@@ -88,7 +86,6 @@ impl CatchUp {
             highest: 0,
             arrived_sent: Instant::ZERO,
             round_trip: None,
-            congested_at: None,
             repairs: BTreeMap::new(),
             acknowledged_repair: Instant::ZERO,
             restarted_at: None,
@@ -123,12 +120,6 @@ impl CatchUp {
     /// measured.
     pub(super) fn round_trip(&self) -> Duration {
         self.round_trip.unwrap_or_default()
-    }
-
-    /// Time of the last sign of congestion on the path to this lagging follower: an Append met
-    /// persistent queueing delay, or the follower reported one as lost.
-    pub(super) fn congested_at(&self) -> Option<Instant> {
-        self.congested_at
     }
 
     /// Whether the follower acknowledges entries before the Appends with them arrive. It has then
@@ -174,9 +165,6 @@ impl CatchUp {
         let named = self.flying.binary_search_by_key(&arrived, |sent| sent.last).ok().map(|at| self.flying[at]);
         let timed = named.filter(|sent| !sent.is_retransmitted);
         let queue = timed.map_or(Queueing::None, |sent| Queueing::observe(&mut self.path, now, now.since(sent.at)));
-        if let Queueing::Standing(_) = queue {
-            self.congested_at = Some(now);
-        }
         let end = matched.max(named.map_or(0, |sent| sent.last));
         let count = self.flying.partition_point(|sent| sent.last <= end);
         for sent in self.flying.drain(..count) {
@@ -239,7 +227,6 @@ impl CatchUp {
 
     /// Shrinks the congestion window, because the follower has reported `append` as missing.
     pub(super) fn lost(&mut self, now: Instant, append: &Append) {
-        self.congested_at = Some(now);
         self.flow.lost(now, self.arrived_sent, append.encoded_len());
     }
 

@@ -18,7 +18,6 @@ mod health;
 mod orderer;
 mod reach;
 mod replicator;
-mod throttle;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -428,14 +427,6 @@ impl Leader {
     pub(super) fn choose_first_replier(&mut self, now: Instant, service_wait: Duration, raft: &Consensus) {
         let first = self.replicator.first_to_answer(now, self.orderer.repliers().first(), service_wait, raft);
         self.orderer.repliers_mut().set_first(first);
-    }
-
-    /// Decides at every tick whether to throttle clients, so that a lagging follower can catch up.
-    /// `is_pressed` is a second reason to throttle: some member's disk is filling up with data that
-    /// it must retain during a snapshot transfer.
-    pub(super) fn watch_catching_up(&mut self, now: Instant, is_pressed: bool, raft: &Consensus) {
-        self.orderer.throttle_mut().press(now, is_pressed);
-        self.orderer.throttle_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
     }
 
     /// Retransmits the entries that were not acknowledged in time.

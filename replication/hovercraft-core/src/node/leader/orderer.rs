@@ -8,7 +8,6 @@ use std::time::Duration;
 use r2p2::{Address, Digest, Instant};
 
 use super::replicator::Replicator;
-use super::throttle::CatchUpThrottle;
 use crate::collections::fair_queue::{FairQueue, Size};
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
@@ -41,7 +40,6 @@ pub(crate) struct Orderer {
     /// behind the entries not yet executed. A request needs this much time before its client's
     /// deadline.
     time_needed: Duration,
-    throttle: CatchUpThrottle,
 }
 
 /// The leader's position in its log at the moment when it turns waiting requests into a batch of
@@ -124,7 +122,6 @@ impl Orderer {
             window: ByteWindow::default(),
             repliers,
             time_needed: Duration::ZERO,
-            throttle: CatchUpThrottle::default(),
         }
     }
 
@@ -144,11 +141,6 @@ impl Orderer {
     /// it with applied entries and new voters.
     pub(super) fn repliers_mut(&mut self) -> &mut Repliers {
         &mut self.repliers
-    }
-
-    /// The throttle that slows clients down while a lagging follower catches up.
-    pub(super) fn throttle_mut(&mut self) -> &mut CatchUpThrottle {
-        &mut self.throttle
     }
 
     /// Adapts the leader's next batch of log entries to the speed at which the service executes
@@ -249,8 +241,7 @@ impl Orderer {
             };
             last += 1;
             entry.replier = replier;
-            let queued = self.throttle.charge(now, len, waiting.arrival.queued);
-            entry.mark = backlog.mark(now, &waiting.head, queued, !self.pending.is_in_order());
+            entry.mark = backlog.mark(now, &waiting.head, waiting.arrival.queued, !self.pending.is_in_order());
             self.window.announce(last, len);
             entries.push(AppendEntry { entry, body: None });
         }

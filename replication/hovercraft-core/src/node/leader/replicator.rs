@@ -18,14 +18,13 @@ use r2p2::{Digest, Instant};
 use super::aggregation::Aggregation;
 use super::catch_up::CatchUp;
 use super::reach::Reach;
-use super::throttle::Lagging;
 use super::upgrade::Offer;
 use crate::config::{Mode, NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::flow::{self, RoundTrip};
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::entry::ENTRY_LEN;
-use crate::log::{Log, LogRecord};
+use crate::log::LogRecord;
 use crate::message::{
     APPEND_LEN, Append, AppendAck, AppendEntries, AppendEntry, Behind, CommitNotice, ENVELOPE_LEN, Heartbeat, Message,
     PIECE_LEN, READ_INDEX_LEN, ReadIndex, Reject,
@@ -184,30 +183,6 @@ impl Replicator {
     /// entries to all of them in one Append.
     pub(crate) fn in_step(&self) -> usize {
         self.followers.iter().filter(|follower| follower.in_step).count()
-    }
-
-    /// Returns the followers that are catching up from the log, and that the leader has heard
-    /// within four election timeouts. The limit is generous because a congested link delays
-    /// acknowledgements.
-    ///
-    /// This includes a follower that was sent all entries, but still lacks one that is two election
-    /// timeouts old. It may have many request bodies to fetch.
-    pub(super) fn lagging(&self, now: Instant, log: &Log) -> impl Iterator<Item = Lagging> + Clone {
-        let timeout = self.config.timing.election_min();
-        let is_lagging = move |follower: &&Progress| {
-            let next = follower.matched + 1;
-            let is_late = log.get(next).map_or(next < log.first(), |record| now.since(record.at) >= timeout * 2);
-            (!follower.in_step || is_late) && !follower.needs_snapshot && follower.is_fresh(now, timeout * 4)
-        };
-        self.followers.iter().filter(is_lagging).map(move |follower| {
-            // The leader does not see the path of fetched bodies, so it takes their link for full.
-            if follower.is_fetching() {
-                return Lagging { member: follower.member, received: follower.matched, congested_at: Some(now) };
-            }
-            let arrived = if follower.in_step { 0 } else { follower.catch_up.flying_after().unwrap_or(follower.sent) };
-            let (received, congested_at) = (arrived.max(follower.matched), follower.catch_up.congested_at());
-            Lagging { member: follower.member, received, congested_at }
-        })
     }
 
     /// Whether multicast has persistently failed to reach a follower.
