@@ -2,40 +2,84 @@
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: MajorityLost
+  # One election causes no alert, and an outage causes only one.
+  - name: NotServing
     interval: 1m
     input_series:
-      - series: 'hovercraft_node_is_voter{job="hovercraft", node="1"}'
+      - series: 'hovercraft_node_is_serving{job="hovercraft", node="1"}'
+        values: 1x9 0 1x8 0x20
+      - series: 'up{job="hovercraft", node="1"}'
         values: 1x40
-      - series: 'hovercraft_node_is_voter{job="hovercraft", node="2"}'
-        values: 1x19 stale
-      - series: 'hovercraft_node_voters{job="hovercraft", node="1"}'
-        values: 2x40
-      - series: 'hovercraft_node_is_ready{job="hovercraft", node="1"}'
+      - series: 'up{job="hovercraft", node="2"}'
         values: 1x19 0x20
+      - series: 'hovercraft_node_halted_index{job="hovercraft", node="1"}'
+        values: 0x19 7x20
+      - series: 'hovercraft_node_elections_won_total{job="hovercraft", node="1"}'
+        values: 0x19 60+60x20
     promql_expr_test:
       - &quiet {expr: 'count_over_time(ALERTS{alertstate="firing"}[19m])', eval_time: 19m}
       - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 40m
         exp_samples:
-          - {labels: '{alertname="HovercraftMajorityLost"}', value: 1}
-          - {labels: '{alertname="HovercraftNodeDown"}', value: 1}
+          - {labels: '{alertname="HovercraftNotServing"}', value: 1}
 
-  - name: NoLeader
+  - name: NotServing with a stalled leader and an idle follower
     interval: 1m
     input_series:
-      - series: 'hovercraft_node_is_voter{job="hovercraft", node="1"}'
+      - series: 'hovercraft_node_is_leader{job="hovercraft", node="1"}'
         values: 1x40
-      - series: 'hovercraft_node_voters{job="hovercraft", node="1"}'
+      - series: 'hovercraft_node_is_serving{job="hovercraft", node="1"}'
+        values: 1x19 0x20
+      - series: 'hovercraft_node_is_ready{job="hovercraft", node="1"}'
+        values: 1x19 0x20
+      - series: 'hovercraft_node_is_serving{job="hovercraft", node="2"}'
         values: 1x40
-      - series: 'hovercraft_node_has_leader{job="hovercraft", node="1"}'
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNotServing"}', value: 1}
+
+  - name: NotServing with all nodes down
+    interval: 1m
+    input_series:
+      - series: 'up{job="hovercraft", node="1"}'
         values: 1x19 0x20
     promql_expr_test:
       - *quiet
       - expr: *firing
         eval_time: 40m
         exp_samples:
-          - {labels: '{alertname="HovercraftNoLeader"}', value: 1}
+          - {labels: '{alertname="HovercraftNotServing"}', value: 1}
+
+  - name: NotServing with vanished targets
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_is_serving{job="hovercraft", node="1"}'
+        values: 1x19 stale
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNotServing"}', value: 1}
+
+  - name: A leader that only Prometheus cannot reach
+    interval: 1m
+    input_series:
+      - series: 'up{job="hovercraft", node="1"}'
+        values: 1x19 0x20
+      - series: 'up{job="hovercraft", node="2"}'
+        values: 1x40
+      - series: 'hovercraft_node_is_serving{job="hovercraft", node="2"}'
+        values: 1x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNodeDown"}', value: 1}
 
   - name: ReplicaDiverged
     interval: 1m
@@ -196,10 +240,8 @@ tests:
     input_series:
       - series: 'hovercraft_node_is_leader{job="hovercraft", node="1"}'
         values: 1x40
-      - series: 'hovercraft_node_overloaded{job="hovercraft", node="1", bottleneck="link"}'
-        values: 0x4 1 0x34
-      - series: 'hovercraft_node_overloaded{job="hovercraft", node="1", bottleneck="disk"}'
-        values: 0x19 1x20
+      - series: 'hovercraft_node_overloaded{job="hovercraft", node="1"}'
+        values: 0x4 1 0x13 1x20
       # The slow operations of an overload cause no second alert.
       - series: 'hovercraft_operation_slow_total{job="hovercraft", node="1"}'
         values: 0x19 500+500x20
@@ -207,10 +249,10 @@ tests:
         values: 0+1000x40
     promql_expr_test:
       - *quiet
-      - expr: count by (alertname, bottleneck) (ALERTS{alertstate="firing"})
+      - expr: *firing
         eval_time: 40m
         exp_samples:
-          - {labels: '{alertname="HovercraftOverloaded", bottleneck="disk"}', value: 1}
+          - {labels: '{alertname="HovercraftOverloaded"}', value: 1}
 
   - name: OperationsSlow
     interval: 1m

@@ -10,30 +10,22 @@ groups:
           and min_over_time(hovercraft_node_is_ready[3m]) == 1
       - record: hovercraft:group_datagrams:rate3m
         expr: sum without (socket) (rate(hovercraft_socket_received_datagrams_total{socket="group_requests"}[3m]))
-
-      - alert: HovercraftMajorityLost
+      # The leader decides, because one that orders nothing looks idle to its followers. They count
+      # if no leader is scraped. The last two lines cover targets that are down or have vanished.
+      - record: hovercraft:serving
         expr: |
-          (
-            sum by (job) (hovercraft_node_is_voter) <= max by (job) (hovercraft_node_voters) / 2
-            unless max by (job) (hovercraft_node_is_ready) == 1
-          )
+          max by (job) (hovercraft_node_is_serving and hovercraft_node_is_leader == 1)
+          or max by (job) (hovercraft_node_is_serving)
           or max by (job) (up{job=~"hovercraft.*"}) == 0
-          or (max by (job) (max_over_time(hovercraft_node_voters[1h])) unless on (job) hovercraft_node_voters)
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: 'At most half of the voters answer. The cluster does not serve.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#majoritylost'
+          or max by (job) (max_over_time(hovercraft_node_is_serving[1h])) * 0
 
-      - alert: HovercraftNoLeader
-        expr: |
-          max by (job) (hovercraft_node_has_leader) == 0
-          and sum by (job) (hovercraft_node_is_voter) > max by (job) (hovercraft_node_voters) / 2
+      - alert: HovercraftNotServing
+        expr: hovercraft:serving == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: 'A majority runs, but has no leader. The cluster does not serve.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#noleader'
+          summary: 'The cluster does not serve. `hovercraft doctor` lists what each node reports.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#notserving'
 
       - alert: HovercraftReplicaDiverged
         expr: hovercraft_node_diverged == 1 or increase(hovercraft_node_states_diverged_total[1h]) > 0
@@ -43,7 +35,8 @@ groups:
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#replicadiverged'
 
       - alert: HovercraftServiceHalted
-        expr: hovercraft_node_halted_index > 0
+        expr: hovercraft_node_halted_index > 0 unless on (job) hovercraft:serving == 0
+        for: 30s
         labels: {severity: critical}
         annotations:
           summary: 'The service on n{{ $labels.node }} has panicked on entry {{ printf "%.0f" $value }}.'
@@ -51,8 +44,11 @@ groups:
 
       - alert: HovercraftNodeDown
         expr: |
-          up{job=~"hovercraft.*"} == 0
-          or on (job) sum by (job) (hovercraft_node_is_voter) < max by (job) (hovercraft_node_voters)
+          (
+            up{job=~"hovercraft.*"} == 0
+            or on (job) sum by (job) (hovercraft_node_is_voter) < max by (job) (hovercraft_node_voters)
+          )
+          unless on (job) hovercraft:serving == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -63,6 +59,7 @@ groups:
         expr: |
           hovercraft_node_is_ready == 0 and on (job) hovercraft_node_is_leader == 1
           unless hovercraft_node_halted_index > 0 unless hovercraft_node_diverged == 1
+          unless on (job) hovercraft:serving == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -135,21 +132,23 @@ groups:
       - alert: HovercraftOverloaded
         expr: |
           (
-            max by (job, bottleneck) (avg_over_time(hovercraft_node_overloaded[3m])) > 0.3
+            max by (job) (avg_over_time(hovercraft_node_overloaded[3m])) > 0.3
             or sum by (job) (rate(hovercraft_gateway_requests_refused_total[3m])) > 0
             or sum by (job) (rate(hovercraft_router_requests_refused_total[3m])) > 0
           )
           and on (job) hovercraft_node_is_leader == 1
+          unless on (job) hovercraft:serving == 0
         for: 5m
         labels: {severity: info}
         annotations:
-          summary: 'The cluster is overloaded. {{ with $labels.bottleneck }}Its bottleneck: {{ . }}.{{ else }}Its gateway or router refuses requests.{{ end }}'
+          summary: 'The cluster is overloaded. The dashboard shows the waits on each node.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#overloaded'
 
       - alert: HovercraftOperationsSlow
         expr: |
           sum by (job) (rate(hovercraft_operation_slow_total[3m]))
           / sum by (job) (rate(hovercraft_operation_duration_seconds_count[3m])) > 0.01
+          unless on (job) hovercraft:serving == 0
           unless on (job) ALERTS{alertname="HovercraftOverloaded"}
         for: 10m
         labels: {severity: warning}
@@ -158,7 +157,7 @@ groups:
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#operationsslow'
 
       - alert: HovercraftLeaderFlapping
-        expr: sum by (job) (increase(hovercraft_node_elections_won_total[10m])) > 10
+        expr: sum by (job) (increase(hovercraft_node_elections_won_total[10m])) > 10 unless on (job) hovercraft:serving == 0
         labels: {severity: warning}
         annotations:
           summary: 'The leader has changed more than 10 times in 10 minutes.'

@@ -182,16 +182,16 @@ impl Connection {
             LastError::Key(refusal) => Failure::new(refusal).means(means),
             last_error => Failure::new(format!("no reply within {:?}: {outcome}", self.timeout))
                 .means(means)
-                .todo(format!("Cause: {last_error}.\nTo wait longer, use --timeout SECONDS.")),
+                .todo(format!("Observed: {last_error}.\nTo wait longer, use --timeout SECONDS.")),
         }
     }
 }
 
-/// Explains that an overloaded cluster had no room for a request.
+/// Explains that flow control has held a request back or dropped it.
 pub fn overloaded() -> Failure {
-    Failure::new("the cluster is overloaded, and had no room for the command")
+    Failure::new("the cluster did not admit the command in time")
         .means("The command was not executed. It is safe to repeat it.")
-        .todo("Repeat the command later. `hovercraft doctor` says what limits the cluster.")
+        .todo("Repeat the command later. `hovercraft doctor` shows whether the cluster is overloaded.")
 }
 
 /// Explains that the cluster has refused a request with this reason.

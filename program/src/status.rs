@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use hovercraft_core::node::{Histogram, PeerStatus, StatusReport};
+use hovercraft_core::node::{Histogram, PeerStatus, StatusReport, Waits};
 use hovercraft_multicast::{CounterValue, RoleStatus};
 use hovercraft_runtime::client::{self, ClientOptions, StatusError};
 use hovercraft_runtime::config::ClusterConfig;
@@ -30,7 +30,7 @@ use crate::place::find_config;
         missing          request bodies that the node has to fetch from others\n  \
         replies          replies sent by the node, and its share of all replies\n  \
         program          version of the service in the node's program\n\n\
-    Exit code 1 if there is no leader among the nodes that answer, or if they belong to different clusters.\n\n\
+    Exit code 1 if the cluster does not serve, if no leader answers, or if the nodes belong to different clusters.\n\n\
     Examples:\n  \
         hovercraft status\n  \
         hovercraft status --counters         every counter of every node\n  \
@@ -86,10 +86,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         .collect();
     let reports: Vec<StatusReport> = nodes.iter().filter_map(|(_, reply)| reply.clone().ok()).collect();
     let leader = local::leader_of(&reports);
+    let silent: Vec<u32> = nodes.iter().filter(|(_, reply)| reply.is_err()).map(|(id, _)| u32::from(*id)).collect();
+    let outage = crate::health::outage(&Vec::from_iter(&reports), &silent);
     if args.json {
         let nodes: Vec<Value> = nodes.iter().map(|(id, reply)| to_json(*id, reply)).collect();
         let roles: Vec<Value> = roles.iter().map(|(name, reply)| role_to_json(name, reply)).collect();
-        say(json!({ "config": path, "leader": leader, "nodes": nodes, "roles": roles }));
+        say(json!({ "config": path, "serving": outage.is_none(), "leader": leader, "nodes": nodes, "roles": roles }));
     } else {
         say(table(&nodes));
         if let Some(peers) = peers(&reports) {
@@ -98,10 +100,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Some(version) = version(&reports) {
             say(version);
         }
-        for (node, reason) in reports.iter().filter_map(|report| Some((report.node, report.unready()?))) {
-            say(format_args!("n{node} is not ready: {reason}"));
+        if outage.is_none() {
+            for (node, reason) in reports.iter().filter_map(|report| Some((report.node, report.unready()?))) {
+                say(format_args!("n{node} is not ready: {reason}"));
+            }
+            if let Some(overload) = crate::health::overload_of(reports.iter()) {
+                say(overload.what);
+            }
         }
-        reports.iter().filter_map(crate::health::overload_of).for_each(|finding| say(finding.what));
         reports.iter().filter_map(crate::health::missing_room).for_each(|finding| say(finding.what));
         reports.iter().find_map(crate::health::unsafe_rollback).into_iter().for_each(|finding| say(finding.what));
         for report in &reports {
@@ -114,15 +120,18 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         for (name, reply) in &roles {
             say(describe_role(name, reply, args.counters));
         }
-        if leader.is_none() {
-            say(no_leader_note(&reports));
+        if let Some(outage) = &outage {
+            say(format_args!("\n{}\n{}", outage.what, outage.todo));
+        } else if leader.is_none() {
+            say("The nodes follow a leader that has not answered. `hovercraft cluster status` also asks members that \
+                 this configuration does not list.");
         }
     }
     let split = crate::health::two_clusters(&reports);
     if let Some(finding) = &split {
         tell(format_args!("error: {}\n{}", finding.what, finding.todo));
     }
-    Ok(if leader.is_some() && split.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if outage.is_none() && leader.is_some() && split.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Names and addresses of the aggregator, the gateway and the router, if the configuration has
@@ -163,33 +172,6 @@ fn role_to_json(name: &str, reply: &Result<RoleStatus, String>) -> Value {
         "gauges": counters_to_json(&status.gauges),
         "counters": counters_to_json(&status.counters),
     })
-}
-
-/// Returns a message that explains why none of the nodes' status reports comes from a leader. It
-/// takes the list of voters from the reports, because the configuration may also list learners and
-/// removed nodes.
-fn no_leader_note(reports: &[StatusReport]) -> String {
-    let Some(newest) = reports.iter().max_by_key(|report| (report.epoch, report.term, report.leader)) else {
-        return "No node answers: the cluster is not running, or this configuration or key is not that of the cluster."
-            .into();
-    };
-    if newest.is_waiting() {
-        return "No leader: all nodes that answer wait, for the reasons above.".into();
-    }
-    let answering =
-        reports.iter().filter(|report| !report.is_waiting() && newest.voters.contains(&report.node)).count();
-    let (voters, majority) = (newest.voters.len(), newest.voters.len() / 2 + 1);
-    if newest.leader != 0 {
-        format!(
-            "n{} follows n{}, which has not answered as the leader. `hovercraft cluster status` also asks members \
-             that this configuration does not list.",
-            newest.node, newest.leader
-        )
-    } else if answering < majority {
-        format!("No leader: {answering} of {voters} nodes answer with their data, but an election needs {majority}.")
-    } else {
-        "No leader, although a majority answers. Repeat the command; if that lasts, run `hovercraft doctor`.".into()
-    }
 }
 
 fn table(nodes: &[(u16, Result<StatusReport, String>)]) -> Table {
@@ -353,12 +335,16 @@ fn to_json(id: u16, reply: &Result<StatusReport, String>) -> Value {
             "heard_us_ago": peer.heard_us_ago,
         })
     };
+    let Waits { socket_us, disk_us, service_us } = report.waits;
+    let waits = json!({ "socket_us": socket_us, "disk_us": disk_us, "service_us": service_us });
 
     json!({
         "node": id,
         "reachable": true,
         "ready": report.unready().is_none(),
-        "overloaded": report.bottleneck,
+        "serving": report.is_serving,
+        "overloaded": report.is_overloaded,
+        "waits": waits,
         "missing_room_bytes": report.missing_room.as_ref().map(|missing| missing.bytes),
         "incarnation": report.incarnation,
         "group": report.group,

@@ -51,9 +51,6 @@ pub struct AppendAck {
     /// Whether this message answers the unicast copy of a Heartbeat. It is set only if the follower
     /// has received no multicast Heartbeat since its previous reply.
     pub of_copy: bool,
-    /// Mean time for which datagrams of clients have lately waited in the sender's socket, in
-    /// microseconds. Only the reply to a Heartbeat carries it.
-    pub socket_wait_us: u32,
     /// Mean time for which entries have lately waited for the sender's disk, in microseconds. Only
     /// the reply to a Heartbeat carries it.
     pub disk_wait_us: u32,
@@ -90,7 +87,7 @@ impl AppendAck {
     #[inline]
     pub fn encoded_len(&self) -> usize {
         let optional =
-            [(self.heartbeat, 12), (self.reject.is_some(), 24), (self.arrived > 0, 8), (self.read_question > 0, 8)];
+            [(self.heartbeat, 8), (self.reject.is_some(), 24), (self.arrived > 0, 8), (self.read_question > 0, 8)];
         54 + optional.iter().map(|(is_present, len)| usize::from(*is_present) * len).sum::<usize>()
     }
 
@@ -105,7 +102,6 @@ impl AppendAck {
         to.u64(if self.arm != 0 { self.epoch } else { self.clock });
         to.u64(if self.arm != 0 { self.tag } else { self.fingerprint });
         if self.heartbeat {
-            to.u32(self.socket_wait_us);
             to.u32(self.disk_wait_us);
             to.u32(self.service_wait_us);
         }
@@ -148,7 +144,6 @@ impl AppendAck {
             fingerprint: 0,
             heartbeat,
             of_copy,
-            socket_wait_us: 0,
             disk_wait_us: 0,
             service_wait_us: 0,
             read_question: 0,
@@ -164,7 +159,8 @@ impl AppendAck {
             (ack.clock, ack.fingerprint) = (from.u64()?, from.u64()?);
         }
         if heartbeat {
-            (ack.socket_wait_us, ack.disk_wait_us, ack.service_wait_us) = (from.u32()?, from.u32()?, from.u32()?);
+            ack.disk_wait_us = from.u32()?;
+            ack.service_wait_us = from.u32()?;
         }
         if rejects {
             ack.reject = Some(Reject { index: from.number()?, hint: from.number()?, hint_term: from.number()? });

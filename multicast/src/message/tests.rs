@@ -222,7 +222,6 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 fingerprint: clock.rotate_left(3),
                 heartbeat,
                 of_copy,
-                socket_wait_us: if heartbeat { matched as u32 } else { 0 },
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
                 read_question: if arm == 0 { commit % 3 } else { 0 },

@@ -132,9 +132,11 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
 #[expect(clippy::disallowed_methods, reason = "rates need two reports with time between them")]
 fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -> Result<Vec<Finding>, Failure> {
     let mut observer = Observer::new(config)?;
-    if observer.observe()?.nodes.is_empty() {
-        let todo = "Start the nodes, or check addresses, firewall and key file. For a new cluster, use --before-start.";
-        return Ok(vec![Critical.of("MajorityLost", "no node answers").todo(todo)]);
+    let first = observer.observe()?;
+    if first.nodes.is_empty() {
+        let mut findings = diagnose(&first);
+        findings.push(Advice.of("cluster", "to check a machine before its node runs, use --before-start"));
+        return Ok(findings);
     }
     std::thread::sleep(time);
     let interval = observer.observe()?;
@@ -187,24 +189,29 @@ fn lines(finding: &Finding, columns: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::node::StatusReport;
+    use hovercraft_core::node::{StatusReport, Waits};
 
     use super::*;
     use crate::health::Activity;
 
     #[test]
-    fn an_overload_is_named_with_its_bottleneck_and_is_no_problem() {
-        let cases =
-            [("leader", "disk", "faster disks"), ("leader", "link", "links"), ("unreplicated", "processor", "service")];
-        for (role, bottleneck, remedy) in cases {
-            let ready = StatusReport { node: 2, leader: 2, behind_us: Some(0), ..StatusReport::default() };
-            let report = StatusReport { role: role.into(), bottleneck: Some(bottleneck.into()), ..ready };
+    fn an_overload_shows_the_measured_waits_and_is_no_problem() {
+        for role in ["leader", "unreplicated"] {
+            let report = StatusReport {
+                node: 2,
+                leader: 2,
+                role: role.into(),
+                behind_us: Some(0),
+                is_serving: true,
+                is_overloaded: true,
+                waits: Waits { socket_us: 40, disk_us: 12_000, service_us: 300 },
+                ..StatusReport::default()
+            };
             let findings = diagnose(&Interval { nodes: vec![Activity::new(None, report, 0.0)], ..Interval::default() });
             assert_eq!((findings.len(), problems(&findings)), (1, 0));
             let lines = lines(&findings[0], 120);
-            let what = format!("n2 is overloaded, and the {bottleneck} limits it; clients wait");
-            assert_eq!(lines[0], format!("  advice   Overloaded      {what}"));
-            assert!(lines[1].contains(remedy), "{lines:?}");
+            assert_eq!(lines[0], "  advice   Overloaded      n2 is overloaded; clients wait");
+            assert_eq!(lines[1].trim(), "n2 waits: socket 40 µs, disk 12 ms, service 300 µs");
         }
     }
 }

@@ -1,15 +1,16 @@
-//! The rules that find the causes of a cluster's problems. Their thresholds are those of the
+//! The rules that find a cluster's problems. Their thresholds are those of the
 //! Prometheus alerts.
 
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::node::{Bottleneck, MissingRoom, StatusReport};
+use hovercraft_core::node::{MissingRoom, StatusReport};
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;
 use super::finding::Severity::{Advice, Critical, Warning};
 use super::interval::{Activity, Interval};
+use super::outage::outage;
 use crate::output::{counted, short_bytes, short_time};
 
 /// Longest median time of a sync on a healthy disk.
@@ -22,6 +23,14 @@ const SKEW_MAX: f64 = 2.0;
 
 /// Name under which the health diagnosis reports an overload.
 pub const OVERLOADED: &str = "Overloaded";
+/// Name of the finding that the cluster does not serve.
+pub(super) const NOT_SERVING: &str = "NotServing";
+/// Findings that an outage replaces, because it lists their facts or implies them.
+const PART_OF_OUTAGE: [&str; 7] =
+    ["NodeDown", "NodeWaiting", "NodeBehind", "ServiceHalted", "LeaderFlapping", "OperationsSlow", OVERLOADED];
+/// The remedy for a process that does not answer.
+pub(super) const START_IT: &str =
+    "Read its log, and start it. If it runs, check its address, its key file and the firewall.";
 
 /// Whether less than a tenth of a disk is available.
 pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
@@ -32,11 +41,10 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 /// has none, except for the advice [`OVERLOADED`].
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
-    findings.extend(without_leader(interval));
     findings.extend(interval.nodes.iter().find_map(|node| unsafe_rollback(&node.now)));
     for node in &interval.nodes {
         if node.now.is_waiting() {
-            findings.push(waiting(interval, node));
+            findings.push(waiting(node));
             continue;
         }
         let rules =
@@ -46,12 +54,8 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
         findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|leader| outdated(leader, node).or_else(|| behind(node))));
     }
-    let roles = interval.roles.iter().filter(|(_, reply)| reply.is_none()).map(|(name, _)| format!("the {name}"));
-    findings.extend(interval.silent.iter().map(|id| format!("n{id}")).chain(roles).map(|name| {
-        Warning
-            .of("NodeDown", format!("{name} does not answer"))
-            .todo("Read its log, and start it. If it runs, check its address, its key file and the firewall.")
-    }));
+    let down = |name: String| Warning.of("NodeDown", format!("{name} does not answer")).todo(START_IT);
+    findings.extend(interval.silent.iter().map(|id| down(format!("n{id}"))));
     findings.extend(interval.leader().iter().flat_map(|leader| &leader.awaited).map(|id| {
         Warning
             .of("NodeDown", format!("n{id} has lost its state and has not joined again"))
@@ -64,6 +68,14 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     if overload(interval).is_some() {
         findings.retain(|finding| !matches!(finding.check, "PacketLoss" | "OperationsSlow"));
     }
+
+    let reports: Vec<_> = interval.nodes.iter().map(|node| &node.now).collect();
+    if let Some(outage) = outage(&reports, &interval.silent) {
+        findings.retain(|finding| !PART_OF_OUTAGE.contains(&finding.check));
+        findings.insert(0, outage);
+    }
+    let silent_roles = interval.roles.iter().filter(|(_, reply)| reply.is_none());
+    findings.extend(silent_roles.map(|(name, _)| down(format!("the {name}"))));
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
@@ -82,38 +94,12 @@ pub(crate) fn two_clusters<'a>(reports: impl IntoIterator<Item = &'a StatusRepor
     Some(Critical.of("TwoClusters", what).todo(todo))
 }
 
-fn without_leader(interval: &Interval) -> Option<Finding> {
-    // The leader may be out of reach only from this machine.
-    if interval.leader().is_some() || interval.nodes.iter().any(|node| node.now.unready().is_none()) {
-        return None;
-    }
-    let newest = interval.nodes.iter().max_by_key(|node| node.now.epoch);
-    if newest.is_some_and(|node| node.now.is_waiting()) {
-        return None;
-    }
-    let voters = newest.map_or(&interval.silent, |node| &node.now.voters);
-    let votes = |id: &&u32| interval.node(**id).is_some_and(|node| !node.now.is_waiting());
-    let (alive, all) = (voters.iter().filter(votes).count(), voters.len());
-    Some(if alive <= all / 2 {
-        let what = format!("{alive} of {all} voters can be reached, and a majority is {}", all / 2 + 1);
-        Critical
-            .of("MajorityLost", what)
-            .todo("Start the missing nodes. If they are lost for good, read `hovercraft cluster recover --help`.")
-    } else {
-        Critical.of("NoLeader", format!("{alive} of {all} voters run, but they have no leader")).todo(
-            "Check that the nodes reach each other by UDP at their peer addresses, and read their logs. `hovercraft \
-             status` shows nodes that withhold their vote.",
-        )
-    })
-}
-
 /// Returns the diagnosis for a node without data, which is waiting to be added to a cluster or for
 /// a new cluster to start. The suggested remedy comes from the node's own status report.
-fn waiting(interval: &Interval, node: &Activity) -> Finding {
-    let severity = if interval.leader().is_some() { Warning } else { Critical };
+fn waiting(node: &Activity) -> Finding {
     let reason = node.now.unready().unwrap_or_default();
     let (what, todo) = reason.split_once(". ").unwrap_or((&reason, "Read the log of the node"));
-    severity.of("NodeWaiting", format!("n{} waits, because {what}", node.now.node)).todo(format!("{todo}."))
+    Warning.of("NodeWaiting", format!("n{} waits, because {what}", node.now.node)).todo(format!("{todo}."))
 }
 
 fn diverged(node: &Activity) -> Option<Finding> {
@@ -141,12 +127,15 @@ fn diverged(node: &Activity) -> Option<Finding> {
 fn halted(node: &Activity) -> Option<Finding> {
     let index = node.now.halted?;
     let what = format!("the service on n{} has panicked on entry {index}, and executes nothing", node.now.node);
-    let todo = if node.now.has_upgrade_failed() {
+    Some(Critical.of("ServiceHalted", what).todo(halt_remedy(&node.now, index)))
+}
+
+pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
+    if report.has_upgrade_failed() {
         "This entry changes the version. Read the log, and install a program with a corrected migration.".to_owned()
     } else {
         format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.")
-    };
-    Some(Critical.of("ServiceHalted", what).todo(todo))
+    }
 }
 
 /// Reports a node whose program is too old for the cluster's active data format. Such a node may no
@@ -175,8 +164,9 @@ fn behind(node: &Activity) -> Option<Finding> {
     let has_other_cause = node.now.halted.or(node.now.diverged_at).is_some();
     let reason = node.before.unready().and(node.now.unready()).filter(|_| !has_other_cause)?;
     let todo = match node.now.leader {
-        0 => "Check the network between this node and the leader.",
-        _ => "Wait if it has just started. Otherwise check its processors, its disk and its link.",
+        _ if node.now.damage.is_some() => "Read its log, which shows the progress of the repair.",
+        0 => "Read its log, and check the network between this node and the leader.",
+        _ => "Wait if it has just started. If its lag grows, reduce the load, and open it in `hovercraft top`.",
     };
     Some(Warning.of("NodeBehind", format!("n{} is not ready: {reason}", node.now.node)).todo(todo))
 }
@@ -310,26 +300,25 @@ pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
 
 fn elections(interval: &Interval) -> Option<Finding> {
     let won = interval.increase("node.elections_won");
-    let todo = "Look for pauses: CPU limits, swapping, a bad link. Set realtime = true, or raise `timing.tick_ms`.";
+    let todo = "Read the logs of the former leaders. `hovercraft top` shows what started each election.";
     (won > 1).then(|| Warning.of("LeaderFlapping", format!("the leader has changed {won} times")).todo(todo))
 }
 
-/// Returns a finding if the node that sent `report` is overloaded. The finding names the
-/// bottleneck.
-pub(crate) fn overload_of(report: &StatusReport) -> Option<Finding> {
-    let bottleneck = report.overload()?;
-    let todo = match bottleneck {
-        Bottleneck::Processor => "Reduce the load, make the service faster, or give the nodes faster processors.",
-        Bottleneck::Link => "Send fewer or shorter messages, or use faster or shorter links to and between the nodes.",
-        Bottleneck::Disk => "Reduce the load, or move `data_dir` to faster disks.",
-        Bottleneck::Unknown => "Reduce the load. Compare `CPU` and `disk sync` in `top`, and the traffic of each link.",
-    };
-    let limit = match bottleneck {
-        Bottleneck::Unknown => "its measurements do not show what limits it".to_owned(),
-        resource => format!("the {} limits it", resource.name()),
-    };
-    let what = format!("n{} is overloaded, and {limit}; clients wait", report.node);
-    Some(Advice.of(OVERLOADED, what).todo(todo))
+/// Formats how long work has recently waited on a node.
+pub fn waits(report: &StatusReport) -> String {
+    let time = |micros: u32| short_time(Duration::from_micros(micros.into()));
+    let waits = report.waits;
+    format!("socket {}, disk {}, service {}", time(waits.socket_us), time(waits.disk_us), time(waits.service_us))
+}
+
+/// Returns a finding if one of `reports` shows an overload. It has a line with the waits of each
+/// node, because the leader also waits for its followers.
+pub(crate) fn overload_of<'a>(reports: impl Iterator<Item = &'a StatusReport> + Clone) -> Option<Finding> {
+    let overloaded = reports.clone().find(|report| report.is_overloaded)?;
+    let mut lines = vec![format!("n{} is overloaded; clients wait", overloaded.node)];
+    lines.extend(reports.map(|report| format!("n{} waits: {}", report.node, waits(report))));
+    let todo = "Reduce the load, or add capacity where the waits are long. They exclude time in the network.";
+    Some(Advice.of(OVERLOADED, lines.join("\n")).todo(todo))
 }
 
 /// Reports an overload of the cluster. The finding is only advice, because the cluster still serves
@@ -337,11 +326,10 @@ pub(crate) fn overload_of(report: &StatusReport) -> Option<Finding> {
 fn overload(interval: &Interval) -> Option<Finding> {
     interval.leader()?;
     // Behind a router, each unreplicated node judges for itself.
-    interval.nodes.iter().find_map(|node| overload_of(&node.now)).or_else(|| {
+    overload_of(interval.nodes.iter().map(|node| &node.now)).or_else(|| {
         let (role, refused) =
             interval.roles.iter().find_map(|(role, refused)| Some((role, refused.filter(|n| *n > 0)?)))?;
-        let what =
-            format!("the {role} has refused {}, to keep an overload from the nodes", counted(refused, "request"));
+        let what = format!("the {role} has refused {}", counted(refused, "request"));
         Some(
             Advice
                 .of(OVERLOADED, what)
@@ -372,7 +360,13 @@ mod tests {
 
     /// The causes after a change of a healthy cluster, which n1 leads.
     fn causes(change: impl FnOnce(&mut Interval)) -> Vec<&'static str> {
-        let healthy = StatusReport { leader: 1, behind_us: Some(0), voters: vec![1, 2, 3], ..StatusReport::default() };
+        let healthy = StatusReport {
+            is_serving: true,
+            leader: 1,
+            behind_us: Some(0),
+            voters: vec![1, 2, 3],
+            ..StatusReport::default()
+        };
         let nodes = [(1, "leader"), (2, "follower"), (3, "follower")]
             .map(|(node, role)| Activity::new(None, StatusReport { node, role: role.into(), ..healthy.clone() }, 0.0));
         let mut interval = Interval { nodes: nodes.into(), ..Interval::default() };
@@ -382,13 +376,14 @@ mod tests {
 
     fn cut_off(node: &mut Activity) {
         (node.before.leader, node.now.leader, node.now.role) = (0, 0, "follower".into());
+        node.now.is_serving = false;
     }
 
     #[test]
     fn partitions_are_told_apart() {
         assert_eq!(causes(|_| {}), [""; 0]);
         assert_eq!(causes(|all| cut_off(&mut all.nodes[2])), ["NodeBehind"]);
-        assert_eq!(causes(|all| all.nodes.iter_mut().for_each(cut_off)), ["NoLeader"]);
+        assert_eq!(causes(|all| all.nodes.iter_mut().for_each(cut_off)), [NOT_SERVING]);
         let split =
             |all: &mut Interval| all.nodes.iter_mut().zip([7, 7, 8]).for_each(|(node, id)| node.now.cluster = id);
         assert_eq!(causes(split), ["TwoClusters"]);
@@ -428,7 +423,7 @@ mod tests {
         };
         let overloaded = |all: &mut Interval| {
             slow(all);
-            all.nodes[0].now.bottleneck = Some("disk".into());
+            all.nodes[0].now.is_overloaded = true;
         };
         assert_eq!((causes(slow), causes(overloaded)), (vec!["OperationsSlow"], vec![OVERLOADED]));
         let with_dead_node = |all: &mut Interval| {
@@ -438,6 +433,21 @@ mod tests {
         assert_eq!(causes(with_dead_node), ["NodeDown", OVERLOADED]);
         assert_eq!(causes(|all| all.roles = vec![("gateway", Some(0))]), [""; 0]);
         assert_eq!(causes(|all| all.roles = vec![("gateway", Some(1))]), [OVERLOADED]);
+    }
+
+    #[test]
+    fn an_outage_is_one_finding() {
+        let outage = |all: &mut Interval| {
+            all.silent.push(all.nodes.remove(2).now.node);
+            cut_off(&mut all.nodes[1]);
+            let leader = &mut all.nodes[0].now;
+            leader.is_serving = false;
+            leader.is_overloaded = true;
+            leader.halted = Some(7);
+            leader.counters = vec![CounterValue { name: "node.elections_won".into(), value: 4 }];
+        };
+        assert_eq!(causes(outage), [NOT_SERVING]);
+        assert_eq!(causes(|all| all.nodes.clear()), [NOT_SERVING]);
     }
 
     #[test]

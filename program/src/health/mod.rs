@@ -1,16 +1,18 @@
 //! Observation and diagnosis of a running cluster, for `top` and `doctor`.
 //!
 //! An [`Observer`] asks all nodes for their reports. Two rounds of reports make an [`Interval`],
-//! and [`diagnose`] names what is wrong in it. Each cause has an entry in `docs/runbook.md`, and
+//! and [`diagnose`] names what is wrong in it. Each finding has an entry in `docs/runbook.md`, and
 //! each that the metrics show has an alert of the same name in `deploy/prometheus/alerts.yml`.
 
 mod diagnosis;
 mod finding;
 mod interval;
 mod observer;
+mod outage;
 
-pub use diagnosis::{OVERLOADED, diagnose};
+pub use diagnosis::{OVERLOADED, diagnose, waits};
 pub(crate) use diagnosis::{SYNC_MAX, is_nearly_full, missing_room, overload_of, two_clusters, unsafe_rollback};
 pub use finding::{Finding, Severity};
 pub use interval::{Activity, Interval};
 pub use observer::Observer;
+pub(crate) use outage::outage;

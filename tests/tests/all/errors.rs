@@ -127,7 +127,7 @@ fn commands_without_a_reply_suggest_status() {
     let finished = run(["status", "--config", &config.path(), "--timeout", "0.3"]);
     assert_eq!(finished.code, Some(1));
     assert_eq!(finished.stdout.matches("unreachable").count(), 3, "{finished:?}");
-    assert!(finished.stdout.contains("No node answers"), "{finished:?}");
+    assert!(finished.stdout.contains("the cluster does not serve: no node answers"), "{finished:?}");
 }
 
 #[test]

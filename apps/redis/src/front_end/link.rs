@@ -399,7 +399,7 @@ impl Link {
             Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => format!("not executed: {reason}"),
             Outcome::NotExecuted(NotExecuted::Overloaded) => {
-                "not executed: the cluster is overloaded; repeat the command later".into()
+                "not executed: the cluster did not admit the command in time; repeat it later".into()
             }
             Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
             // A long partition ends the session. The next one repeats these reads.

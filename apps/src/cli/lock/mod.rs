@@ -318,7 +318,7 @@ impl Holder {
     fn lost(&self, how: &str) -> Failure {
         Failure::new(format!("the lock is lost, and the command was {how}"))
             .means("The cluster did not renew the lease in time. It gives the lock to the next process.")
-            .todo(format!("Cause: {}.\nA longer --lease survives longer outages.", self.client.last_error()))
+            .todo(format!("Observed: {}.\nA longer --lease survives longer outages.", self.client.last_error()))
     }
 
     /// Sends the next request for the lock, if one is due. Then waits for a reply, an event or a
@@ -456,7 +456,7 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
 fn no_reply(last_error: LastError) -> Failure {
     match last_error {
         LastError::Key(refusal) => Failure::new(refusal),
-        last_error => Failure::new("the cluster does not answer").todo(format!("Cause: {last_error}.")),
+        last_error => Failure::new("the cluster does not answer").todo(format!("Observed: {last_error}.")),
     }
 }
 

@@ -168,14 +168,13 @@
 //! - §7.13, nodes restart with a program that executes the log differently: `replay`
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
 //!   `aggregator`
-//! - §9, late acknowledgements of followers with slow disks look like a slow link: `bottlenecks`
+//! - §9, an overload or an outage goes unreported: `symptoms`
 //! - §9, clients give up, pause, or meet their own bursts and copies: `congestion`
 //! - §9, the operations of a client time out together: `random::failovers::leader_falls_silent`
 //! - §9, the registration or the farewell of a dead worker is late: `routers`
 
 mod aggregator;
 mod bodies;
-mod bottlenecks;
 mod bundles;
 mod callers;
 mod changes;
@@ -214,6 +213,7 @@ mod silence;
 mod stale_stores;
 mod starts;
 mod strangers;
+mod symptoms;
 mod tables;
 mod time;
 mod timers_and_messages;

@@ -27,11 +27,11 @@ pub enum LastError {
     #[error("the nodes that answer have no data, and wait for their cluster; `hovercraft status` says what to do")]
     NoCluster,
     /// Nodes answer, and none of them knows a leader.
-    #[error("the cluster has no leader; check with `hovercraft status` that a majority of the nodes is running")]
+    #[error("the cluster has no leader; `hovercraft status` shows whether a majority runs, and what to do")]
     NoLeader,
     /// The nodes are reachable, but requests get no reply in time, and the client does not know
     /// why.
-    #[error("the cluster runs, but does not reply in time; `hovercraft doctor` looks for the cause")]
+    #[error("nodes answer, but requests get no reply in time; run `hovercraft doctor`")]
     NoReply,
 }
 

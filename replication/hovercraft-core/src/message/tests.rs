@@ -226,7 +226,6 @@ fn any_message() -> impl Strategy<Value = Message> {
                 fingerprint: clock.rotate_left(3),
                 heartbeat,
                 of_copy,
-                socket_wait_us: if heartbeat { matched as u32 } else { 0 },
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
                 read_question: if is_direct { commit % 3 } else { 0 },

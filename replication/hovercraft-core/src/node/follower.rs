@@ -729,7 +729,6 @@ impl Follower {
             fingerprint: if execution.agrees_to_upgrade() { self.fingerprint } else { 0 },
             heartbeat: self.term.heartbeat_ack_due,
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
-            socket_wait_us: 0,
             disk_wait_us: 0,
             service_wait_us: 0,
             read_question: 0,

@@ -82,7 +82,7 @@
 //! | `execution` | the progress of the applier, panics, comparison of states |
 //! | `reads` | reads without an entry of their own |
 //! | `bodies` | bodies that wait for an entry, and missing ones |
-//! | `load` | whether the group is overloaded, and which resource limits it |
+//! | `load` | how long work waits, and whether the group is overloaded |
 //! | `output` | outputs for the driver, and the counters |
 //!
 //! A node is *steady* while no change is under way. An input of an operation then causes only the work
@@ -159,7 +159,9 @@ pub use histogram::Histogram;
 pub use hovercraft_multicast::CounterValue;
 pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
-pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, StatusReport};
+pub use status::{
+    Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, STALL_MAX, StatusReport, Waits,
+};
 
 /// A client request counts as stale once it has waited this long in the socket's receive queue.
 /// Such a request may have been appended to the log and executed long before this node reads it.

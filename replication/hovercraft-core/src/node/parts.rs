@@ -111,7 +111,7 @@ impl Parts {
             execution,
             reads: Reads::new(config),
             bodies: Bodies::new(config, sessionless),
-            load: Load::new(now, config.me),
+            load: Load::new(now),
             replica,
             out,
         };
@@ -289,7 +289,9 @@ impl Parts {
     /// number of requests that wait for a log entry. It is `None` unless this node is the leader or
     /// runs unreplicated.
     pub(super) fn observe_load(&mut self, pending: Option<usize>) {
-        let at = Progress { dispatched: self.execution.dispatched(), applied: self.execution.applied(), pending };
+        let dispatched = self.execution.dispatched();
+        let last = if self.config.mode == Mode::Unreplicated { dispatched } else { self.raft().log().last() };
+        let at = Progress { last, dispatched, applied: self.execution.applied(), pending };
         self.load.observe(self.now, at, self.replica.raft(), self.out.counters());
     }
 }

@@ -14,7 +14,7 @@ use super::load::Load;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::repair::Repair;
-use super::status::{LAG_MAX, MissingRoom, NotReady, StatusReport};
+use super::status::{LAG_MAX, MissingRoom, NotReady, STALL_MAX, StatusReport};
 use super::time::Timekeeper;
 use crate::admin::{MembersReport, ServiceReport};
 use crate::config::{Mode, NodeConfig};
@@ -61,9 +61,12 @@ impl Report<'_> {
         let (own, is_alone) = (self.config.service.own(), self.config.mode == Mode::Unreplicated);
         let restarts_from = if self.config.durable { self.snapshot } else { self.execution.applied() };
         let upgrade = self.leader.and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
-        let overload = self.load.overload(now).filter(|_| is_alone || self.leader.is_some());
         StatusReport {
-            bottleneck: overload.map(|bottleneck| bottleneck.name().to_owned()),
+            is_overloaded: self.load.is_overloaded(now) && (is_alone || self.leader.is_some()),
+            waits: self.load.waits(now),
+            is_serving: self.is_serving(now),
+            stalled_us: self.load.stalled_for(now).as_micros() as u64,
+            damage: self.repair.map(Repair::damage),
             program_version: own.version(),
             program_fingerprint: own.fingerprint(),
             version_in_force: if is_alone { own.version() } else { settings.service_version() },
@@ -143,6 +146,18 @@ impl Report<'_> {
         }
         let reached = self.execution.up_to_date_at()?;
         self.not_ready().is_none().then(|| reached + LAG_MAX)
+    }
+
+    /// See [`StatusReport::is_serving`].
+    fn is_serving(&self, now: Instant) -> bool {
+        if self.load.stalled_for(now) >= STALL_MAX || self.execution.halted().is_some() {
+            return false;
+        }
+        if self.config.mode == Mode::Unreplicated {
+            return true;
+        }
+        let is_intact_and_led = matches!(self.not_ready(), None | Some(NotReady::NoVote | NotReady::Leaving));
+        is_intact_and_led && self.raft.commit_is_current() && self.execution.up_to_date_at().is_some()
     }
 
     /// Whether this node is out of contact with at least one member. That is the case if it knows

@@ -19,6 +19,10 @@ use crate::membership::{MemberRole, Membership};
 /// ready. Heartbeats come every few milliseconds, but a busy machine may delay them.
 pub const LAG_MAX: Duration = Duration::from_secs(1);
 
+/// Time for which a node may execute none of its waiting work and still count as
+/// [serving](StatusReport::is_serving). Overloaded disks stall for a second or two.
+pub const STALL_MAX: Duration = Duration::from_secs(5);
+
 /// A node's report about itself. It is sent as protobuf, because it is rare, structured, and read
 /// by programs of other versions.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -214,10 +218,24 @@ pub struct StatusReport {
     /// committed settings.
     #[prost(uint32, tag = "138")]
     pub format_in_force: u32,
-    /// The [name](Bottleneck::name) of the resource that limits an overloaded group. Only a leader
-    /// or an unreplicated node knows.
-    #[prost(string, optional, tag = "140")]
-    pub bottleneck: Option<String>,
+    /// Whether the group is overloaded. Only a leader or an unreplicated node knows. An overload
+    /// makes no node [unready](Self::unready).
+    #[prost(bool, tag = "142")]
+    pub is_overloaded: bool,
+    /// How long work has recently waited on this node.
+    #[prost(message, required, tag = "143")]
+    pub waits: Waits,
+    /// Whether this node executes the requests of a working cluster: its state is intact, its
+    /// leader has committed an entry, it has caught up since its start, and it has not stalled for
+    /// [`STALL_MAX`]. Unlike a ready node, it may lag and needs no vote.
+    #[prost(bool, tag = "144")]
+    pub is_serving: bool,
+    /// Microseconds for which entries or requests have been waiting without any being executed.
+    #[prost(uint64, tag = "145")]
+    pub stalled_us: u64,
+    /// What this node must fetch from another member before it can vote again.
+    #[prost(message, optional, tag = "146")]
+    pub damage: Option<Damage>,
     /// The random boot id of a process that has no data and waits to become a member. `cluster
     /// init` identifies the process by it.
     #[prost(fixed64, optional, tag = "150")]
@@ -240,12 +258,6 @@ impl StatusReport {
     /// cluster begins. It then has no log, and [`Self::unready`] says what it waits for.
     pub fn is_waiting(&self) -> bool {
         self.role == Self::WAITING
-    }
-
-    /// The resource that limits the group, if this node leads and finds it overloaded. An overload
-    /// makes no node [unready](Self::unready).
-    pub fn overload(&self) -> Option<Bottleneck> {
-        Bottleneck::ALL.into_iter().find(|known| self.bottleneck.as_deref() == Some(known.name()))
     }
 
     /// Whether the service has failed on this node at the entry that changes its version. An
@@ -303,34 +315,29 @@ impl MissingRoom {
     }
 }
 
-/// The resource that limits an overloaded group.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Bottleneck {
-    /// Processing is the bottleneck: requests wait in a node's socket until a thread reads them, or
-    /// wait for the service to execute them.
-    Processor,
-    /// The network is the bottleneck: requests wait in it, or wait for acknowledgements that cross
-    /// it.
-    Link,
-    /// Requests wait for the disks of the leader or of a quorum.
-    Disk,
-    /// The measured waiting times do not show which resource is the limit.
-    Unknown,
+/// Mean waits on one node during a quarter of a second, in microseconds.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Waits {
+    /// From the arrival of a client's datagram until the node reads it.
+    #[prost(uint32, tag = "1")]
+    pub socket_us: u32,
+    /// From appending an entry until it is persisted. After a stall, the length of that stall.
+    #[prost(uint32, tag = "2")]
+    pub disk_us: u32,
+    /// From handing an entry to the service until it is executed.
+    #[prost(uint32, tag = "3")]
+    pub service_us: u32,
 }
 
-impl Bottleneck {
-    /// All values.
-    pub const ALL: [Self; 4] = [Self::Processor, Self::Link, Self::Disk, Self::Unknown];
-
-    /// Returns the word for the resource in reports and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Processor => "processor",
-            Self::Link => "link",
-            Self::Disk => "disk",
-            Self::Unknown => "unknown",
-        }
-    }
+/// Data that a node cannot read from its disk (protocol.md §7.5).
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Damage {
+    /// Index of the lost entry, or of the last entry in the lost state.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// Whether the node has lost its state (a snapshot or tables), rather than a log entry.
+    #[prost(bool, tag = "2")]
+    pub is_state: bool,
 }
 
 /// The extent and the cause of a difference between the states of replicas. Its `Display` text also
@@ -460,7 +467,7 @@ pub struct PeerStatus {
 pub(super) enum NotReady {
     #[error("its store is stale")]
     StaleStore,
-    #[error("its disk is damaged at entry {0}, and it asks the other members for that")]
+    #[error("it cannot read its data at entry {0}, and asks the other members for it")]
     Damaged(LogIndex),
     #[error("its state differs from that of the majority")]
     Diverged,

@@ -46,7 +46,7 @@ pub enum StorageError {
         known: u16,
     },
     /// Another process uses the storage.
-    #[error("{} is in use by another process, perhaps by this node already running; stop that process", .0.display())]
+    #[error("{} is in use by another process; stop that process", .0.display())]
     InUse(PathBuf),
     /// The data belongs to another node.
     #[error(

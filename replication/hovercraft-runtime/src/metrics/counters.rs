@@ -166,6 +166,17 @@ r2p2::counters! {
     /// 1 if the node is a voter, knows a leader, and has executed everything that was committed a
     /// second ago; otherwise 0.
     is_ready,
+    /// 1 if the node has intact state and a leader that commits, and has not left its waiting work
+    /// unexecuted for 5 s; otherwise 0.
+    is_serving,
+    /// 1 on the leader while the cluster is overloaded, otherwise 0.
+    overloaded,
+    /// Recent mean time for which datagrams of clients have waited in the node's sockets.
+    socket_wait_us,
+    /// Recent mean time for which entries have waited for the node's disk.
+    disk_wait_us,
+    /// Recent mean time for which entries have waited for the node's service.
+    service_wait_us,
     /// 1 if the node has a vote, otherwise 0.
     is_voter,
     /// Voters in the last committed membership.
@@ -202,16 +213,6 @@ r2p2::counters! {
     /// Version number (epoch) of the last committed cluster membership. It increases with each
     /// membership change.
     membership_epoch,
-}
-
-r2p2::counters! {
-    /// Gauges that show whether the leader considers one resource, such as the disk, the bottleneck
-    /// of an overloaded cluster.
-    pub(super) struct OverloadGauges;
-
-    /// 1 on the leader while the cluster is overloaded and this gauge's resource is the bottleneck,
-    /// otherwise 0. The resource is one of processor, link, disk and unknown.
-    overloaded,
 }
 
 r2p2::counters! {

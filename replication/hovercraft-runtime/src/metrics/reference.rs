@@ -23,9 +23,8 @@ use crate::log_output::LogCounters;
 use crate::metrics::telemetry::OperationCounters;
 
 use super::counters::{
-    AdminCounters, DiskCounters, DiskGauges, LoopCounters, NodeGauges, OverloadGauges, PeerGauges, ProcessCounters,
-    ProcessGauges, QueueCounters, QueueGauges, SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters,
-    WatchCounters,
+    AdminCounters, DiskCounters, DiskGauges, LoopCounters, NodeGauges, PeerGauges, ProcessCounters, ProcessGauges,
+    QueueCounters, QueueGauges, SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 
 /// Type of a metric.
@@ -99,6 +98,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_gateway_requests_refused_total",
     "hovercraft_node_bodies_fetched_total",
     "hovercraft_node_clock_refused",
+    "hovercraft_node_disk_wait_seconds",
     "hovercraft_node_diverged",
     "hovercraft_node_elections_started_total",
     "hovercraft_node_elections_won_total",
@@ -106,6 +106,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_node_has_leader",
     "hovercraft_node_is_leader",
     "hovercraft_node_is_ready",
+    "hovercraft_node_is_serving",
     "hovercraft_node_is_voter",
     "hovercraft_node_journal_damaged_total",
     "hovercraft_node_log_applied_index",
@@ -119,10 +120,12 @@ const EXPORTED: &[&str] = &[
     "hovercraft_node_program_version",
     "hovercraft_node_requests_received_total",
     "hovercraft_node_requests_refused_total",
+    "hovercraft_node_service_wait_seconds",
     "hovercraft_node_snapshots_damaged_total",
     "hovercraft_node_snapshots_failed_total",
     "hovercraft_node_snapshots_installed_total",
     "hovercraft_node_snapshots_taken_total",
+    "hovercraft_node_socket_wait_seconds",
     "hovercraft_node_states_diverged_total",
     "hovercraft_node_term",
     "hovercraft_node_unordered_requests",
@@ -172,7 +175,6 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
 fn declared() -> Reference {
     let mut all = Reference::default();
     all.add("node", Kind::Gauge, None, NodeGauges::describe());
-    all.add("node", Kind::Gauge, Some("bottleneck"), OverloadGauges::describe());
     all.add("node", Kind::Counter, None, node::Counters::describe());
     all.add("peer", Kind::Gauge, Some("peer"), PeerGauges::describe());
     all.add("server", Kind::Counter, None, ServerCounters::describe());

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use hovercraft_core::node::{Bottleneck, Histogram, StatusReport};
+use hovercraft_core::node::{Histogram, StatusReport};
 use hovercraft_multicast::RoleStatus;
 
-use super::counters::{NodeGauges, OverloadGauges, PeerGauges};
+use super::counters::{NodeGauges, PeerGauges};
 use super::reference::{MICROSECONDS, REFERENCE};
 
 /// Returns the metrics of a node's report.
@@ -17,6 +17,11 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         is_leader: u64::from(matches!(report.role.as_str(), "leader" | "unreplicated")),
         has_leader: u64::from(report.leader != 0 || report.role == "unreplicated"),
         is_ready: report.unready().is_none().into(),
+        is_serving: report.is_serving.into(),
+        overloaded: report.is_overloaded.into(),
+        socket_wait_us: report.waits.socket_us.into(),
+        disk_wait_us: report.waits.disk_us.into(),
+        service_wait_us: report.waits.service_us.into(),
         is_voter: report.voters.contains(&report.node).into(),
         voters: report.voters.len() as u64,
         halted_index: report.halted.unwrap_or(0),
@@ -36,12 +41,6 @@ pub(super) fn of_node(report: &StatusReport) -> String {
     };
     for (name, value) in own.iter() {
         families.add(&format!("node.{name}"), value);
-    }
-    for bottleneck in Bottleneck::ALL {
-        let gauges = OverloadGauges { overloaded: (report.overload() == Some(bottleneck)).into() };
-        for (name, value) in gauges.iter() {
-            families.add(&format!("node.{name}.{}", bottleneck.name()), value);
-        }
     }
     for peer in &report.peers {
         let gauges = PeerGauges { matched_index: peer.matched, applied_index: peer.applied };

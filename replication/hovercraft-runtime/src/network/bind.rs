@@ -16,7 +16,7 @@ const RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
 pub enum BindError {
     /// Another socket uses the port.
     #[error(
-        "`{field}`: UDP port {} at {} is already in use, perhaps by another process of the same node; find that process \
+        "`{field}`: UDP port {} at {} is already in use; find the process that has it \
          with `ss -ulnp 'sport = :{}'` and stop it, or change `{field}` in the configuration",
         address.port(),
         address.ip(),

@@ -1,5 +1,5 @@
-//! A cluster falls ill in eleven ways. Each time the right alert fires, and `doctor` names the
-//! cause.
+//! A cluster falls ill in many ways. Each time the right alert fires, and `doctor` names the
+//! symptom.
 //!
 //! Every test first sees the cluster without any alert or finding. The illness must then cause its
 //! own alert, and no others except its known consequences.
@@ -34,7 +34,9 @@ fn a_dead_node_and_then_a_lost_majority() {
     patient.nodes.signal(3, libc::SIGKILL);
     patient.suffers_from("NodeDown", "n3", &[]);
     patient.nodes.signal(2, libc::SIGKILL);
-    patient.suffers_from("MajorityLost", "1 of 3", &["NodeDown"]);
+    patient.suffers_from("NotServing", "1 of 3", &[]);
+    patient.nodes.signal(1, libc::SIGKILL);
+    patient.suffers_from("NotServing", "no node answers", &[]);
 }
 
 #[test]
@@ -129,7 +131,7 @@ fn overload() {
     let patient = Patient::of_threads();
     patient.infect(&[1, 2, 3], Flaw::Slow);
     patient.keep_in_flight(500);
-    patient.suffers_from("Overloaded", "the processor limits", &[]);
+    patient.suffers_from("Overloaded", "n3 waits: socket", &[]);
 }
 
 #[test]
@@ -146,6 +148,18 @@ fn a_service_that_panics() {
     let patient = Patient::of_threads();
     patient.infect(&[3], Flaw::Panics);
     patient.suffers_from("ServiceHalted", "n3", &[]);
+    patient.infect(&[1, 2], Flaw::Panics);
+    patient.suffers_from("NotServing", "cluster skip", &[]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_service_that_hangs_on_all_nodes() {
+    let patient = Patient::of_threads();
+    let hang = patient.hang();
+    patient.suffers_from("NotServing", "has executed nothing for", &[]);
+    drop(hang);
+    patient.is_healthy();
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -86,6 +86,11 @@ impl Patient {
 
     pub(super) fn infect(&self, ids: &[usize], flaw: Flaw) {
         ids.iter().for_each(|id| *self.threads[id - 1].1.lock().unwrap() = Some(flaw));
+    }
+
+    /// Blocks the service on all nodes until the result is dropped.
+    pub(super) fn hang(&self) -> Vec<MutexGuard<'_, Option<Flaw>>> {
+        self.threads.iter().map(|(_, flaw)| flaw.lock().unwrap()).collect()
     }
 
     /// Starts n3 again, with a command prefix and a configuration of its own.

@@ -338,9 +338,6 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     let Some(leader) = parts.leader.as_mut().filter(|_| term == ours) else { return };
     let in_step = leader.replicator().in_step();
     let Some(counted) = leader.note_ack(from, ack, context!(parts)) else { return };
-    if ack.heartbeat {
-        parts.load.note_waits(from, ack);
-    }
     if ack.read_question != 0 {
         parts.reads.handle_question(from.node(), parts.peers.process_of(from).1, ack.read_question);
     }

@@ -37,6 +37,7 @@ use super::output::Outbox;
 use super::peers::Peers;
 use super::replica::{Needed, Replica, Restoration, Restored};
 use super::snapshots::Transfer;
+use super::status::Damage;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
 use crate::log::read_cache;
@@ -126,6 +127,11 @@ impl Repair {
             Some(Needed::Snapshot(index, _) | Needed::Entry(index, _)) => index,
             None => self.restoration.log().last(),
         }
+    }
+
+    /// Returns what the repair needs next, for the status report.
+    pub(super) fn damage(&self) -> Damage {
+        Damage { index: self.position(), is_state: matches!(self.restoration.needed(), Some(Needed::Snapshot(..))) }
     }
 
     /// Time at which [`Self::advance`] asks the members again.

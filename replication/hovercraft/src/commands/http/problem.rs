@@ -127,9 +127,10 @@ impl Problem {
             Outcome::Ok(reply) => return Ok(reply),
             Outcome::NotExecuted(NotExecuted::NeverSent) => Self::not_accepted(last_error()),
             Outcome::NotExecuted(NotExecuted::Key(refusal)) => Self::not_accepted(LastError::Key(refusal)),
-            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => {
-                Self::unavailable("the cluster is overloaded", "the request was not executed; repeat it later")
-            }
+            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => Self::unavailable(
+                "the cluster did not admit the request in time",
+                "the request was not executed; repeat it later",
+            ),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) if reason.starts_with(ONLY_READS) => {
                 Self::forbidden("the client key lacks the right to write", reason)
             }
@@ -201,7 +202,7 @@ mod tests {
     fn an_overload_tells_the_caller_to_repeat_its_write_later() {
         let outcome = Outcome::NotExecuted(NotExecuted::Overloaded);
         let problem = Problem::of(outcome, Kind::Write, || LastError::NoReply).unwrap_err();
-        assert_eq!((problem.title, problem.executed), ("the cluster is overloaded", Executed::No));
+        assert_eq!((problem.title, problem.executed), ("the cluster did not admit the request in time", Executed::No));
         let response = problem.response();
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(response.headers()[RETRY_AFTER], "1");

@@ -1,7 +1,7 @@
 //! Draws the model. Everything about three nodes fits into 80 columns and 24 lines.
 
 use hovercraft_core::node::Histogram;
-use hovercraft_program::health::{Activity, OVERLOADED, Severity};
+use hovercraft_program::health::{Activity, OVERLOADED, Severity, waits};
 use hovercraft_program::output::{grouped, short_bytes, short_time};
 use hovercraft_program::status::{REPLIES, counts_drops};
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
@@ -53,9 +53,10 @@ fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
 }
 
 fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) {
-    let [upper, middle, lower] = Layout::vertical([Length(4), Length(9), Fill(1)]).areas(area);
+    let [upper, waiting, middle, lower] = Layout::vertical([Length(4), Length(1), Length(9), Fill(1)]).areas(area);
     frame.render_widget(nodes(model, &[model.selected]), upper);
     let Some(node) = model.interval.node(model.selected) else { return };
+    frame.render_widget(format!(" waits: {}", waits(&node.now)), waiting);
     let [left, right] = Layout::horizontal([Fill(1), Length(38)]).areas(middle);
     let queues = [
         ("requests without an entry", node.now.unordered),
@@ -94,7 +95,10 @@ fn health(model: &Model) -> Vec<Line<'static>> {
     }
     let mut lines = vec![first];
     for finding in model.findings.iter().take(FINDINGS_MAX) {
-        lines.push(Line::from(format!(" {}: {}", finding.check, finding.what)).fg(colour(finding.severity)));
+        let text = format!("{}: {}", finding.check, finding.what);
+        // Indented lines are details, which would crowd out the tables.
+        let summaries = text.lines().filter(|line| !line.starts_with(' '));
+        lines.extend(summaries.map(|line| Line::from(format!(" {line}")).fg(colour(finding.severity))));
     }
     if model.findings.len() > FINDINGS_MAX {
         lines.push(format!(" and {} more, which `doctor` lists", model.findings.len() - FINDINGS_MAX).into());
@@ -220,7 +224,14 @@ mod tests {
     fn screen(open: Option<usize>, width: u16, height: u16) -> String {
         let counters = [("process.uptime_us", 2_000_000), (REPLIES, 5000), ("server.packets_refused_bad_magic", 8)];
         let counters = counters.map(|(name, value)| CounterValue { name: name.into(), value }).into();
-        let mut now = StatusReport { node: 1, role: "leader".into(), term: 7, counters, ..StatusReport::default() };
+        let mut now = StatusReport {
+            node: 1,
+            role: "leader".into(),
+            term: 7,
+            is_serving: true,
+            counters,
+            ..StatusReport::default()
+        };
         now.histograms.push(Histogram::new(TOTAL));
         now.histograms[0].record(95_000);
         let (mut model, nodes) = (Model::default(), vec![Activity { now, ..Activity::default() }]);
@@ -244,23 +255,19 @@ mod tests {
 
     #[test]
     fn an_overload_is_the_verdict_unless_something_has_failed() {
-        let head = |bottleneck: Option<&str>, silent| {
+        let head = |is_overloaded, silent| {
             let ready = StatusReport { node: 1, leader: 1, behind_us: Some(0), ..StatusReport::default() };
-            let now = StatusReport { role: "leader".into(), bottleneck: bottleneck.map(str::to_owned), ..ready };
+            let now = StatusReport { role: "leader".into(), is_serving: true, is_overloaded, ..ready };
             let mut model = Model::default();
             model.update(0, Interval { nodes: vec![Activity::new(None, now, 0.0)], silent, ..Interval::default() });
             health(&model).iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert!(head(None, vec![])[0].starts_with(" HEALTHY "));
-        for bottleneck in ["processor", "link", "disk"] {
-            let lines = head(Some(bottleneck), vec![]);
-            assert!(lines[0].starts_with(" OVERLOADED "), "{lines:?}");
-            assert_eq!(
-                lines[1..],
-                [format!(" Overloaded: n1 is overloaded, and the {bottleneck} limits it; clients wait")]
-            );
-        }
-        assert!(head(Some("disk"), vec![2])[0].starts_with(" WARNING "));
+        assert!(head(false, vec![])[0].starts_with(" HEALTHY "));
+        let lines = head(true, vec![]);
+        assert!(lines[0].starts_with(" OVERLOADED "), "{lines:?}");
+        assert_eq!(lines[1], " Overloaded: n1 is overloaded; clients wait");
+        assert!(lines[2].starts_with(" n1 waits: socket "), "{lines:?}");
+        assert!(head(true, vec![2])[0].starts_with(" WARNING "));
     }
 
     #[test]

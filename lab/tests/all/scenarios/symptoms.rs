@@ -1,7 +1,7 @@
-//! The leader says that the group is overloaded, and which resource limits it (protocol.md §9).
+//! Nodes report overload, their waits, and whether they serve (protocol.md §9).
 //!
-//! In each scenario one resource is scarce. Under light load no node may report an overload. Under
-//! heavy load the leader must name that resource all the time, and stay ready like its followers.
+//! In most scenarios one resource is scarce. Under light load no node may report an overload. Under
+//! heavy load the leader must report it all the time, and stay ready like its followers.
 //! The report must end within three seconds after the load.
 
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::Mode;
 use hovercraft_core::consensus::Role;
-use hovercraft_core::node::{Bottleneck, StatusReport};
+use hovercraft_core::node::{STALL_MAX, StatusReport, Waits};
 use lab::Scenario;
 use lab::scenario::Setup;
 use r2p2::client::{Kind, Route};
@@ -48,7 +48,7 @@ fn leader(s: &Scenario) -> u16 {
 
 /// Keeps `each` requests of `len` bytes outstanding in each of the first `clients`, for `tenths` of
 /// a second. Returns the verdict of the leader after each tenth.
-fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: usize) -> Vec<Option<Bottleneck>> {
+fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: usize) -> Vec<bool> {
     let mut body = Add(1, 1).encode().to_vec();
     body.resize(len, 0);
     let (body, first) = (Bytes::from(body), leader(s));
@@ -64,26 +64,32 @@ fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: 
         assert_eq!(leader(s), first);
         for report in s.running().into_iter().map(|id| status(s, id)) {
             assert_eq!(report.unready(), None);
-            assert!(report.node == u32::from(first) || report.overload().is_none(), "only the leader judges");
+            assert!(report.is_serving);
+            assert!(report.node == u32::from(first) || !report.is_overloaded, "only the leader judges");
         }
         let counters = s.counters(first);
         let counts = [counters.requests_received, counters.requests_marked, counters.requests_over_full_link];
         println!("received, marked, over a full link: {counts:?}");
-        status(s, first).overload()
+        status(s, first).is_overloaded
     };
     (0..tenths).map(verdict).collect()
 }
 
+/// Overloads the cluster, and returns the waits under that load: the leader's first.
 #[track_caller]
-fn is_limited_by(mut s: Scenario, len: usize, bottleneck: Bottleneck) {
+fn overload(mut s: Scenario, len: usize) -> Vec<Waits> {
     assert_eq!(s.add(1, 1), 1);
     s.run_for(100 * MS);
-    assert_eq!(offer(&mut s, (1, 1), len, 10), [None; 10], "one request at a time");
+    assert_eq!(offer(&mut s, (1, 1), len, 10), [false; 10], "one request at a time");
     let heavy = offer(&mut s, (CLIENTS, 16), len, 40);
     // Clients report a full link only once they no longer retransmit, which may take a second.
-    assert_eq!(heavy[25..], [Some(bottleneck); 15], "{heavy:?}");
+    assert_eq!(heavy[25..], [true; 15], "{heavy:?}");
+    let mut ids = s.running();
+    ids.sort_by_key(|id| *id != leader(&s));
+    let waits = ids.into_iter().map(|id| status(&s, id).waits).collect();
     s.until("the clients have sent everything", |world| world.clients().all(|client| client.outstanding() == 0));
-    assert_eq!(offer(&mut s, (1, 1), len, 30).last(), Some(&None));
+    assert_eq!(offer(&mut s, (1, 1), len, 30).last(), Some(&false));
+    waits
 }
 
 fn with_slow_services(setup: Setup) -> Scenario {
@@ -93,13 +99,13 @@ fn with_slow_services(setup: Setup) -> Scenario {
 }
 
 #[test]
-fn slow_services_are_a_limit_of_the_processor() {
-    is_limited_by(with_slow_services(cluster(3)), SHORT, Bottleneck::Processor);
+fn slow_services_show_in_the_service_wait() {
+    let waits = overload(with_slow_services(cluster(3)), SHORT);
+    assert!(waits[0].service_us >= 1000 && waits[0].disk_us == 0, "{waits:?}");
 }
 
-/// A sync takes longer than the wait in the socket, but the disks keep up.
 #[test]
-fn a_leader_that_cannot_read_its_socket_is_limited_by_its_processor_and_not_by_its_disk() {
+fn a_leader_that_cannot_read_its_socket_shows_a_socket_wait() {
     let setup = cluster(3).with(|config| {
         (config.node.durable, config.disk.latency) = (true, 6 * MS);
         config.node.limits.replier_queue_max = 256;
@@ -107,53 +113,53 @@ fn a_leader_that_cannot_read_its_socket_is_limited_by_its_processor_and_not_by_i
     let mut s = setup.registers();
     let leader = s.elect();
     s.host_mut(leader).settings_mut().processing = Some(MS / 2);
-    is_limited_by(s, SHORT, Bottleneck::Processor);
+    let waits = overload(s, SHORT);
+    assert!(waits[0].socket_us >= 1000, "{waits:?}");
 }
 
 /// The disk of the leader is fast, so it sees only late acknowledgements.
 #[test]
-fn slow_disks_of_the_followers_are_a_limit_of_the_disk() {
+fn slow_disks_of_the_followers_show_in_their_disk_waits() {
     let mut s = cluster(3).durable().registers();
     let [_, followers @ ..] = s.cast::<3>();
     for id in followers {
         s.host_mut(id).volume_mut().set_speed(DiskConfig { latency: 10 * MS, jitter: MS });
     }
-    is_limited_by(s, SHORT, Bottleneck::Disk);
+    let waits = overload(s, SHORT);
+    assert!(waits[0].disk_us < 5000 && waits[1].disk_us >= 9000, "{waits:?}");
 }
 
 #[test]
-fn long_requests_on_a_narrow_link_are_a_limit_of_the_link() {
+fn long_requests_on_a_narrow_link_are_an_overload() {
     let setup = cluster(3).with(|config| config.network.bandwidth = Some(20_000_000));
-    is_limited_by(setup.registers(), 4000, Bottleneck::Link);
+    overload(setup.registers(), 4000);
 }
 
-/// The nodes have disks, and the leader must not blame them for the late acknowledgements.
 #[test]
-fn distant_followers_are_a_limit_of_the_link() {
+fn distant_followers_are_an_overload() {
     let setup = cluster(3).with(|config| {
         (config.node.durable, config.network.latency) = (true, Latency::jittered(5 * MS, MS / 100));
         config.node.limits.window_entries_max = 24;
     });
-    is_limited_by(setup.registers(), SHORT, Bottleneck::Link);
+    overload(setup.registers(), SHORT);
 }
 
 #[test]
-fn an_unreplicated_node_tells_its_processor_from_its_link() {
-    is_limited_by(with_slow_services(alone()), SHORT, Bottleneck::Processor);
+fn an_unreplicated_node_reports_overload() {
+    overload(with_slow_services(alone()), SHORT);
     let narrow = alone().with(|config| config.network.bandwidth = Some(20_000_000));
-    is_limited_by(narrow.registers(), 4000, Bottleneck::Link);
+    overload(narrow.registers(), 4000);
 }
 
-/// A thread that waits for a processor also acknowledges and answers late.
 #[test]
-fn followers_that_wait_for_a_processor_are_no_limit_of_the_link() {
+fn followers_that_wait_for_a_processor_are_an_overload() {
     let mut s = cluster(3).registers();
     let [_, followers @ ..] = s.cast::<3>();
     for id in followers {
         s.host_mut(id).settings_mut().processing = Some(MS / 2);
     }
     let verdicts = offer(&mut s, (CLIENTS, 16), SHORT, 25);
-    assert_eq!(verdicts[15..], [Some(Bottleneck::Processor); 10], "{verdicts:?}");
+    assert_eq!(verdicts[15..], [true; 10], "{verdicts:?}");
 }
 
 /// The client holds most requests back, and the leader sees only a few in each period.
@@ -162,7 +168,7 @@ fn a_client_that_holds_long_requests_back_for_a_narrow_link_shows_the_overload()
     let mut s = cluster(3).with(|config| config.network.bandwidth = Some(5_000_000)).registers();
     s.elect();
     let verdicts = offer(&mut s, (1, 16), 50_000, 40);
-    assert_eq!(verdicts[25..], [Some(Bottleneck::Link); 15], "{verdicts:?}");
+    assert_eq!(verdicts[25..], [true; 15], "{verdicts:?}");
 }
 
 fn set_disk(s: &mut Scenario, id: u16, latency: Duration) {
@@ -191,7 +197,7 @@ fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
 
 /// The disks work for 300 ms between their stalls, as when a journal grows on a throttled device.
 #[test]
-fn disks_that_stall_for_seconds_are_a_limit_of_the_disk() {
+fn disks_that_stall_for_seconds_are_an_overload() {
     let mut s = cluster(3).durable().registers();
     s.elect();
     let mut verdicts = Vec::new();
@@ -201,5 +207,50 @@ fn disks_that_stall_for_seconds_are_a_limit_of_the_disk() {
             verdicts.extend(offer(&mut s, (4, 16), SHORT, tenths));
         }
     }
-    assert_eq!(verdicts[42..], [Some(Bottleneck::Disk); 30], "{verdicts:?}");
+    assert_eq!(verdicts[42..], [true; 30], "{verdicts:?}");
+}
+
+fn serving(s: &Scenario) -> Vec<bool> {
+    s.running().into_iter().map(|id| status(s, id).is_serving).collect()
+}
+
+#[test]
+fn an_idle_cluster_serves_and_one_whose_disks_freeze_does_not() {
+    let mut s = cluster(3).durable().registers();
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(2 * STALL_MAX);
+    assert_eq!(serving(&s), [true; 3]);
+
+    (1..=3).for_each(|id| set_disk(&mut s, id, 2 * STALL_MAX));
+    s.client(0).begin(Add(1, 1));
+    s.run_for(STALL_MAX + 500 * MS);
+    assert_eq!(serving(&s), [false; 3]);
+
+    (1..=3).for_each(|id| set_disk(&mut s, id, MS));
+    s.run_for(3 * STALL_MAX);
+    assert_eq!(serving(&s), [true; 3]);
+}
+
+#[test]
+fn an_idle_leader_serves_only_with_a_majority() {
+    let mut s = cluster(3).registers();
+    let [_, a, b] = s.cast();
+    s.kill(a);
+    s.run_for(2 * STALL_MAX);
+    assert_eq!(serving(&s), [true; 2]);
+    s.kill(b);
+    s.run_for(STALL_MAX);
+    assert_eq!(serving(&s), [false]);
+}
+
+#[test]
+fn an_unreplicated_node_serves_until_its_service_hangs() {
+    let mut s = alone().registers();
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(2 * STALL_MAX);
+    assert_eq!(serving(&s), [true]);
+    s.host_mut(1).settings_mut().service_time = 2 * STALL_MAX;
+    s.client(0).begin(Add(1, 1));
+    s.run_for(STALL_MAX + 500 * MS);
+    assert_eq!(serving(&s), [false]);
 }

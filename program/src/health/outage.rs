@@ -1,0 +1,144 @@
+//! The finding that the cluster does not serve.
+//!
+//! It rests on one symptom, [`StatusReport::is_serving`], so it also covers failures that nobody
+//! has foreseen. The rest of this module only lists what each node reports, and what to do about it.
+
+use std::time::Duration;
+
+use hovercraft_core::node::{STALL_MAX, StatusReport};
+
+use super::diagnosis::{NOT_SERVING, START_IT, halt_remedy};
+use super::finding::{Finding, Severity};
+use crate::output::short_time;
+
+/// Returns a finding if the cluster does not serve. Its first line is a summary, and each node has
+/// a further line, with indented details. `silent` has the nodes that sent no report.
+pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Finding> {
+    if serves(reports) {
+        return None;
+    }
+    let Some(newest) = reports.iter().max_by_key(|report| report.epoch) else {
+        let finding = Severity::Critical.of(NOT_SERVING, "the cluster does not serve: no node answers");
+        return Some(
+            finding.todo("Start the nodes. If they run, check their addresses, the firewall and the key file."),
+        );
+    };
+
+    let voters = &newest.voters;
+    let intact = reports.iter().filter(|report| voters.contains(&report.node) && can_vote(report)).count();
+    let summary = match voters.len() {
+        0 => "the cluster does not serve".to_owned(),
+        all => format!("the cluster does not serve: {intact} of {all} voters answer with their data"),
+    };
+    let mut lines = vec![summary];
+    lines.extend(reports.iter().map(|report| describe(report)));
+    lines.extend(silent.iter().map(|id| format!("n{id} does not answer\n  {START_IT}")));
+
+    let finding = Severity::Critical.of(NOT_SERVING, lines.join("\n"));
+    Some(if !voters.is_empty() && intact <= voters.len() / 2 {
+        finding.todo(remedy_without_majority(reports, voters))
+    } else if !voters.is_empty() && reports.iter().all(|report| report.leader == 0) {
+        finding.todo("Read the logs, and check that the nodes reach each other by UDP at their peer addresses.")
+    } else {
+        finding.todo("Read the logs of the nodes.")
+    })
+}
+
+/// A leader that orders nothing looks idle to its followers, so they count only if no leader
+/// answers. It may be out of reach only from this machine.
+fn serves(reports: &[&StatusReport]) -> bool {
+    let term = reports.iter().map(|report| report.term).max();
+    match reports.iter().find(|report| report.role == "leader" && Some(report.term) == term) {
+        Some(leader) => leader.is_serving,
+        None => reports.iter().any(|report| report.is_serving),
+    }
+}
+
+/// Returns what a node reports, and the remedy if it concerns only this node.
+fn describe(report: &StatusReport) -> String {
+    let StatusReport { node, role, term, last, commit, applied, .. } = report;
+    let stalled = Duration::from_micros(report.stalled_us);
+    let position = format!("{role} in term {term}; last entry {last}, committed {commit}, executed {applied}");
+    if let Some(index) = report.halted {
+        let remedy = halt_remedy(report, index);
+        return format!("n{node} is not ready: its service has panicked on entry {index}\n  {remedy}");
+    }
+    if stalled >= STALL_MAX && report.not_ready.is_none() {
+        let waits = super::waits(report);
+        return format!("n{node} has executed nothing for {}\n  {position}\n  waits: {waits}", short_time(stalled));
+    }
+    match report.unready() {
+        Some(reason) if !can_vote(report) => format!("n{node} is not ready: {reason}"),
+        Some(reason) => format!("n{node} is not ready: {reason}\n  {position}"),
+        None => format!("n{node} reports no fault\n  {position}"),
+    }
+}
+
+fn can_vote(report: &StatusReport) -> bool {
+    !report.is_waiting() && report.damage.is_none()
+}
+
+fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String {
+    const RESTORE: &str = "restore a backup with `hovercraft cluster restore`";
+    let has_state = |report: &StatusReport| !report.is_waiting() && report.damage.is_none_or(|lost| !lost.is_state);
+    let survivors = || reports.iter().filter(|report| has_state(report));
+    let readable = |report: &StatusReport| report.damage.map_or(report.last, |lost| lost.index.saturating_sub(1));
+    let last_resort = match survivors().max_by_key(|report| readable(report)) {
+        Some(best) => format!(
+            "{RESTORE}, or run `hovercraft cluster recover {}`, which loses all writes after entry {}",
+            best.node,
+            readable(best)
+        ),
+        None => RESTORE.to_owned(),
+    };
+
+    if voters.iter().any(|id| reports.iter().all(|report| report.node != *id || report.is_waiting())) {
+        return format!("Start the missing voters with their data. Only if it is lost for good, {last_resort}.");
+    }
+    let lost_states = reports.iter().filter_map(|report| report.damage).filter(|lost| lost.is_state);
+    match lost_states.map(|lost| lost.index).min() {
+        Some(needed) if survivors().all(|report| report.last < needed) => format!(
+            "No node that answers has intact state up to entry {needed}, so they cannot repair each other. Copy the \
+             data directories, and then {last_resort}."
+        ),
+        _ => format!("Read the logs of the nodes under repair. If no member supplies their data, {last_resort}."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::node::Damage;
+
+    use super::*;
+
+    fn intact(node: u32, last: u64) -> StatusReport {
+        StatusReport { node, last, role: "follower".into(), voters: vec![1, 2, 3], ..StatusReport::default() }
+    }
+
+    fn without_state(node: u32) -> StatusReport {
+        StatusReport { damage: Some(Damage { index: 100, is_state: true }), ..intact(node, 120) }
+    }
+
+    #[test]
+    fn the_remedy_for_lost_state_depends_on_what_the_other_members_have() {
+        let remedy = |third| outage(&[&without_state(1), &without_state(2), &third], &[]).unwrap().todo;
+
+        let too_old = remedy(intact(3, 99));
+        assert!(too_old.contains("cannot repair") && too_old.contains("cluster recover 3"), "{too_old}");
+        let all_lost = remedy(without_state(3));
+        assert!(all_lost.contains("cluster restore") && !all_lost.contains("recover"), "{all_lost}");
+        assert!(remedy(intact(3, 100)).starts_with("Read the logs"));
+
+        let one_down = outage(&[&without_state(1), &intact(2, 5)], &[3]).unwrap();
+        assert!(one_down.todo.starts_with("Start the missing") && one_down.what.contains("n3 does not answer"));
+    }
+
+    #[test]
+    fn idle_followers_do_not_hide_a_stalled_leader() {
+        let leader = StatusReport { role: "leader".into(), leader: 1, stalled_us: 6_000_000, ..intact(1, 9) };
+        let follower = StatusReport { leader: 1, is_serving: true, ..intact(2, 9) };
+        assert!(outage(&[&leader, &follower], &[]).unwrap().what.contains("n1 has executed nothing for 6.0 s"));
+        assert!(outage(&[&follower], &[1]).is_none());
+        assert!(outage(&[&leader, &StatusReport { term: 1, ..follower }], &[]).is_none(), "it was deposed");
+    }
+}
