@@ -29,6 +29,7 @@ fn calls_are_answered_when_everything_else_is_full() {
         assert_eq!(server.reply("", &json!({ "Add": 1 })), sum);
     }
     assert_eq!(server.reply(&sessions[0], &json!("Get")), 10);
+    until("the full server is ready", || server.send("GET /readyz HTTP/1.1", "").0 == 200);
     assert!(server.limits()["connections"]["displaced"].as_u64() >= Some(300 - max("connections")));
 
     let opened = (streams.len() + sessions.len()) as u64;

@@ -3,6 +3,7 @@
 mod access;
 mod browser;
 mod calls;
+mod health;
 mod limits;
 mod memory;
 mod server;

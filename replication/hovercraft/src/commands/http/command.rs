@@ -19,7 +19,7 @@ use super::sites::Sites;
 /// POST /call takes a request as JSON and returns the reply. With the header Idempotency-Key, a
 /// write is executed once, however often and at whichever server it is repeated. A caller that
 /// holds locks or receives messages opens a session with POST /sessions. GET /openapi.json
-/// describes all paths, requests and replies.
+/// describes all paths, requests and replies. GET /livez and GET /readyz answer health probes.
 ///
 /// On a loopback address the server answers only this user and root. On any other address it needs
 /// --tokens or --insecure. The files of tokens, keys and certificates may be replaced while it

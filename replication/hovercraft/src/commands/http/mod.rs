@@ -11,6 +11,7 @@
 //! | `POST /events` | sends a request in a new session, and streams its messages |
 //! | `GET /events?request=…` | the same for a read |
 //! | `GET /limits` | returns the limits of the server, and their use |
+//! | `GET /livez`, `GET /readyz` | tell anyone whether the server runs, and the cluster serves |
 //! | `GET /openapi.json` | describes all of this for tools |
 //!
 //! A session lives in the process that has opened it, so no other process uses its sequence
@@ -24,6 +25,7 @@ mod command;
 mod components;
 mod connections;
 mod events;
+mod health;
 mod inspect;
 mod limits;
 mod openapi;

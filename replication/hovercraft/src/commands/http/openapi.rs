@@ -52,6 +52,11 @@ pub(super) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
             "default": problem,
         },
     });
+    let health = |id: &str, summary: &str| {
+        let yes = json!({ "description": "Yes", "content": { "text/plain": { "schema": { "type": "string" } } } });
+        let responses = json!({ "200": yes, "default": problem });
+        json!({ "get": { "operationId": id, "summary": summary, "security": [], "responses": responses } })
+    };
     let paths = json!({
         "/call": {
             "post": call("postCall", "Send a request without a session", "Any server can repeat it."),
@@ -102,6 +107,8 @@ pub(super) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
                 "responses": with_reply,
             },
         },
+        "/livez": health("getLiveness", "Whether this server responds"),
+        "/readyz": health("getReadiness", "Whether the cluster serves through this server; 503 if not"),
         "/limits": { "get": {
             "operationId": "getLimits",
             "summary": "The limits of this server, and their use",

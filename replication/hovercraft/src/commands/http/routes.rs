@@ -20,6 +20,7 @@ use super::call::{Body, Budget, Call, idempotency_key, no_content, response};
 use super::caller::Caller;
 use super::connections::Connection;
 use super::events::{self, COMMENT, event, query_parameter};
+use super::health;
 use super::problem::Problem;
 use super::session::{Lifetime, Session};
 use super::state::State;
@@ -47,10 +48,14 @@ pub(super) struct Peer {
 /// Answers a request.
 pub(super) async fn answer(state: &Arc<State>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
     let (head, body) = request.into_parts();
-    let (reply, origin) = match state.sites().check(&head, peer.local, peer.tls.as_deref()) {
-        Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
-        Ok(origin) => (admit(state, peer, head, body).await, origin),
-        Err(problem) => (Err(problem), None),
+    let (reply, origin) = if let Some(reply) = health::answer(state, &head).await {
+        (reply, None)
+    } else {
+        match state.sites().check(&head, peer.local, peer.tls.as_deref()) {
+            Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
+            Ok(origin) => (admit(state, peer, head, body).await, origin),
+            Err(problem) => (Err(problem), None),
+        }
     };
     let mut response = reply.unwrap_or_else(Problem::response);
     let headers = response.headers_mut();

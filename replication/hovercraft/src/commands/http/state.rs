@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::backlog::Backlogs;
 use super::caller::{Caller, KeyFile};
 use super::connections::Connections;
+use super::health::Readiness;
 use super::limits::{BODY_BYTES_MAX, Limits, MESSAGE_BYTES_MAX, Slots};
 use super::lock;
 use super::openapi;
@@ -44,6 +45,7 @@ pub(super) struct State {
     clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
     sessions: Sessions,
     room: Room,
+    readiness: Readiness,
     /// The body of `GET /openapi.json`, which all responses share.
     description: OnceLock<Bytes>,
     /// Signals that the server is stopping. Each connection and each session holds a receiver of
@@ -69,7 +71,18 @@ impl State {
         };
         let (tokens, clients, sessions) = (tokens.map(Mutex::new), Mutex::default(), Sessions::default());
         let (description, stopping) = (OnceLock::new(), watch::Sender::new(false));
-        Self { app, options, sites, tokens, clients, sessions, room, description, stopping }
+        Self {
+            app,
+            options,
+            sites,
+            tokens,
+            clients,
+            sessions,
+            room,
+            readiness: Readiness::default(),
+            description,
+            stopping,
+        }
     }
 
     pub(super) const fn app(&self) -> &'static AnyApp {
@@ -86,6 +99,15 @@ impl State {
 
     pub(super) const fn room(&self) -> &Room {
         &self.room
+    }
+
+    pub(super) const fn readiness(&self) -> &Readiness {
+        &self.readiness
+    }
+
+    /// Returns a caller for each key with which this server acts, in a stable order.
+    pub(super) fn one_caller_per_key(&self) -> Vec<Caller> {
+        self.tokens.as_ref().map_or_else(|| vec![Caller::default()], |tokens| lock(tokens).one_caller_per_key())
     }
 
     pub(super) const fn has_tokens(&self) -> bool {

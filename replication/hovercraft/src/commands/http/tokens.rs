@@ -69,6 +69,12 @@ impl Tokens {
         self.table.iter().flat_map(Table::values).any(|named| **named == *key)
     }
 
+    /// Returns a caller for each key file, in the order of their paths.
+    pub(super) fn one_caller_per_key(&mut self) -> Vec<Caller> {
+        let by_key: BTreeMap<_, _> = self.table().into_iter().flatten().map(|(token, key)| (key, *token)).collect();
+        by_key.into_iter().map(|(key, token)| Caller::with_token(token, Arc::clone(key))).collect()
+    }
+
     fn table(&mut self) -> Option<&Table> {
         if self.file.has_changed() {
             self.table = read(self.file.path(), self.keys_max)

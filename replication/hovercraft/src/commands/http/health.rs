@@ -1,0 +1,125 @@
+//! `GET /livez` and `GET /readyz`, for Kubernetes probes and load balancers.
+//!
+//! Anyone may ask, so a request only reads the result of one background check, and takes nothing
+//! from the server's budgets. The check renews the session of the client that carries the calls. A
+//! renewal takes the path of a write, but needs no knowledge of the service, and is admitted under
+//! overload and above the quota.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use hovercraft_runtime::client::{ConnectError, Frontend, LastError, Operator};
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::call::{Body, response};
+use super::problem::Problem;
+use super::state::State;
+
+/// Minimum time between the starts of two checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a successful check counts. It spans one failed check, so that an election does
+/// not take all servers out of a load balancer.
+const READY_FOR: Duration = Duration::from_secs(5);
+/// Time for which a request waits for the first success. A Kubernetes probe times out after 1 s.
+const FIRST_WAIT: Duration = Duration::from_millis(500);
+
+/// The time of the last successful check. Checks start with the first request for it, so that a
+/// server without probes adds nothing to the log of an idle cluster.
+#[derive(Debug, Default)]
+pub(super) struct Readiness(OnceLock<watch::Receiver<Option<Instant>>>);
+
+#[derive(Debug, thiserror::Error)]
+enum CheckError {
+    #[error("the token file is unusable or empty; correct it")]
+    NoToken,
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    NoReply(LastError),
+}
+
+/// Answers a request for a health endpoint. Returns `None` for any other path.
+pub(super) async fn answer(state: &Arc<State>, head: &Parts) -> Option<Result<Response<Body>, Problem>> {
+    let ok = || Ok(response(StatusCode::OK, "text/plain", "ok\n"));
+    Some(match head.uri.path() {
+        "/livez" | "/readyz" if !matches!(head.method, Method::GET | Method::HEAD) => {
+            Err(Problem::wrong_method("GET, HEAD", "this path accepts only GET and HEAD"))
+        }
+        "/livez" => ok(),
+        "/readyz" if is_ready(state).await => ok(),
+        // The details may name key files, and the caller is not authenticated.
+        "/readyz" => Err(Problem::unavailable(
+            "the cluster does not serve through this server",
+            "read the log of this server, and run `hovercraft doctor`",
+        )),
+        _ => return None,
+    })
+}
+
+async fn is_ready(state: &Arc<State>) -> bool {
+    let mut confirmed = state.readiness().0.get_or_init(|| start_checks(Arc::clone(state))).clone();
+    _ = timeout(FIRST_WAIT, confirmed.wait_for(Option::is_some)).await;
+    confirmed.borrow().is_some_and(|at| Instant::now() < at + READY_FOR)
+}
+
+fn start_checks(state: Arc<State>) -> watch::Receiver<Option<Instant>> {
+    let (sender, receiver) = watch::channel(None);
+    let mut stopping = state.stopping();
+    tokio::spawn(async move {
+        tokio::select! {
+            () = check_forever(&state, &sender) => {}
+            _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
+        }
+    });
+    receiver
+}
+
+async fn check_forever(state: &State, confirmed: &watch::Sender<Option<Instant>>) {
+    let mut failures = 0;
+    let mut is_failing = false;
+    loop {
+        let next = Instant::now() + CHECK_INTERVAL;
+        let result = check(state, failures).await;
+        match &result {
+            Ok(()) if is_failing => tracing::info!("the readiness check succeeds again"),
+            Err(error) if !is_failing => tracing::warn!("the readiness check has failed: {error}"),
+            _ => {}
+        }
+
+        is_failing = result.is_err();
+        if is_failing {
+            failures += 1;
+        } else {
+            confirmed.send_replace(Some(Instant::now()));
+        }
+        sleep_until(next).await;
+    }
+}
+
+/// Checks the cluster once. Each failure moves on to the next key, because one revoked key must
+/// not take the server away from all other callers.
+async fn check(state: &State, failures: usize) -> Result<(), CheckError> {
+    let callers = state.one_caller_per_key();
+    let position = failures.checked_rem(callers.len()).ok_or(CheckError::NoToken)?;
+    let caller = &callers[position];
+
+    let options = state.options_for(caller);
+    if options.frontend == Frontend::Router {
+        // There are no sessions behind a router, but any node that answers can serve alone.
+        let mut operator = Operator::connect(&options)?;
+        return match tokio::task::spawn_blocking(move || operator.members(CHECK_TIMEOUT)).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(CheckError::NoReply(LastError::NoNode)),
+        };
+    }
+
+    let client = state.shared_client(caller)?;
+    match timeout(CHECK_TIMEOUT, client.renew()).await {
+        Ok(true) => Ok(()),
+        _ => Err(CheckError::NoReply(client.last_error())),
+    }
+}
