@@ -12,7 +12,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use crate::{check, needs_linux};
+use crate::check;
 
 /// Returns the available and the total bytes of the file system that contains `path`.
 ///
@@ -68,29 +68,6 @@ pub fn drop_cache(file: &File, offsets: Range<u64>) {
             libc::munmap(map, len);
         }
     }
-}
-
-/// Checks that the file system overwrites in place, so that writes to mapped pages of `file` need
-/// no new disk space. Otherwise, as on btrfs and APFS, a full disk would end the process with
-/// SIGBUS.
-///
-/// # Errors
-/// If the file system is not known to overwrite in place, and on every system but Linux.
-pub fn check_overwrites_in_place(file: &File) -> io::Result<()> {
-    prefer_linux!(file::check_overwrites_in_place(file));
-    _ = file;
-    Err(needs_linux("writing to mapped pages"))
-}
-
-/// Loads mapped pages and makes them writable, so that a write to them does not block. `pages`
-/// begins at the start of a page.
-///
-/// # Errors
-/// If the pages cannot be prepared, and on every system but Linux.
-pub fn prepare_for_writing(pages: &mut [u8]) -> io::Result<()> {
-    prefer_linux!(file::prepare_for_writing(pages));
-    _ = pages;
-    Err(needs_linux("writing to mapped pages"))
 }
 
 /// Returns whether a file may have a POSIX access control list. The group permissions then apply to

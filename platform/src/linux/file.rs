@@ -9,8 +9,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use crate::check;
-
 pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
     File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory)
 }
@@ -24,20 +22,6 @@ pub(crate) fn drop_cache(file: &File, offsets: Range<u64>) {
         // SAFETY: the descriptor is open, and the call accesses no memory.
         unsafe { libc::posix_fadvise(file.as_raw_fd(), from, len, advice) };
     }
-}
-
-pub(crate) fn check_overwrites_in_place(file: &File) -> io::Result<()> {
-    // SAFETY: the structure consists of integers.
-    let mut about: libc::statfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the descriptor is open, and the call writes only to the structure.
-    check(unsafe { libc::fstatfs(file.as_raw_fd(), &raw mut about) })?;
-    let is_known = [libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&about.f_type);
-    if is_known { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
-}
-
-pub(crate) fn prepare_for_writing(pages: &mut [u8]) -> io::Result<()> {
-    // SAFETY: the memory is borrowed, and this advice does not change its contents.
-    check(unsafe { libc::madvise(pages.as_mut_ptr().cast(), pages.len(), libc::MADV_POPULATE_WRITE) })
 }
 
 pub(crate) fn has_posix_acl(path: &Path) -> bool {

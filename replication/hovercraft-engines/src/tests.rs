@@ -120,24 +120,6 @@ fn registers_with_missing_values_are_damage() {
     assert!(refused > 0);
 }
 
-/// Under load, one window follows another. With `sync` there are none.
-#[test]
-fn batches_survive_in_mapped_windows() {
-    for safety in [Safety::Written, Safety::Synced] {
-        let directory = TempStore::new();
-        let (mut store, _) = directory.load(safety, 1 << 20).unwrap();
-        for index in 1..=if safety == Safety::Written { 1000 } else { 150 } {
-            if !store.write_nonblocking(&batch(index, 1000)).unwrap() {
-                store.write(&batch(index, 1000)).and_then(|()| store.sync()).unwrap();
-                // Whether a window opens depends on the current speed of the machine.
-                assert!(!store.prepare_nonblocking().unwrap() || safety == Safety::Written);
-            }
-        }
-        drop(store);
-        assert_eq!(directory.inspect().unwrap().log.last(), if safety == Safety::Written { 1000 } else { 150 });
-    }
-}
-
 #[test]
 fn segments_that_are_removed_and_reused_beside_a_reader_are_no_damage() {
     use std::sync::atomic::{AtomicU64, Ordering};

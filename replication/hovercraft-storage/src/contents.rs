@@ -35,14 +35,10 @@ impl Contents {
         Payload { before: self.position(), batch: Cow::Borrowed(batch), log: None }
     }
 
-    /// Returns the payload of a safety marker: an empty journal record that follows `batch` and
-    /// states that `batch` is persisted. `batch` may only append log entries; it must not begin a
-    /// new [revision](Self::is_revision).
-    pub(super) fn mark_after(&self, batch: &Persist) -> Payload<'static> {
-        let appended = if batch.is_repair { 0 } else { batch.records.len() as u64 };
-        let before = Position { last: self.stored.log.last() + appended, ..self.position() };
-        let mark = Persist { number: self.stored.number.max(batch.number), first: 1, ..Persist::default() };
-        Payload { before, batch: Cow::Owned(mark), log: None }
+    /// Returns the payload of an empty record, which only states the current position.
+    pub(super) fn mark(&self) -> Payload<'static> {
+        let mark = Persist { number: self.stored.number, first: 1, ..Persist::default() };
+        Payload { before: self.position(), batch: Cow::Owned(mark), log: None }
     }
 
     /// Returns a summary: the payload of a journal record that repeats the store's whole state,
@@ -69,7 +65,7 @@ impl Contents {
     /// Whether `batch` begins a new *revision* of the journal: if it is lost, later records do not
     /// show what it changed. Examples are a new vote and a truncation. Appending entries of the
     /// log's last term begins none, nor do repairs or updates of `hashes` and `peers`.
-    pub(super) fn is_revision(&self, batch: &Persist) -> bool {
+    fn is_revision(&self, batch: &Persist) -> bool {
         let Stored { hard_state, boot_ids, log, .. } = &self.stored;
         let is_other_log = |term| term != log.last_term() || batch.first != log.last() + 1;
         batch.hard_state.is_some_and(|new| new != *hard_state)

@@ -26,8 +26,6 @@ use hovercraft_core::storage::{DiskSpace, StorageError};
 
 /// Size of a memory page in bytes. Everything written to a segment ends at a page boundary.
 pub const PAGE: u64 = 4096;
-/// Length in bytes of a [`Window`], a part of a file that can be written without blocking.
-pub const WINDOW_BYTES: u64 = 256 << 10;
 
 /// A shared handle of a file system.
 pub type Files = Arc<dyn FileSystem>;
@@ -122,28 +120,6 @@ pub trait File: Debug + Send {
     /// disk. A page that extends beyond `offsets` stays cached, and so may a page that is not
     /// synced.
     fn bypass_cache(&self, offsets: Range<u64>);
-
-    /// Records that the file's contents now end at the offset `end`. Returns whether they grow fast
-    /// enough to fill a memory-mapped `Window` before it expires.
-    fn is_window_worthwhile(&mut self, end: u64) -> bool;
-
-    /// Opens a `Window`: a fixed-size region of the file that can be written without blocking. The
-    /// window begins with the page that contains the offset `end`. Any contents from `end` to the
-    /// end of the window are replaced by zeros.
-    fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>>;
-}
-
-/// A region of a file, [`WINDOW_BYTES`] long, to which writes do not block. It expires after a
-/// limited time, and then accepts no more writes.
-pub trait Window: Debug + Send {
-    /// Number of bytes from the file offset `at` to the end of this window, the part of the file
-    /// that can be written without blocking.
-    fn room_from(&self, at: u64) -> u64;
-
-    /// Writes `record` at the file offset `at` without blocking, and then `marker` directly after
-    /// it. The marker states that the record is persisted. Returns `false` if the bytes do not fit
-    /// into this writable part of the file, or if its time limit has passed.
-    fn write(&mut self, at: u64, record: &[u8], marker: &[u8]) -> bool;
 }
 
 /// A database of a few small values that are overwritten in place.

@@ -14,7 +14,7 @@ use hovercraft_core::storage::{HardState, Journal, Persist, StorageError, Stored
 
 use super::cursor::Cursor;
 use super::directory::segment_path;
-use super::file_system::{Files, WINDOW_BYTES};
+use super::file_system::Files;
 use super::index::{Extent, Index, POINT_EVERY, Span};
 use super::record::{RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader};
 
@@ -204,9 +204,8 @@ impl Journal for DiskJournal {
         }
         let last = pass.last.header.number;
         if let Some(segment) = self.index.segment(pass.segment).filter(|_| pass.segment <= last) {
-            // Dropping a page writes it to the disk, which would make a write to the window wait.
-            let is_written = pass.segment == newest.header.number && segment.end != pass.last.end;
-            let cached = segment.end.saturating_sub(if is_written { WINDOW_BYTES } else { 0 });
+            // The page at the end may still be written, so it stays in the cache.
+            let cached = segment.end;
             let segment = if pass.segment == last { pass.last } else { segment };
             match self.check(segment, pass.at, cached) {
                 Ok(at) if at < segment.end => pass.at = at,

@@ -11,7 +11,7 @@ use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 
 use crate::config::derive;
 use crate::directory::{remove_file, spare_path};
-use crate::file_system::{Access, Files, WINDOW_BYTES};
+use crate::file_system::{Access, Files};
 
 const BALLAST: &str = "ballast";
 
@@ -19,13 +19,6 @@ const BALLAST: &str = "ballast";
 /// four times `DiskSpace::floor`, the free space below which a node accepts no new log entries.
 pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
     files.room(path).is_none_or(|room| room.available >= 4 * room.floor() + 2 * bytes)
-}
-
-/// Whether the journal may grow by a memory-mapped window, which takes all its room at once. A
-/// window does not shrink with the disk, as segments do. So it may take only a quarter of the floor,
-/// and of the free space.
-pub(crate) fn fits_window(files: &Files, path: &Path) -> bool {
-    files.room(path).is_none_or(|room| room.floor().min(room.available) >= 4 * WINDOW_BYTES)
 }
 
 /// Removes the spare file, an old segment kept for reuse, if disk space is scarce.

@@ -21,7 +21,7 @@ use std::path::Path;
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::codec::Payload;
-use super::file_system::{Access, File, PAGE, WINDOW_BYTES, Window};
+use super::file_system::{Access, File, PAGE};
 use super::high_water::{self, HighWater};
 use super::record::{self, SegmentHeader};
 use super::{Safety, StoreConfig};
@@ -49,17 +49,6 @@ pub(super) struct Segment {
     /// longer than its records has one.
     high_water: Option<HighWater>,
     buffer: Vec<u8>,
-    /// Memory-mapped part of the segment file, which can be written without blocking.
-    window: Option<Box<dyn Window>>,
-    /// Whether the memory-mapped `window` is full or expired. Unmapping it takes time, so that is
-    /// left to a thread that may block.
-    is_spent: bool,
-    /// Whether the file system supports memory-mapped windows. It is `false` after a window could
-    /// not be opened.
-    may_map: bool,
-    /// Length in bytes of the last batch of records that was written through the write buffer, as
-    /// opposed to a memory mapping.
-    last_len: u64,
     /// Whether a batch was added since the segment was last persisted.
     has_unsafe: bool,
 }
@@ -115,10 +104,6 @@ impl Segment {
             stride: stride(config),
             end,
             buffer: Vec::new(),
-            window: None,
-            is_spent: false,
-            may_map: true,
-            last_len: 0,
             has_unsafe: false,
         })
     }
@@ -144,76 +129,8 @@ impl Segment {
     pub(super) fn put(&mut self, number: u64, safe: u64, batch: &Payload<'_>) -> Result<(), StorageError> {
         verify!(safe < number || safe == number && self.is_safe(), "a record calls only safe batches safe");
         self.has_unsafe = true;
-        let before = self.buffer.len();
         record::put(&mut self.buffer, self.salt, number, safe, batch)?;
-        self.last_len = (self.buffer.len() - before) as u64;
         if self.buffer.len() as u64 > self.stride { self.write() } else { Ok(()) }
-    }
-
-    /// Writes the batch through the memory-mapped window if that cannot block, and returns whether
-    /// it did. The batch then counts as persisted, as after a sync.
-    ///
-    /// The batch is followed by a safety marker, a record that the next batch overwrites. The
-    /// marker makes later damage to the batch detectable.
-    pub(super) fn write_nonblocking(
-        &mut self,
-        number: u64,
-        batch: &Payload<'_>,
-        safety_marker: &Payload<'_>,
-    ) -> Result<bool, StorageError> {
-        let is_ready = self.buffer.is_empty() && !self.is_spent;
-        let Some(window) = self.window.as_mut().filter(|_| is_ready) else { return Ok(false) };
-        // Minimum length of the record. Its actual length is only slightly higher.
-        let least: u64 = batch.batch.records.iter().map(|record| (record.entry.len() + record.body.len()) as u64).sum();
-        if least < window.room_from(self.end) {
-            record::put(&mut self.buffer, self.salt, number, number, batch)?;
-            let len = self.buffer.len();
-            record::put(&mut self.buffer, self.salt, record::SAFETY_MARKER, number + 1, safety_marker)?;
-            let (batch, safety_marker) = self.buffer.split_at(len);
-            let is_written = window.write(self.end, batch, safety_marker);
-            self.buffer.clear();
-            if is_written {
-                self.end += len as u64;
-                return Ok(true);
-            }
-        }
-        self.is_spent = true;
-        Ok(false)
-    }
-
-    /// Opens a memory-mapped window for the next batches if the store does not sync, and the
-    /// segment grows fast enough in small batches. Writes a safety marker there, which states that
-    /// all batches before `safe` are persisted. Returns whether the next batch can be written
-    /// without blocking. `has_room` tells whether the disk has room for a new window.
-    pub(super) fn prepare_nonblocking(
-        &mut self,
-        safe: u64,
-        safety_marker: &Payload<'_>,
-        has_room: impl FnOnce() -> bool,
-    ) -> Result<bool, StorageError> {
-        if !self.buffer.is_empty() || self.safety == Safety::Synced {
-            return Ok(false);
-        }
-        if std::mem::take(&mut self.is_spent) {
-            self.window = None;
-        }
-        let is_worth_it = self.file.is_window_worthwhile(self.end) && self.last_len <= WINDOW_BYTES / 4;
-        if is_worth_it && self.window.is_none() && self.may_map && has_room() {
-            let window = self.file.open_window(self.end);
-            self.window = window
-                .inspect_err(|error| tracing::debug!(%error, "cannot write the journal through a memory mapping"))
-                .ok();
-            // After an error, batches are written through the buffer, which reports any persistent
-            // problem.
-            self.may_map = self.window.is_some();
-        }
-        let Some(window) = &mut self.window else { return Ok(false) };
-        record::put(&mut self.buffer, self.salt, record::SAFETY_MARKER, safe, safety_marker)?;
-        if !window.write(self.end, &[], &self.buffer) {
-            self.window = None;
-        }
-        self.buffer.clear();
-        Ok(self.window.is_some())
     }
 
     /// Writes a safety marker, a record that states that all batches before `safe` are persisted.
@@ -226,15 +143,6 @@ impl Segment {
         self.buffer.clear();
         self.end = end;
         written
-    }
-
-    /// For tests: opens a window (a part of the file that can be written without blocking), however
-    /// little is being written.
-    #[cfg(test)]
-    pub(super) fn open_window(&mut self) -> Result<(), StorageError> {
-        self.window = Some(self.file.open_window(self.end).map_err(io_error)?);
-        self.is_spent = false;
-        Ok(())
     }
 
     /// Writes all added batches to the file, and syncs it if the sync policy requires that.

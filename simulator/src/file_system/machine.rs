@@ -239,13 +239,13 @@ impl Machine {
         }
     }
 
-    /// Writes to a file. A write that fails leaves a prefix, which ends at a multiple of `unit`.
-    pub(super) fn write(&mut self, process: u64, inode: Inode, bytes: &[u8], at: u64, unit: u64) -> io::Result<()> {
+    /// Writes to a file. A write that fails leaves a prefix, which ends at a page boundary.
+    pub(super) fn write(&mut self, process: u64, inode: Inode, bytes: &[u8], at: u64) -> io::Result<()> {
         self.check_alive(process)?;
         let (end, len) = (at + bytes.len() as u64, self.tree.contents(inode)?.bytes().len() as u64);
         let admitted =
             self.admit(process, if end > len.next_multiple_of(PAGE) { Change::Allocate } else { Change::Overwrite });
-        let until = if admitted.is_ok() { end } else { (self.rng.random_range(at..=end) / unit * unit).max(at) };
+        let until = if admitted.is_ok() { end } else { (self.rng.random_range(at..=end) / PAGE * PAGE).max(at) };
         self.tree.contents(inode)?.write(&bytes[..(until - at) as usize], at as usize, &mut self.rng);
         admitted
     }
@@ -260,11 +260,6 @@ impl Machine {
             contents.fail_sync(&mut self.rng);
         }
         admitted
-    }
-
-    /// Returns true with a probability of one in `n`.
-    pub(super) fn happens(&mut self, n: u32) -> bool {
-        self.rng.random_ratio(1, n)
     }
 
     /// Locks a directory until the result is dropped. Returns `None` if it is locked.

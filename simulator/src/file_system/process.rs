@@ -11,9 +11,7 @@ use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 use super::contents::{Contents, Values};
 use super::machine::{Change, Machine, Shared};
 use super::tree::{Inode, Item};
-use hovercraft_storage::file_system::{
-    Access, Background, Database, File, FileSystem, Kind, PAGE, WINDOW_BYTES, Window,
-};
+use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind};
 
 /// Name of the file of a database in its directory.
 const DATABASE_FILE: &str = "db";
@@ -146,12 +144,6 @@ struct Handle {
     inode: Inode,
 }
 
-impl Handle {
-    fn write(&self, bytes: &[u8], at: u64, unit: u64) -> io::Result<()> {
-        self.process.shared.lock_for_change().write(self.process.number, self.inode, bytes, at, unit)
-    }
-}
-
 impl Drop for Handle {
     fn drop(&mut self) {
         self.process.shared.lock().close(self.process.number, self.inode);
@@ -176,7 +168,7 @@ impl File for Handle {
     }
 
     fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.write(bytes, at, PAGE)
+        self.process.shared.lock_for_change().write(self.process.number, self.inode, bytes, at)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -186,17 +178,6 @@ impl File for Handle {
     fn bypass_cache(&self, offsets: Range<u64>) {
         let offsets = offsets.start as usize..offsets.end as usize;
         _ = self.process.read(|machine| machine.tree().contents(self.inode).map(|file| file.drop_cache(offsets)));
-    }
-
-    /// Decides at random whether to write through a mapped window, because there is no clock here.
-    fn is_window_worthwhile(&mut self, _: u64) -> bool {
-        self.process.shared.lock().happens(16)
-    }
-
-    fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>> {
-        let until = end - end % PAGE + WINDOW_BYTES;
-        self.write_all_at(&vec![0; (until - end) as usize], end)?;
-        Ok(Box::new(SimulatedWindow { file: self.process.handle(self.inode), until }))
     }
 }
 
@@ -212,26 +193,5 @@ impl Database for Handle {
 
     fn sync(&self) -> Result<(), StorageError> {
         converted(self.process.change(Change::Other, |machine| machine.tree().values(self.inode).map(Values::sync)))
-    }
-}
-
-/// A simulated memory-mapped write window of a file. It never expires.
-#[derive(Debug)]
-struct SimulatedWindow {
-    file: Handle,
-    /// Offset at which the window ends.
-    until: u64,
-}
-
-impl Window for SimulatedWindow {
-    fn room_from(&self, at: u64) -> u64 {
-        self.until.saturating_sub(at)
-    }
-
-    /// Writes `record` and `marker` at the offset `at`, and returns whether that succeeded. A crash
-    /// may cut the write after any byte.
-    fn write(&mut self, at: u64, record: &[u8], marker: &[u8]) -> bool {
-        let bytes = [record, marker].concat();
-        bytes.len() as u64 <= self.room_from(at) && self.file.write(&bytes, at, 1).is_ok()
     }
 }

@@ -45,9 +45,6 @@ pub(super) struct DiskThread {
     group: Vec<Persist>,
     /// Batches that wait for the current sync to end.
     queue: Vec<Persist>,
-    /// Whether the store can write without blocking. In a real node, the network thread then writes
-    /// to it directly.
-    is_lent: bool,
     rest: Rest,
 }
 
@@ -64,7 +61,7 @@ impl DiskThread {
     /// Takes over a loaded store.
     pub(super) fn new(store: DiskStorage) -> Self {
         let journal = store.journal();
-        Self { store, journal, group: Vec::new(), queue: Vec::new(), is_lent: false, rest: Rest::Never }
+        Self { store, journal, group: Vec::new(), queue: Vec::new(), rest: Rest::Never }
     }
 
     pub(super) fn journal(&mut self) -> &mut DiskJournal {
@@ -90,27 +87,15 @@ impl DiskThread {
     /// `acknowledged` as written. The caller reports them as durable.
     pub(super) fn end_sync(&mut self, acknowledged: &mut Acknowledged) -> Result<(), StorageError> {
         let group = std::mem::take(&mut self.group);
-        let written = self.write(&group);
+        if group.is_empty() {
+            return Ok(());
+        }
+        let written = commit(&mut self.store, &group).and_then(|()| self.store.mark_safe());
         acknowledged.written(group);
-        if written.is_ok() && self.queue.is_empty() && !self.is_lent {
+        if written.is_ok() && self.queue.is_empty() {
             self.rest = Rest::Soon;
         }
         written
-    }
-
-    fn write(&mut self, mut batches: &[Persist]) -> Result<(), StorageError> {
-        while let [first, later @ ..] = batches {
-            if !(self.is_lent && self.store.write_nonblocking(first)?) {
-                commit(&mut self.store, batches)?;
-                self.is_lent = self.store.prepare_nonblocking()?;
-                if !self.is_lent {
-                    self.store.mark_safe()?;
-                }
-                break;
-            }
-            batches = later;
-        }
-        Ok(())
     }
 
     /// Lets the store do its idle work if no batch has arrived for `REST_AFTER`. Returns whether it

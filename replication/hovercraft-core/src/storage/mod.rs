@@ -2,10 +2,9 @@
 //!
 //! # Contract
 //! With a durable policy the node core hands out [`crate::Output::Persist`] batches, numbered from
-//! 1 without gaps. The driver passes them to a [`Storage`] in this order. On the network thread it
-//! writes only what can be written without blocking. When a batch is as safe as the policy demands,
-//! the driver reports it with [`crate::Node::handle_persisted`]. A report covers all earlier
-//! batches, so one [`Storage::sync`] can serve many of them (group commit).
+//! 1 without gaps. The driver passes them to a [`Storage`] in this order. When a batch is as safe as
+//! the policy demands, the driver reports it with [`crate::Node::handle_persisted`]. A report covers
+//! all earlier batches, so one [`Storage::sync`] can serve many of them (group commit).
 //!
 //! The numbers continue when the node restarts. The other members remember them, and so recognise a
 //! node whose data was replaced by an old copy (protocol.md §7.5).
@@ -189,28 +188,9 @@ pub trait Storage {
     /// dropped the data that it could not write.
     fn sync(&mut self) -> Result<(), StorageError>;
 
-    /// Writes a batch and makes it as safe as a sync would, if that is possible without blocking
-    /// and everything written before is synced. Otherwise it returns false and changes nothing.
-    ///
-    /// # Errors
-    /// See [`Storage::write`].
-    fn write_nonblocking(&mut self, _: &Persist) -> Result<bool, StorageError> {
-        Ok(false)
-    }
-
-    /// Prepares for [`Storage::write_nonblocking`] if that is worth it. Returns whether the next
-    /// batch can probably be written that way. Called after a sync, when nothing waits for the
-    /// storage.
-    ///
-    /// # Errors
-    /// See [`StorageError`].
-    fn prepare_nonblocking(&mut self) -> Result<bool, StorageError> {
-        Ok(false)
-    }
-
     /// Notes on the disk that the last sync has succeeded, so that later damage to its batches is
-    /// not mistaken for an incomplete write. Called after a sync, unless
-    /// [`Storage::prepare_nonblocking`] has returned true. The note itself is not synced.
+    /// not mistaken for an incomplete write. Called after a sync, unless the next batch follows
+    /// immediately and so makes the same statement. The note itself is not synced.
     ///
     /// # Errors
     /// See [`StorageError`].

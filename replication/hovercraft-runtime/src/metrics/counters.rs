@@ -48,9 +48,6 @@ r2p2::counters! {
 
     /// Batches of entries written to the log on disk.
     batches_written,
-    /// Batches of log entries that the network thread wrote itself instead of passing them to the
-    /// disk thread. It does so only when the write cannot block.
-    batches_written_directly,
     /// Times that the disk thread synced the batches of log entries that it had written.
     syncs,
 }

@@ -22,15 +22,10 @@ impl Failure {
     pub(super) fn watch(&self, waker: &Waker, work: impl FnOnce() -> Result<(), StorageError>) {
         let _guard = PanicGuard(self, waker);
         if let Err(error) = work() {
-            self.record(error);
+            *self.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            self.has_failed.store(true, Ordering::Release);
             waker.wake();
         }
-    }
-
-    /// Records an error for [`Failure::check`].
-    pub(super) fn record(&self, error: StorageError) {
-        *self.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-        self.has_failed.store(true, Ordering::Release);
     }
 
     /// Returns an error if the thread has failed. `thread` names it in the message about a panic.

@@ -12,11 +12,9 @@ use std::thread::{self, JoinHandle};
 
 use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 use hovercraft_platform::file::{disk_space, drop_cache};
-use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind, PAGE, Window};
-use r2p2_udp::Clock;
+use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind, PAGE};
 
 use super::engines;
-use super::window::{MappedWindow, Pace};
 use crate::trusted::{self, Untrusted};
 
 /// The file system of this machine.
@@ -50,7 +48,7 @@ impl FileSystem for OsFileSystem {
             Access::Write => options.read(true).write(true).create(true).truncate(false),
             Access::Replace => options.read(true).write(true).create(true).truncate(true).mode(0o600),
         };
-        Ok(Box::new(OsFile { file: options.open(path)?, pace: None }))
+        Ok(Box::new(OsFile { file: options.open(path)? }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -115,9 +113,6 @@ fn path_error(error: io::Error) -> StorageError {
 #[derive(Debug)]
 struct OsFile {
     file: fs::File,
-    /// Measures how fast the file grows, to decide whether writing through a memory mapping is
-    /// worthwhile. `None` until that decision is first needed.
-    pace: Option<(Clock, Pace)>,
 }
 
 impl File for OsFile {
@@ -143,15 +138,6 @@ impl File for OsFile {
 
     fn bypass_cache(&self, offsets: Range<u64>) {
         drop_cache(&self.file, offsets.start - offsets.start % PAGE..offsets.end - offsets.end % PAGE);
-    }
-
-    fn is_window_worthwhile(&mut self, end: u64) -> bool {
-        let (clock, pace) = self.pace.get_or_insert_with(|| (Clock::new(), Pace::default()));
-        pace.is_fast(clock.now(), end)
-    }
-
-    fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>> {
-        Ok(Box::new(MappedWindow::open(&self.file, end)?))
     }
 }
 

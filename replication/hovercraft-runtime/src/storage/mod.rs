@@ -6,7 +6,6 @@
 mod engines;
 mod file_system;
 mod tables;
-mod window;
 
 use std::path::Path;
 use std::sync::Arc;

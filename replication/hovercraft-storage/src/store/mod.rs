@@ -633,16 +633,10 @@ impl DiskStorage {
         &self.contents.stored().log
     }
 
-    /// Returns the payload of a no-op journal record to write after `batch`. If a recent change,
-    /// such as a new vote, is stored only once in the journal, the payload summarises the store's
-    /// whole state. That gives the change a second copy.
-    fn mark_after(&self, batch: &Persist) -> Payload<'static> {
-        if self.summary_due.is_none() && !self.contents.is_revision(batch) {
-            return self.contents.mark_after(batch);
-        }
-        let mut contents = self.contents.clone();
-        contents.apply(batch);
-        contents.summary(false)
+    /// Returns the payload of a record that changes nothing. If a recent change, such as a new vote,
+    /// is stored only once in the WAL, the payload is a summary, which gives it a second copy.
+    fn mark(&self) -> Payload<'static> {
+        if self.summary_due.is_some() { self.contents.summary(false) } else { self.contents.mark() }
     }
 
     /// Records in the manifest where the journal (the write-ahead log) ends, and a summary of its
@@ -660,9 +654,9 @@ impl DiskStorage {
 
     /// Adds a record that changes nothing to the write buffer of the current journal segment. The
     /// record restates the log position or the store's whole state, in case an earlier record gets
-    /// damaged; see [`Self::mark_after`].
+    /// damaged; see [`Self::mark`].
     fn put_mark(&mut self) -> Result<(), StorageError> {
-        let (mark, number, safe) = (self.mark_after(&Persist::default()), self.next, self.safe);
+        let (mark, number, safe) = (self.mark(), self.next, self.safe);
         let (at, enough) = (self.current_mut().len(), self.revised_at + SUMMARY_DISTANCE);
         self.current_mut().put(number, safe, &mark)?;
         (self.next, self.known_safe) = (number + 1, safe);
@@ -677,7 +671,7 @@ impl DiskStorage {
         if self.safe != self.next || self.known_safe == self.safe {
             return Ok(());
         }
-        let (safe, marker) = (self.safe, self.mark_after(&Persist::default()));
+        let (safe, marker) = (self.safe, self.mark());
         self.known_safe = safe;
         self.current_mut().mark(safe, &marker)
     }
@@ -868,24 +862,6 @@ impl DiskStorage {
         }
     }
 
-    fn write_batch_at_once(&mut self, batch: &Persist) -> Result<bool, StorageError> {
-        // These batches create or remove files, which blocks.
-        if batch.compacted.is_some() || batch.starts_afresh || batch.follows_checkpoint || self.is_summary_due() {
-            return Ok(false);
-        }
-        let (payload, marker) = (self.contents.payload(batch), self.mark_after(batch));
-        let (number, at) = (self.next, self.current_mut().len());
-        if !self.current_mut().write_nonblocking(number, &payload, &marker)? {
-            return Ok(false);
-        }
-        self.next += 1;
-        (self.safe, self.known_safe) = (self.next, self.next);
-        self.apply(batch, at);
-        verify!(marker.before == self.contents.position(), "a marker states the place behind its batch");
-        self.publish();
-        Ok(true)
-    }
-
     fn sync_all(&mut self) -> Result<(), StorageError> {
         self.current_mut().make_safe()?;
         self.safe = self.next;
@@ -905,23 +881,6 @@ impl Storage for DiskStorage {
         let synced = self.sync_all();
         self.has_failed |= synced.is_err();
         synced
-    }
-
-    fn write_nonblocking(&mut self, batch: &Persist) -> Result<bool, StorageError> {
-        let written = self.write_batch_at_once(batch);
-        self.has_failed |= written.is_err();
-        written
-    }
-
-    fn prepare_nonblocking(&mut self) -> Result<bool, StorageError> {
-        let (safe, marker) = (self.safe, self.mark_after(&Persist::default()));
-        let has_room = || room::fits_window(self.config.files(), &self.path);
-        let current = self.current.as_mut().expect("the store is loaded before it is written");
-        let is_ready = self.safe == self.next && current.prepare_nonblocking(safe, &marker, has_room)?;
-        if is_ready {
-            self.known_safe = safe;
-        }
-        Ok(is_ready)
     }
 
     fn mark_safe(&mut self) -> Result<(), StorageError> {

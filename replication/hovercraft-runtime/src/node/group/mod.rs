@@ -354,12 +354,7 @@ impl Group {
                         self.execution.request_report();
                     }
                 }
-                Output::Persist(batch) => {
-                    process.persist(batch);
-                    // The batch may be safe already. Then the node can acknowledge it in the same
-                    // turn.
-                    self.report_persisted(now, process);
-                }
+                Output::Persist(batch) => process.persist(batch),
                 Output::Stop(reason) => {
                     if let (StopReason::Incompatible(_), Some(stamp)) = (&reason, &self.stamp) {
                         stamp.remove();

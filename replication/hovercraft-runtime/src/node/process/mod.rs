@@ -129,7 +129,7 @@ pub(super) struct Process {
     watch: Watch,
     sockets: Sockets,
     /// Writes the journal of a durable node.
-    disk: Option<Disk<DiskStorage>>,
+    disk: Option<Disk>,
     network_changes: NetworkChanges,
     vitals: Vitals,
     arrivals: Arrivals,

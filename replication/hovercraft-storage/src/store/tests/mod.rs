@@ -1,8 +1,8 @@
-mod at_once;
 mod crashes;
 mod damage;
 mod histories;
 mod reading;
+mod unsynced;
 mod versions;
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -109,8 +109,6 @@ fn a_damaged_segment_is_gone_after_a_fresh_start_and_a_compaction() {
     change_file(&directory.segment(1), |bytes| bytes[SEGMENT_HEADER_LEN + 40] ^= 1);
     let mut journal = store.journal();
     let afresh = Persist { starts_afresh: true, ..batch(2, &[2, 2], 10) };
-    store.current_mut().open_window().unwrap();
-    assert_eq!(store.write_nonblocking(&afresh), Ok(false));
     write(&mut store, &[afresh]);
     assert!(pass(&mut journal).is_err());
     write(&mut store, &[compaction(2, 2)]);

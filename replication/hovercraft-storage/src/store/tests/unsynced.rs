@@ -1,7 +1,6 @@
-//! Tests of batches that are written without blocking.
+//! Tests of durability `os`, where batches are written but not synced.
 
 use super::*;
-use crate::file_system::WINDOW_BYTES;
 
 /// Opens or creates the store of a node with durability `os`, and loads it.
 fn load(directory: &TestStore) -> Result<(DiskStorage, Contents), StorageError> {
@@ -10,24 +9,15 @@ fn load(directory: &TestStore) -> Result<(DiskStorage, Contents), StorageError> 
     Ok((store, stored))
 }
 
-fn open_window(store: &mut DiskStorage) {
-    store.sync().unwrap();
-    store.current_mut().open_window().unwrap();
-    assert!(store.prepare_nonblocking().unwrap());
-}
-
 /// Writes a batch like the disk thread.
-fn write(store: &mut DiskStorage, batch: &Persist) -> bool {
-    let at_once = store.write_nonblocking(batch).unwrap();
-    if !at_once {
-        store.write(batch).unwrap();
-        store.sync().unwrap();
-    }
-    at_once
+fn write(store: &mut DiskStorage, batch: &Persist) {
+    store.write(batch).unwrap();
+    store.sync().unwrap();
+    store.mark_safe().unwrap();
 }
 
 #[test]
-fn a_crash_at_any_moment_preserves_batches_written_without_blocking() {
+fn a_crash_at_any_moment_preserves_written_batches() {
     let batches = [
         batch(1, &[1, 1], 300),
         batch(3, &[1], 700),
@@ -41,16 +31,9 @@ fn a_crash_at_any_moment_preserves_batches_written_without_blocking() {
         batch(6, &[3, 3], 100),
     ];
     crash_everywhere(Safety::Written, &batches, |store, batch| {
-        let end = store.current_mut().len();
-        store.current_mut().open_window()?;
-        store.prepare_nonblocking()?;
-        if store.write_nonblocking(batch)? {
-            assert!(store.current_mut().len() > end);
-            return Ok(());
-        }
-        store.write(batch).and_then(|()| store.sync())?;
-        assert!(batch.compacted.is_some(), "all other batches are written through the window");
-        Ok(())
+        store.write(batch)?;
+        store.sync()?;
+        store.mark_safe()
     });
 }
 
@@ -60,8 +43,7 @@ fn a_damaged_last_batch_is_detected() {
     let directory = TestStore::new();
     let (mut store, _) = load(&directory).unwrap();
     write(&mut store, &batch(1, &[1], 100));
-    open_window(&mut store);
-    assert!(write(&mut store, &batch(2, &[1], 100)));
+    write(&mut store, &batch(2, &[1], 100));
     let copy = directory.copy();
     assert_eq!(terms(&load(&copy.copy()).unwrap().1), [1, 1]);
     drop(store);
@@ -70,15 +52,14 @@ fn a_damaged_last_batch_is_detected() {
     assert!(matches!(load(&copy), Err(StorageError::Damaged(_))));
 }
 
-/// Creates a store with two batches written without blocking, and does not close it. Returns its
+/// Creates a store with two batches, and does not close it. Returns its
 /// segment before and after the second batch, and the offsets of that batch.
 fn second_batch() -> (TestStore, [Vec<u8>; 2], usize, usize) {
     let directory = TestStore::new();
     let (mut store, _) = load(&directory).unwrap();
-    open_window(&mut store);
-    assert!(write(&mut store, &batch(1, &[1], 100)));
+    write(&mut store, &batch(1, &[1], 100));
     let before = directory.segment(1).read();
-    assert!(write(&mut store, &batch(2, &[2], 100)));
+    write(&mut store, &batch(2, &[2], 100));
     let copy = directory.copy();
     let [.., begin, end, _] = records_in(&copy.segment(1)).1[..] else { panic!("the segment has records") };
     let after = copy.segment(1).read();
@@ -111,38 +92,4 @@ fn a_missing_safe_batch_is_damage() {
         copy.segment(1).write([&before[..cut], &after[cut..]].concat());
         assert!(matches!(load(&copy), Err(StorageError::Damaged(_))), "cut at {cut}");
     }
-}
-
-#[test]
-fn a_window_takes_at_most_a_quarter_of_the_floor_and_of_the_free_space() {
-    let (size, free) = (64 * WINDOW_BYTES, 4 * WINDOW_BYTES);
-    for (size, free, opens) in [(size, free, true), (size - 1, free, false), (size, free - 1, false)] {
-        let directory = TestStore::new();
-        let (mut store, _) = load(&directory).unwrap();
-        directory.0.set_size(size, directory.0.sizes(|_| true).iter().sum::<u64>() + free);
-        // The simulated file system finds a window worthwhile only now and then.
-        assert_eq!((0..1000).any(|_| store.prepare_nonblocking().unwrap()), opens, "{free} bytes of {size}");
-    }
-}
-
-#[test]
-fn a_batch_that_does_not_fit_is_not_written() {
-    let directory = TestStore::new();
-    let (mut store, _) = load(&directory).unwrap();
-    assert!(!store.write_nonblocking(&batch(1, &[1], 0)).unwrap());
-    for len in [WINDOW_BYTES - 100, WINDOW_BYTES + 1] {
-        open_window(&mut store);
-        assert!(!store.write_nonblocking(&batch(1, &[1], len as usize)).unwrap());
-        assert!(
-            !store.write_nonblocking(&batch(1, &[1], 0)).unwrap(),
-            "a thread that may block has to open a new window first"
-        );
-    }
-    // Batches must not overtake an earlier one that is written but not safe yet.
-    open_window(&mut store);
-    store.write(&batch(1, &[1], 10)).unwrap();
-    assert!(!store.write_nonblocking(&batch(2, &[1], 10)).unwrap());
-    write_synced(&mut store, 2, &[1], 10);
-    let copy = directory.copy();
-    assert_eq!(terms(&load(&copy).unwrap().1), [1, 1]);
 }
