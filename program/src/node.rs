@@ -8,6 +8,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::node::StopReason;
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{NodeError, StartError};
+use hovercraft_runtime::storage::describe_full_disk;
 use r2p2_udp::Clock;
 
 use crate::any_app::AnyApp;
@@ -32,6 +33,7 @@ const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
 /// again (docs/protocol.md §7.5). A new cluster begins only with `hovercraft cluster init`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: info].\n\n\
+    Exit code 75 if the disk is full: restart the node with a backoff, because each start frees what it can.\n\
     Exit code 78 if this program does not fit the stored data or the cluster, or has changed replies.\n\n\
     Examples:\n  \
         hovercraft node --config cluster.toml --id 1\n  \
@@ -100,7 +102,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut timeout = None;
     loop {
         let signals = StopSignals::listen()?;
-        let node = start(&config, NodeId(id)).map_err(|error| not_started(id, error))?;
+        let node = start(&config, NodeId(id)).map_err(|error| not_started(&config, id, error))?;
         let stopper = node.stopper();
         signals.forward(move || stopper.stop())?;
         drop(timeout.take());
@@ -115,7 +117,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 tracing::info!(node = id, "the data directory has got data, with which the node starts again");
                 timeout = Some(Watchdog::waiting()?);
             }
-            Err(NodeError::Start(error)) => return Err(not_started(id, error)),
+            Err(NodeError::Start(error)) => return Err(not_started(&config, id, error)),
+            Err(error) if error.is_disk_full() => {
+                return Err(disk_full(&config, id, format!("node {id} stopped: {error}")));
+            }
             Err(error) if error.is_incompatible() => {
                 return Err(Failure::incompatible(format!("node {id} stopped: {error}")));
             }
@@ -129,10 +134,18 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 }
 
-fn not_started(id: u16, error: StartError) -> Failure {
+fn not_started(config: &ClusterConfig, id: u16, error: StartError) -> Failure {
     match error {
         StartError::Config(error) => Failure::usage(error),
+        error if error.is_disk_full() => disk_full(config, id, format!("cannot start node {id}: {error}")),
         error if error.is_incompatible() => Failure::incompatible(format!("cannot start node {id}: {error}")),
         error => Failure::new(format!("cannot start node {id}: {error}")),
     }
+}
+
+fn disk_full(config: &ClusterConfig, id: u16, what: String) -> Failure {
+    let disk = config.node_dir(NodeId(id)).map(|directory| describe_full_disk(&directory));
+    Failure::disk_full(what)
+        .means(disk.unwrap_or_default())
+        .todo("Enlarge the disk or delete other files on it. Delete no other files in the data directory.")
 }

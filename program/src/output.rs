@@ -16,6 +16,9 @@ use crate::naming::own;
 pub const EXIT_FAILED: u8 = 1;
 /// Exit code of invalid arguments or configuration; the same as clap's.
 pub(crate) const EXIT_USAGE: u8 = 2;
+/// Exit code of a node whose disk is full: `EX_TEMPFAIL` of sysexits.h. A supervisor should keep
+/// restarting it, with a backoff.
+const EXIT_DISK_FULL: u8 = 75;
 /// Exit code of a node whose program is incompatible with its data or its cluster: `EX_CONFIG` of
 /// sysexits.h. The systemd unit does not restart such a node.
 const EXIT_INCOMPATIBLE: u8 = 78;
@@ -48,6 +51,11 @@ impl Failure {
     /// restart does not help.
     pub(crate) fn incompatible(what: impl fmt::Display) -> Self {
         Self { code: EXIT_INCOMPATIBLE, ..Self::new(what) }
+    }
+
+    /// Creates the failure of a node whose disk is full.
+    pub(crate) fn disk_full(what: impl fmt::Display) -> Self {
+        Self { code: EXIT_DISK_FULL, ..Self::new(what) }
     }
 
     /// Adds the consequence of the failure, such as whether the command was executed.

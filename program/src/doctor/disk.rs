@@ -4,12 +4,13 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use hovercraft_core::storage::DiskSpace;
 use hovercraft_platform::file::{create_unnamed, disk_space};
 use hovercraft_runtime::config::{ClusterConfig, Durability};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use crate::health::Severity::{self, Advice, Critical, Warning};
+use crate::health::Severity::{self, Critical, Warning};
 use crate::health::{Finding, SYNC_MAX, is_nearly_full};
 use crate::output::{short_bytes, short_time};
 
@@ -29,18 +30,24 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
             .of("disk", format!("cannot write to {}: {error}", directory.display()))
             .todo(format!("Give the user of the nodes the directory {}, with free space.", data.display()))
     };
-    [space(config, directory), speed(config, directory)].map(|found| found.unwrap_or_else(failed)).into()
+    [space(directory), speed(config, directory)].map(|found| found.unwrap_or_else(failed)).into()
 }
 
-fn space(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
+fn space(directory: &Path) -> io::Result<Finding> {
     let (available, size) = disk_space(directory)?;
     let what = format!("{} has {} of {} left", directory.display(), short_bytes(available), short_bytes(size));
-    let log = 2 * config.limits.snapshot_bytes as u64;
-    Ok(if is_nearly_full(available, size) {
-        Warning.of("disk", what).todo("Make room: a node with a full disk takes no entries.")
-    } else if available < log {
-        let todo = format!("The log grows to {}. Make room, or lower `limits.snapshot_bytes`.", short_bytes(log));
-        Advice.of("disk", what).todo(todo)
+    let space = DiskSpace { available, size };
+    let exits =
+        format!("A node exits below {}. Enlarge the disk, or delete other files on it.", short_bytes(space.floor()));
+    Ok(if size < DiskSpace::SIZE_MIN {
+        let minimum = DiskSpace::SIZE_MIN >> 20;
+        Warning
+            .of("disk", what)
+            .todo(format!("A node needs a file system of at least {minimum} MiB. Enlarge the disk."))
+    } else if available < space.floor() {
+        Critical.of("disk", what).todo(exits)
+    } else if available < space.reserve() || is_nearly_full(available, size) {
+        Warning.of("disk", what).todo(exits)
     } else {
         Severity::Ok.of("disk", what)
     })

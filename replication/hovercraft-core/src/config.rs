@@ -18,6 +18,7 @@ use crate::requests::repliers::ReplierChoice;
 use crate::requests::sessionless_dedup::SessionlessDedupLimits;
 use crate::requests::unordered::UnorderedLimits;
 use crate::service::Versions;
+use crate::storage::DiskSpace;
 
 /// Evidence that a node runs on a stale store: a data directory that has returned to an earlier
 /// state.
@@ -304,6 +305,17 @@ impl SnapshotLimits {
         }
     }
 
+    /// Returns these limits, lowered so that the WAL and a checkpoint fit a disk of this size.
+    #[must_use]
+    pub fn within_disk(self, disk: DiskSpace) -> Self {
+        Self {
+            after_bytes: at_most(self.after_bytes, disk.snapshot_bytes_max()),
+            checkpoint_bytes_max: at_most(self.checkpoint_bytes_max, disk.checkpoint_bytes_max().max(1)),
+            journal_kept_min: at_most(self.journal_kept_min, disk.segment_max()),
+            ..self
+        }
+    }
+
     /// Returns these limits, changed so that a checkpoint is due after `bytes` bytes or `entries`
     /// entries.
     #[must_use]
@@ -417,7 +429,7 @@ impl Limits {
     /// of maximum length.
     #[must_use]
     pub fn within_memory(mut self, memory: usize) -> Self {
-        let least = 2 * (self.request_max + (64 << 10));
+        let least = self.queue_bytes_min();
         for (limit, share) in [
             (&mut self.retention.bytes_max, 16),
             (&mut self.unordered.bytes_max, 16),
@@ -430,6 +442,25 @@ impl Limits {
         self.snapshots.checkpoint_bytes_max = memory / 32;
         self
     }
+
+    /// Returns these limits, lowered so that no load fills a disk of this size (tables.md, "Disk").
+    #[must_use]
+    pub fn within_disk(mut self, disk: DiskSpace) -> Self {
+        // While execution waits for a checkpoint, these two stop the WAL of a leader and of a follower.
+        let backlog_max = disk.backlog_max().max(self.queue_bytes_min() as u64);
+        self.window_bytes_max = at_most(self.window_bytes_max, backlog_max);
+        self.retention.bytes_max = at_most(self.retention.bytes_max, backlog_max);
+        self.snapshots = self.snapshots.within_disk(disk);
+        self
+    }
+
+    fn queue_bytes_min(&self) -> usize {
+        2 * (self.request_max + (64 << 10))
+    }
+}
+
+fn at_most(limit: usize, max: u64) -> usize {
+    max.min(limit as u64) as usize
 }
 
 impl NodeConfig {

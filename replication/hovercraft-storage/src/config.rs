@@ -39,7 +39,7 @@ impl StoreConfig {
     /// Returns this configuration with the segment size reduced, if necessary, to suit the size of
     /// the disk that holds `path`.
     pub(crate) fn for_disk(&self, path: &Path) -> Self {
-        let fitting = self.files.room(path).map_or(u64::MAX, DiskSpace::segment_max);
+        let fitting = self.files.space(path).map_or(u64::MAX, DiskSpace::segment_max);
         self.clone().with_segment_bytes(self.segment_bytes.min(fitting))
     }
 

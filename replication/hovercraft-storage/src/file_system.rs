@@ -69,7 +69,7 @@ pub trait FileSystem: Debug + Send + Sync {
 
     /// Returns the free space and the size of the file system that holds `path`. `None` if that
     /// fails, or if it reports no size.
-    fn room(&self, path: &Path) -> Option<DiskSpace>;
+    fn space(&self, path: &Path) -> Option<DiskSpace>;
 
     /// Creates the directory `path` if it is missing, and makes sure that no other user can change
     /// it. The parent directory must exist.

@@ -47,7 +47,6 @@ mod reader;
 mod record;
 mod replay;
 pub mod restore;
-mod room;
 mod safety;
 mod segment;
 pub mod snapshot_store;
@@ -55,6 +54,7 @@ pub mod snapshot_store;
 // that module themselves, with the traits of their own build.
 #[cfg(test)]
 pub mod simulated;
+pub mod space;
 pub mod store;
 pub mod tables;
 mod task;

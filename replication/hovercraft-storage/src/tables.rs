@@ -44,7 +44,7 @@ impl TableFiles {
         })
     }
 
-    /// Sets whether the files are only inspected, so that none may be renamed.
+    /// Sets whether the files are only inspected, so that none may be renamed or removed.
     #[must_use]
     pub fn with_read_only(mut self: Box<Self>, is_read_only: bool) -> Box<Self> {
         self.is_read_only = is_read_only;
@@ -75,6 +75,9 @@ impl EngineFiles for TableFiles {
     }
 
     fn remove(&self, number: u64) -> Result<(), StorageError> {
+        if self.is_read_only {
+            return Err(io_error(ErrorKind::ReadOnlyFilesystem.into()));
+        }
         remove_file(&self.files, &self.path(number))
     }
 

@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
-use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
+use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
 
 use hovercraft_storage::file_system::{Access, File, Files};
+use hovercraft_storage::space::check_growth;
 use hovercraft_storage::tables::TableFiles;
 
 const HEADER_LEN: usize = 16;
@@ -59,6 +60,7 @@ struct SimulatedEngine {
 #[derive(Clone, Debug)]
 struct Contents {
     pairs: MemoryVersion,
+    has_checkpoint: bool,
     fault: ReadFault,
 }
 
@@ -80,18 +82,20 @@ impl SimulatedEngine {
             return Err(StorageError::Damaged(format!("{} does not match its checksum", path.display())));
         }
         let mut pairs = MemoryVersion::default();
+        let mut has_checkpoint = false;
         while rest.has_remaining() {
             let table = rest.get_u64();
             let mut part = || Some(rest.get_u32()).filter(|len| *len != NONE).map(|len| rest.split_to(len as usize));
             match (part(), part()) {
                 (Some(key), value) => pairs.write(table, &mut std::iter::once((key.into(), value)))?,
                 (None, ids) => {
+                    has_checkpoint = true;
                     let size = |mut id: &[u8]| TableSize { id: id.get_u64(), len: 0, bytes: 0 };
                     pairs.retain(&Vec::from_iter(ids.unwrap_or_default().chunks(size_of::<TableId>()).map(size)));
                 }
             }
         }
-        let contents = Mutex::new(Arc::new(Contents { pairs, fault: fault.clone() }));
+        let contents = Mutex::new(Arc::new(Contents { pairs, has_checkpoint, fault: fault.clone() }));
         Ok(Self { file: Mutex::new((file, len, sum as u32)), contents, place: (Arc::clone(files), path.to_owned()) })
     }
 }
@@ -103,14 +107,19 @@ impl Engine for SimulatedEngine {
 
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError> {
         let contents = Contents::clone(&self.contents.lock().expect("no panic holds the lock"));
+        let had_checkpoint = contents.has_checkpoint;
         let mut batch = Changes { contents, encoded: Vec::new(), last: None };
         write(&mut batch)?;
-        // The real engine leaves as much to the journal.
-        let needed = |room: DiskSpace| room.floor() / 2 + batch.encoded.len() as u64;
-        if self.place.0.room(&self.place.1).is_some_and(|room| room.available < needed(room)) {
-            return Err(StorageError::Full("there is no room for the tables".to_owned()));
-        }
         let (file, len, sum) = &mut *self.file.lock().expect("no panic holds the lock");
+        let (files, path) = &self.place;
+        let bytes = batch.encoded.len() as u64;
+        let is_checkpoint = had_checkpoint || batch.contents.has_checkpoint && *len == 0;
+        if !is_checkpoint {
+            check_growth(files, path, HEADER_LEN as u64 + bytes)?;
+        } else if files.space(path).is_some_and(|space| space.available < space.floor() / 2 + bytes) {
+            // The other half of the floor stands for the working space of a merge.
+            return Err(StorageError::Full("there is no space for the tables".to_owned()));
+        }
         let mut hasher = crc32fast::Hasher::new_with_initial(*sum);
         hasher.update(&batch.encoded);
         let next = (*len + batch.encoded.len() as u64, hasher.finalize());
@@ -125,6 +134,11 @@ impl Engine for SimulatedEngine {
         (*len, *sum) = next;
         *self.contents.lock().expect("no panic holds the lock") = Arc::new(batch.contents);
         Ok(())
+    }
+
+    fn is_unfinished_import(&self) -> bool {
+        let (_, len, _) = *self.file.lock().expect("no panic holds the lock");
+        len > 0 && !self.contents.lock().expect("no panic holds the lock").has_checkpoint
     }
 
     fn scrub(&self) -> Result<bool, StorageError> {
@@ -192,5 +206,6 @@ impl Batch for Changes {
         let ids = Vec::from_iter(tables.iter().flat_map(|table| table.id.to_be_bytes()));
         encode(&mut self.encoded, 0, [None, Some(&ids)]);
         self.contents.pairs.retain(tables);
+        self.contents.has_checkpoint = true;
     }
 }

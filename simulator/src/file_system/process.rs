@@ -93,7 +93,7 @@ impl FileSystem for Process {
         self.change(Change::Other, |machine| machine.tree().rename(path, None))
     }
 
-    fn room(&self, _: &Path) -> Option<DiskSpace> {
+    fn space(&self, _: &Path) -> Option<DiskSpace> {
         self.shared.lock().room()
     }
 

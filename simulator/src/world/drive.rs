@@ -23,7 +23,7 @@ use hovercraft_storage::file_system::{Access, Kind};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
 use hovercraft_storage::snapshot_store::{FileSnapshotStore, SNAPSHOT_SUFFIX, file_name};
-use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, tables};
+use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, space, tables};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
@@ -588,6 +588,27 @@ impl Drive {
         Ok((mounted, crashes))
     }
 
+    /// Runs [`space::free_at_start`]. Like the last attempt to [mount](Self::mount), it meets no fault.
+    pub(super) fn free_at_start(
+        &mut self,
+        store: &mut DiskStorage,
+        snapshots: &mut FileSnapshotStore,
+        tables: &Store,
+        stored: &mut Stored,
+    ) -> Result<(), StorageError> {
+        self.disk.set_fault(None);
+        if let Some(batch) = space::free_at_start(store, snapshots, tables, stored)? {
+            self.acknowledged.written(vec![batch]);
+            self.acknowledged.synced();
+            // The batch has no number of its own, so the checker could not tell whether a power loss took it.
+            if !self.config.syncs {
+                self.write_back();
+            }
+        }
+        self.set_fault(self.fault);
+        Ok(())
+    }
+
     /// Opens the files in the order of a real node.
     fn open(&mut self, identity: &Identity) -> Result<Mounted, StorageError> {
         let (files, path, (group, node)) = (self.disk.files(), Path::new(DATA), self.owner);
@@ -879,7 +900,7 @@ mod tests {
     fn the_file_system_reports_its_room_before_the_next_measurement() {
         let config = StorageConfig { is_small: true, ..StorageConfig::default() };
         let mut drive = Drive::new(config, (GroupId(1), NodeId(1)), 0);
-        let reported = |drive: &Drive| drive.disk.files().room(Path::new(DATA));
+        let reported = |drive: &Drive| drive.disk.files().space(Path::new(DATA));
         let room = drive.measure(Instant::ZERO, None, &mut 1000).unwrap().unwrap();
         drive.put_back(drive.copy());
         assert_eq!(reported(&drive), Some(room));

@@ -394,12 +394,15 @@ impl Volume {
         let cannot_start = |error: StorageError| -> ! {
             panic!("{:?} cannot start from its files: {}", identity.member, error.detail())
         };
-        let (Mounted { store, mut snapshot_store, tables, mut stored }, crashes) =
+        let (Mounted { mut store, mut snapshot_store, tables, mut stored }, crashes) =
             drive.mount(identity).unwrap_or_else(|error| cannot_start(error));
-        let mut thread = DiskThread::new(store);
         let is_damaged = drive.was_damaged();
-        let checked = drive.acknowledged().loaded(&stored, thread.journal(), is_damaged);
+        let checked = drive.acknowledged().loaded(&stored, &mut store.journal(), is_damaged);
         load_newest(&mut snapshot_store, &tables, &mut stored).unwrap_or_else(|error| cannot_start(error));
+        drive
+            .free_at_start(&mut store, &mut snapshot_store, &tables, &mut stored)
+            .unwrap_or_else(|error| cannot_start(error));
+        let thread = DiskThread::new(store);
         if let Some((newest, _)) = &stored.snapshot {
             self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
         }

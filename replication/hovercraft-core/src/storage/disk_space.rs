@@ -6,6 +6,8 @@ const MIB: u64 = 1 << 20;
 const FLOOR_MAX: u64 = 256 * MIB;
 /// Upper bound on the space that [`DiskSpace::quota`] sets aside for the WAL and the reserve.
 const OVERHEAD_MAX: u64 = 1024 * MIB;
+/// Lower bound on [`DiskSpace::segment_max`], because starting a segment costs several syncs.
+const SEGMENT_MIN: u64 = MIB / 4;
 
 /// A measurement of a file system, in bytes (protocol.md §7.19).
 ///
@@ -42,7 +44,20 @@ impl DiskSpace {
 
     /// Maximum size of a WAL segment, which is the unit in which the WAL frees space.
     pub fn segment_max(self) -> u64 {
-        self.size / 16
+        SEGMENT_MIN.max(self.size / 64)
+    }
+
+    /// Upper bound on the changes after which a checkpoint is due.
+    ///
+    /// A checkpoint can have four times as many, plus a [backlog](Self::backlog_max). That leaves
+    /// half of the floor to a merge.
+    pub fn checkpoint_bytes_max(self) -> u64 {
+        self.floor() / 16
+    }
+
+    /// Upper bound on the entries that are in the WAL but not executed, and so cannot be compacted.
+    pub fn backlog_max(self) -> u64 {
+        self.size / 128
     }
 
     /// Upper bound on `limits.snapshot_bytes`, so that the WAL alone never fills the disk.

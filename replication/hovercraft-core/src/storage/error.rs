@@ -11,7 +11,7 @@ use crate::id::{MemberId, NodeId};
 pub enum StorageError {
     /// The disk is full.
     #[error(
-        "the disk is full: {0}. No acknowledged request is lost; make room and start the node again, or move its \
+        "the disk is full: {0}. No acknowledged request is lost; free disk space and start the node again, or move its \
          directory to a larger disk"
     )]
     Full(String),
@@ -107,7 +107,9 @@ fn io_error_with(error: &io::Error, detail: String) -> StorageError {
     /// `ENFILE` and `EMFILE`, on Linux and macOS. The standard library has no stable kind for them.
     const OPEN_FILES: [i32; 2] = [23, 24];
     match error.raw_os_error() {
-        _ if error.kind() == io::ErrorKind::StorageFull => StorageError::Full(detail),
+        _ if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+            StorageError::Full(detail)
+        }
         Some(code) if OPEN_FILES.contains(&code) => StorageError::OpenFiles(detail),
         _ => StorageError::Io(detail),
     }

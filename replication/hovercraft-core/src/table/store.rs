@@ -68,8 +68,8 @@ struct State {
 /// Opening the store when a node starts.
 impl Store {
     /// Finds the newest intact checkpoint (a save of the service's tables) in `files` that belongs
-    /// to the journal with the id `owner`. It reads no table contents, and removes no file. The
-    /// other files stay until there are newer tables.
+    /// to the journal with the id `owner`. It reads no table contents, and removes only unfinished
+    /// imports. The other files stay until there are newer tables.
     ///
     /// # Errors
     ///
@@ -83,6 +83,8 @@ impl Store {
         for &number in &numbers {
             let load = || {
                 let file = TableFile::open(&directory, number)?;
+                // No import outlasts its process, and the next one needs the space.
+                file.set_obsolete(file.engine().is_unfinished_import());
                 let version = file.engine().version();
                 let Some(record) = Record::read(&*version, owner)? else { return Ok(None) };
                 file.reserve(record.last_id());
@@ -125,6 +127,18 @@ impl Store {
     #[inline]
     pub fn check(&self) -> Result<(), StorageError> {
         self.directory.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    /// Frees disk space at a start: removes the files that the newest checkpoint has superseded,
+    /// and [reclaims](super::Engine::reclaim) its garbage.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub fn reclaim(&self) -> Result<(), StorageError> {
+        let Some(saved) = self.state().saved.clone() else { return Ok(()) };
+        self.remove_leftovers()?;
+        saved.file().engine().reclaim();
+        Ok(())
     }
 
     /// Whether recent reads have waited for the disk.

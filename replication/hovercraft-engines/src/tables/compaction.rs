@@ -1,18 +1,20 @@
-//! Merges runs, so that reads search few of them and deleted data gives its room back.
+//! Merges runs, so that reads search few of them and deleted data frees its space.
 //!
 //! The policy is size-tiered. Runs of similar size are merged when there are ten of them. All runs are
 //! merged when they weigh one and a half times as much as the live entries. So an entry is written
-//! about five times, and the files stay below twice the data.
+//! about five times, and the files stay below twice the data. On a disk without space for that,
+//! they are merged earlier: when the garbage exceeds its [share of the free space](garbage_max).
 //!
 //! A merge goes through the keys in *steps*, like the incremental compaction of ScyllaDB. Each step
-//! writes one file, and removes the input files that it has passed. So a merge needs little room, a
+//! writes one file, and removes the input files that it has passed. So a merge needs little space, a
 //! crash loses only one step, and a long merge does not delay short ones.
 
 use std::ops::{Bound, Range};
 
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{DiskSpace, StorageError};
 
 use super::Tree;
+use super::directory::Purpose;
 use super::file::{FileWriter, SortedFile, weight};
 use super::runs::{Merged, Run, Runs};
 
@@ -33,29 +35,48 @@ const DELAYED_AT: u64 = 170;
 /// Bytes of overwritten or deleted entries that are too few to be worth a merge.
 const GARBAGE_IGNORED: u64 = 256 << 10;
 
-/// Minimum disk space that one step of a merge needs to write its file, in bytes.
+/// Lower bound on the size at which a step cuts its file early, because the disk is almost full.
 const STEP_BYTES_MIN: u64 = 64 << 10;
 
 /// Returns the space amplification: the size of all runs, less `GARBAGE_IGNORED`, in per cent of
 /// the size of the live entries. It is 0 if the live size is unknown, or if there is at most one
 /// run.
 fn amplification(runs: &Runs) -> u64 {
-    let all = runs.runs.iter().map(Run::weight).sum::<u64>().saturating_sub(GARBAGE_IGNORED);
+    let all = runs.weight().saturating_sub(GARBAGE_IGNORED);
     runs.live.as_ref().filter(|_| runs.runs.len() > 1).map_or(0, |live| all * 100 / live.weight.max(1))
 }
 
-/// Returns the number of compaction steps for which a commit must wait. The number rises with the
-/// backlog of the compaction, so writes slow down gradually.
-pub(super) fn debt(runs: &Runs) -> u64 {
-    let by_room = amplification(runs).saturating_sub(DELAYED_AT).div_ceil(4).min(8);
-    by_room.max(runs.runs.len().saturating_sub(RUNS_MAX) as u64)
+/// Returns how much garbage the disk tolerates: a third of the free space above the floor. The rest
+/// is for the commits and the WAL that are written until a merge has freed it.
+fn garbage_max(space: DiskSpace) -> u64 {
+    space.available.saturating_sub(space.floor()) / 3
+}
+
+/// Whether all runs must be merged because the disk needs the space of their garbage.
+pub(super) fn crowds_disk(runs: &Runs, space: DiskSpace) -> bool {
+    runs.runs.len() > 1 && runs.weight().saturating_sub(runs.live_weight()) > garbage_max(space)
+}
+
+/// Returns the number of compaction steps for which a commit of about `commit_bytes` must wait. The
+/// number rises with the backlog of the compaction, so writes slow down gradually.
+pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
+    if commit_bytes >= garbage_max(space) {
+        return u64::MAX;
+    }
+    // At this pace, all files are merged before the commits have added `garbage_max` again.
+    let by_space =
+        if crowds_disk(runs, space) { runs.files().count() as u64 * commit_bytes / garbage_max(space) } else { 0 };
+    let by_garbage = amplification(runs).saturating_sub(DELAYED_AT).div_ceil(4).min(8);
+    let by_runs = runs.runs.len().saturating_sub(RUNS_MAX) as u64;
+    by_space.max(by_garbage).max(by_runs)
 }
 
 /// Returns the positions of consecutive sorted runs of the LSM tree to merge, or `None` if no merge
-/// should begin now. `busy` has the ids of the runs that other merges use.
-pub(super) fn choose(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
+/// should begin now. `busy` has the ids of the runs that are pinned, or that other merges use.
+pub(super) fn choose(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Range<usize>> {
     let count = runs.runs.len();
-    if amplification(runs) > MERGED_AT && (busy.is_empty() || count < RUNS_MAX) && !is_bottom_busy(runs, busy) {
+    let has_garbage = amplification(runs) > MERGED_AT || crowds_disk(runs, space);
+    if has_garbage && (busy.is_empty() || count < RUNS_MAX) && !is_bottom_busy(runs, busy) {
         // No further merge begins meanwhile, or this one would never find all runs free.
         return busy.is_empty().then_some(0..count);
     }
@@ -69,11 +90,30 @@ pub(super) fn choose(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     windows.clone().filter(is_similar).max_by_key(Range::len).or_else(cheapest)
 }
 
-/// Returns the maximum extra disk space, in bytes, that a merge of the runs at `window` needs. An
-/// input file is deleted only after the merge has passed all its keys.
-pub(super) fn room_for(runs: &Runs, window: Range<usize>) -> u64 {
-    let longest = runs.runs[window].iter().filter_map(|run| run.files.iter().map(|file| file.info().len).max());
-    longest.sum::<u64>().min(runs.live.as_ref().map_or(u64::MAX, |live| live.weight))
+/// Returns the working space that all merges together may need: what is free above the reserve, but
+/// at least their half of the floor.
+pub(super) fn merge_budget(space: DiskSpace) -> u64 {
+    space.available.saturating_sub(space.reserve()).max(space.floor() / 2)
+}
+
+/// Returns the maximum extra disk space, in bytes, that a merge of the runs at `window` needs. That
+/// is the file of one step, and one of each run, because a file is deleted only after its last key.
+pub(super) fn working_space(runs: &Runs, window: Range<usize>, file_bytes: u64) -> u64 {
+    let largest = runs.runs[window].iter().filter_map(|run| run.files.iter().map(|file| file.info().len).max());
+    (file_bytes + largest.sum::<u64>()).min(runs.live_weight())
+}
+
+/// Shrinks `window` from its heavier end until its merge fits into `budget`, or has only two runs.
+/// Each such merge leaves fewer runs, so the whole window fits eventually.
+pub(super) fn narrow(runs: &Runs, mut window: Range<usize>, file_bytes: u64, budget: u64) -> Range<usize> {
+    while window.len() > 2 && working_space(runs, window.clone(), file_bytes) > budget {
+        if runs.runs[window.start].weight() > runs.runs[window.end - 1].weight() {
+            window.start += 1;
+        } else {
+            window.end -= 1;
+        }
+    }
+    window
 }
 
 fn is_bottom_busy(runs: &Runs, busy: &[u64]) -> bool {
@@ -88,15 +128,33 @@ pub(super) struct Merge {
     /// Whether no run is older than the inputs, so that the merge can drop tombstones.
     is_bottom: bool,
     entries: Merged,
+    working_space: u64,
 }
 
 impl Merge {
     /// Begins to merge the runs at the positions `window` into a new run with the id `output`.
-    pub(super) fn new(runs: &Runs, window: Range<usize>, output: u64) -> Result<Self, StorageError> {
+    pub(super) fn new(
+        runs: &Runs,
+        window: Range<usize>,
+        output: u64,
+        working_space: u64,
+    ) -> Result<Self, StorageError> {
         let (is_bottom, inputs) = (window.end == runs.runs.len(), &runs.runs[window]);
         let all = |run: &Run| run.entries((Bound::Unbounded, Bound::Unbounded), false, SortedFile::all_entries);
         let entries = Merged::new(inputs.iter().map(all).collect(), false)?;
-        Ok(Self { inputs: inputs.iter().map(|run| run.id).collect(), output, is_bottom, entries })
+        Ok(Self { inputs: inputs.iter().map(|run| run.id).collect(), output, is_bottom, entries, working_space })
+    }
+
+    pub(super) fn working_space(&self) -> u64 {
+        self.working_space
+    }
+
+    pub(super) fn input_count(&self) -> usize {
+        self.inputs.len()
+    }
+
+    pub(super) fn reads_any(&self, runs: &[u64]) -> bool {
+        self.inputs.iter().any(|id| runs.contains(id))
     }
 
     /// The ids of this merge's input and output runs (sorted sequences of files), which no other
@@ -109,7 +167,8 @@ impl Merge {
     /// complete. After an error, the caller must drop the merge.
     pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         let (live, file_bytes) = (tree.newest().live.clone(), tree.file_bytes());
-        let written_max = file_bytes.min(tree.directory().room_for_merges() / 2).max(STEP_BYTES_MIN.min(file_bytes));
+        let written_max =
+            file_bytes.min(tree.directory().usable(Purpose::Working) / 2).max(STEP_BYTES_MIN.min(file_bytes));
         let is_live = |key: &[u8]| {
             let table = u64::from_be_bytes(*key.first_chunk().expect("each key names its table"));
             live.as_ref().is_none_or(|live| live.tables.binary_search(&table).is_ok())
@@ -121,10 +180,7 @@ impl Merge {
             if is_live(&entry.0) && (entry.1.is_some() || !self.is_bottom) {
                 let writer = match &mut writer {
                     Some(writer) => writer,
-                    None if tree.directory().room_for_merges() < STEP_BYTES_MIN => {
-                        return Err(tree.directory().no_room());
-                    }
-                    None => writer.insert(FileWriter::create(tree.directory())?),
+                    None => writer.insert(FileWriter::create(tree.directory(), Purpose::Working)?),
                 };
                 writer.push(entry)?;
             }

@@ -5,13 +5,14 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use hovercraft_core::storage::{DiskSpace, StorageError, io_error, io_error_at};
 use hovercraft_runtime::storage::{Activity, files};
+use hovercraft_storage::file_system::PAGE;
 use lsm_tree::{Cache, DescriptorTable};
 
 /// File name of the LSM tree's manifest, which lists its sorted files. While a new manifest is
@@ -29,6 +30,18 @@ const OPEN_FILES_MAX: usize = 400;
 const LOCK_ATTEMPTS_MAX: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
+/// The tables leave this fraction of the floor to the WAL, which must write in order to free space.
+const FLOOR_PER_WAL_MARGIN: u64 = 16;
+
+/// Why a file is written, which decides whether it may use the [floor](DiskSpace::floor).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A checkpoint or a merge. The floor is their working space.
+    Working,
+    /// The import of a snapshot, which must stay above the floor.
+    Import,
+}
+
 /// A locked directory with a manifest and sorted files.
 pub(super) struct Directory {
     path: PathBuf,
@@ -38,6 +51,8 @@ pub(super) struct Directory {
     cache: Arc<Cache>,
     descriptors: Arc<DescriptorTable>,
     last_number: AtomicU64,
+    /// Bytes by which the current checkpoint and merge have grown the directory.
+    working_space: Mutex<u64>,
 }
 
 impl Directory {
@@ -58,6 +73,7 @@ impl Directory {
             cache: Arc::new(Cache::with_capacity_bytes(activity.cache_bytes())),
             descriptors: Arc::new(DescriptorTable::new(OPEN_FILES_MAX)),
             last_number: AtomicU64::new(0),
+            working_space: Mutex::new(0),
         };
         directory.lock(is_read_only)?;
         directory.last_number.store(directory.numbers()?.into_iter().max().unwrap_or(0), Ordering::Relaxed);
@@ -112,29 +128,54 @@ impl Directory {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Bytes of disk space that the tables may still use. This is the free space minus half of the
-    /// node's emergency reserve (the [floor](DiskSpace::floor)). That half is kept for the write-ahead
-    /// log, which must itself write a record in order to release space.
-    fn room(&self) -> u64 {
-        files().room(&self.path).map_or(u64::MAX, |room: DiskSpace| room.available.saturating_sub(room.floor() / 2))
+    /// Measures the disk. One that reports no size counts as unlimited.
+    pub(super) fn space(&self) -> DiskSpace {
+        #[cfg(test)]
+        if let Some(space) = super::tests::space::measure(&self.path) {
+            return space;
+        }
+        files().space(&self.path).unwrap_or(DiskSpace { available: u64::MAX, size: u64::MAX })
     }
 
-    /// Fails with [`StorageError::Full`] unless the tables may use `bytes` more bytes of disk
-    /// space.
-    pub(super) fn check_room(&self, bytes: u64) -> Result<(), StorageError> {
-        if self.room() >= bytes { Ok(()) } else { Err(self.no_room()) }
+    /// Returns how many more bytes may be written for `purpose`.
+    pub(super) fn usable(&self, purpose: Purpose) -> u64 {
+        let space = self.space();
+        let kept = match purpose {
+            Purpose::Working => space.floor() / FLOOR_PER_WAL_MARGIN,
+            Purpose::Import => space.floor(),
+        };
+        space.available.saturating_sub(kept)
     }
 
-    /// Bytes of disk space that merges may use. Merges leave enough space that the node keeps
-    /// accepting log entries, because those entries may delete data.
-    pub(super) fn room_for_merges(&self) -> u64 {
-        files().room(&self.path).map_or(u64::MAX, |room: DiskSpace| room.available.saturating_sub(room.floor() * 3 / 2))
+    /// Fails with [`StorageError::Full`] unless `bytes` more may be written for `purpose`.
+    pub(super) fn check_space(&self, bytes: u64, purpose: Purpose) -> Result<(), StorageError> {
+        if self.usable(purpose) < bytes {
+            self.activity.count_full_disk();
+            return Err(StorageError::Full(format!("there is no space for the tables in {}", self.path.display())));
+        }
+        Ok(())
     }
 
-    /// Counts a write that fails for lack of disk space, and returns the error for it.
-    pub(super) fn no_room(&self) -> StorageError {
-        self.activity.count_full_disk();
-        StorageError::Full(format!("there is no room for the tables in {}", self.path.display()))
+    /// Counts `bytes` as working space, before they are written.
+    pub(super) fn claim(&self, bytes: u64) {
+        self.change_working_space(|used| used + bytes);
+    }
+
+    /// Accounts for `bytes` after they were deleted, or turned out not to be needed.
+    pub(super) fn release(&self, bytes: u64) {
+        self.change_working_space(|used| used.saturating_sub(bytes));
+    }
+
+    /// Counts everything that was written so far as ordinary data, instead of working space.
+    pub(super) fn reset_working_space(&self) {
+        self.change_working_space(|_| 0);
+    }
+
+    fn change_working_space(&self, change: impl FnOnce(u64) -> u64) {
+        let mut used = self.working_space.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = *used;
+        *used = change(before);
+        self.activity.replace_working_space(before, *used);
     }
 
     /// Runs `write`, which writes a file, and converts its `lsm-tree` error into a `StorageError`.
@@ -153,6 +194,15 @@ impl Directory {
     /// After [`StorageError::Full`] nothing has changed. After another error, the disk may have
     /// either the old or the new manifest.
     pub(super) fn put_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
+        // The old manifest stays until the new one is complete.
+        let len = (bytes.len() as u64).next_multiple_of(PAGE);
+        self.claim(len);
+        let replaced = self.replace_manifest(bytes);
+        self.release(len);
+        replaced
+    }
+
+    fn replace_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
         let next = self.path.join(NEXT_MANIFEST);
         let mut file = self.writing(|| Ok(File::create(&next)?))?;
         self.writing(|| Ok(file.write_all(bytes)?))?;

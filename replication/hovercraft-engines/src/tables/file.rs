@@ -14,14 +14,15 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_runtime::entropy;
+use hovercraft_storage::file_system::PAGE;
 use lsm_tree::table::Writer;
 use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{Checksum, InternalValue, Metrics, SeqNo, Slice, Table, ValueType};
 use serde::{Deserialize, Serialize};
 
-use super::directory::{Directory, guarded};
+use super::directory::{Directory, Purpose, guarded};
 
 /// Length in bytes at which a key is split: the rest of the key is stored with the value. The file
 /// format permits keys of only 64 KiB, and long keys would bloat the index.
@@ -64,7 +65,7 @@ pub(super) fn weight((key, value): &Entry) -> u64 {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct FileInfo {
     pub(super) number: u64,
-    /// Length of the file in bytes.
+    /// Length of the file in bytes. While it is being written, the space claimed for it.
     pub(super) len: u64,
     /// XXH3 of the whole file.
     pub(super) checksum: u128,
@@ -241,11 +242,12 @@ impl SortedFile {
 
 impl Drop for SortedFile {
     fn drop(&mut self) {
-        // An open descriptor would keep the room of a deleted file.
+        // An open descriptor would keep the space of a deleted file.
         self.directory.caches().1.remove_for_table(&(0, self.info.number).into());
         if *self.is_obsolete.get_mut() {
             // After a failure, the next process deletes it.
             _ = fs::remove_file(self.path());
+            self.directory.release(self.info.len.next_multiple_of(PAGE));
         }
     }
 }
@@ -274,15 +276,17 @@ fn encode((key, value): Entry, seqno: SeqNo) -> InternalValue {
 /// [obsolete](SortedFile::set_obsolete) until the tree's manifest lists it.
 pub(super) struct FileWriter {
     writer: Writer,
-    file: SortedFile,
     /// A second descriptor of the file, because `writer` has no method that syncs.
     handle: fs::File,
+    /// Dropped after the descriptors, so that deleting an unfinished file frees its space immediately.
+    file: SortedFile,
+    purpose: Purpose,
     /// Total size of the written entries, in bytes, at which the next sync is due.
     check_at: u64,
 }
 
 impl FileWriter {
-    pub(super) fn create(directory: &Arc<Directory>) -> Result<Self, StorageError> {
+    pub(super) fn create(directory: &Arc<Directory>, purpose: Purpose) -> Result<Self, StorageError> {
         // With at most 42 bits a number takes six bytes, and two files hardly ever share one.
         let first = (entropy::draw() >> 23) + 1;
         let info = FileInfo { number: directory.new_number(), seqnos: (first, first + 1), ..FileInfo::default() };
@@ -294,7 +298,7 @@ impl FileWriter {
         let padding = (PADDING_KEY.into(), Some(vec![0; (first % PADDING_MAX) as usize].into()));
         directory.writing(|| writer.write(encode(padding, first)))?;
         let handle = directory.writing(|| Ok(fs::File::open(file.path())?))?;
-        Ok(Self { writer, file, handle, check_at: 0 })
+        Ok(Self { writer, handle, file, purpose, check_at: 0 })
     }
 
     /// Approximate stored size in bytes of the key-value entries written to this file so far.
@@ -313,7 +317,14 @@ impl FileWriter {
         entry.0[..].clone_into(&mut info.keys.1);
         info.weight += weight(&entry);
         if info.weight >= self.check_at {
-            directory.check_room(weight(&entry))?;
+            // Index and filter are written last, and with large keys they exceed the entries' overhead.
+            let claimed = (info.weight + SYNCED_EVERY) / 4 * 5;
+            let written = self.handle.metadata().map_err(io_error)?.len();
+            directory.check_space(claimed.saturating_sub(written), self.purpose)?;
+            if self.purpose == Purpose::Working {
+                directory.claim(claimed - info.len);
+                info.len = claimed;
+            }
             if !is_first {
                 directory.writing(|| Ok(self.handle.sync_data()?))?;
             }
@@ -329,6 +340,7 @@ impl FileWriter {
         let Self { writer, mut file, .. } = self;
         let path = file.path();
         let (written, len) = file.directory.writing(|| Ok((writer.finish()?, fs::metadata(path)?.len())))?;
+        file.directory.release(file.info.len.saturating_sub(len.next_multiple_of(PAGE)));
         (file.info.checksum, file.info.len) = (written.expect("the file has an entry").1.into_u128(), len);
         file.info.footer = file.directory.writing(|| file.footer_checksum())?;
         file.directory.activity().count_written(len);

@@ -8,9 +8,15 @@
 //! # Invariants
 //! 1. The manifest names only synced files, and a file is deleted only after a synced manifest lacks it.
 //! 2. A file never changes, and stays as long as a [`Version`] has it. No read waits for a write.
-//! 3. After a failed write, sync or compaction that is no lack of room, nothing is written any more.
+//! 3. After a failed write, sync or compaction that is no lack of space, nothing is written any more.
+//!
+//! # Working space
+//! A checkpoint and the merges that follow it may use the disk's floor. The bytes that they have
+//! added are reported to [`Activity`] until the compaction has nothing left to do, so that they do
+//! not make the node exit. Near the floor the next checkpoint waits for that moment.
 
 mod compaction;
+mod compactor;
 mod directory;
 mod file;
 mod prefetched;
@@ -19,11 +25,11 @@ mod scrub;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{fmt, fs};
@@ -34,21 +40,24 @@ use hovercraft_core::storage::{StorageError, io_error, io_error_at};
 use hovercraft_core::table::{Batch, Engine, TableId, TableSize, Version};
 use hovercraft_runtime::storage::Activity;
 
-use self::compaction::Merge;
-use self::directory::Directory;
+use self::compactor::Compactor;
+use self::directory::{Directory, Purpose};
 use self::file::{ENTRY_OVERHEAD, FileWriter, SortedFile};
 use self::prefetched::Lookup;
 use self::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
 use self::scrub::Scrub;
 
 /// Bounds on the size in bytes at which the LSM tree cuts its sorted files.
-pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=64 << 20;
+pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 /// Ratio of the size of all live data to the target size of one file of the LSM tree. A merge needs
 /// free disk space of one file for each of its sorted runs.
 const FILES_PER_DATA: u64 = 256;
+/// Minimum ratio of the disk's floor to the size of a file, so that a merge of two runs always fits
+/// into half of the floor.
+const FILES_PER_FLOOR: u64 = 8;
 
-/// Pause of the compaction after it has run out of disk space, or has used up its write budget (its
-/// credit).
+/// Pause of the compaction when it has no work, no disk space or no write budget (credit). Work can
+/// arise without a commit, because other processes take space too.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Bytes that LSM compaction may write for each byte committed to the tables. This write budget
 /// applies while reads are waiting for the disk. It also gains `CREDIT_PER_PAUSE` bytes each time
@@ -81,6 +90,8 @@ struct Tree {
     newest: RwLock<Arc<Runs>>,
     /// Lock that is held while the manifest, which lists the files of the LSM tree, is replaced.
     updating: Mutex<()>,
+    /// The versions that were replaced since the compactor last asked.
+    replaced: Mutex<Vec<Weak<Runs>>>,
     progress: Mutex<Progress>,
     /// Signals a change of `progress`.
     changed: Condvar,
@@ -99,9 +110,19 @@ struct Progress {
     /// Bytes that the compaction may still write while reads wait for the disk, see
     /// [`CREDIT_PER_BYTE`]. One compaction step may overdraw it, which makes it negative.
     credit: i64,
-    /// The number of compaction steps (`steps`) that must be reached before a waiting commit can
-    /// continue.
-    awaited: u64,
+    /// Whether a commit or a start waits for the compaction.
+    is_awaited: bool,
+    /// Whether a commit is writing its files.
+    is_committing: bool,
+    /// Size of the last commit in bytes, which is the estimate for the next one.
+    commit_bytes: u64,
+}
+
+impl Progress {
+    fn request_compaction(&mut self) {
+        self.has_news = true;
+        self.is_compacting = true;
+    }
 }
 
 impl Lsm {
@@ -129,6 +150,7 @@ impl Lsm {
             directory,
             file_bytes,
             updating: Mutex::default(),
+            replaced: Mutex::default(),
             progress: Mutex::new(Progress { is_compacting: !is_read_only, ..Progress::default() }),
             changed: Condvar::new(),
             failure: OnceLock::new(),
@@ -148,32 +170,42 @@ impl Engine for Lsm {
 
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError> {
         let tree = &*self.tree;
-        tree.await_steps(compaction::debt(&tree.newest()));
+        let commit_bytes = tree.progress().commit_bytes;
+        tree.await_compaction(|steps| steps >= compaction::debt(&tree.newest(), tree.directory.space(), commit_bytes));
         tree.check()?;
-        let mut batch = NewRun { tree, files: Vec::new(), writer: None, live: None };
-        write(&mut batch)?;
-        let NewRun { mut files, writer, live, .. } = batch;
-        files.extend(writer.map(FileWriter::finish).transpose()?);
-        let credit = CREDIT_PER_BYTE * files.iter().map(|file| file.info().len as i64).sum::<i64>();
-        tree.update(|runs| {
-            match (&mut runs.runs[..], files.first()) {
-                (_, None) => {}
-                // A snapshot arrives in the order of its keys, and so needs no merge.
-                ([only], Some(first))
-                    if runs.live.is_none()
-                        && only.files.iter().all(|file| file.info().keys.1 < first.info().keys.0) =>
-                {
-                    only.files.extend(files);
-                }
-                _ => runs.runs.insert(0, Run { id: tree.directory.new_number(), moved: Vec::new(), files }),
-            }
-            runs.live = live.or(runs.live.take());
-        })?;
+
+        let space = tree.directory.space();
         tree.note(|progress| {
-            (progress.has_news, progress.is_compacting, progress.credit) =
-                (true, true, progress.credit.min(0) + credit);
+            progress.is_committing = true;
+            // Under constant load the compaction is never idle, and new data must not pass as working space.
+            if !progress.is_compacting || space.available >= space.reserve() {
+                tree.directory.reset_working_space();
+            }
         });
-        Ok(())
+        let written = tree.add_run(write);
+        tree.note(|progress| {
+            progress.is_committing = false;
+            progress.request_compaction();
+            if let Ok(bytes) = written {
+                progress.commit_bytes = bytes;
+                progress.credit = progress.credit.min(0) + CREDIT_PER_BYTE * bytes as i64;
+            }
+        });
+        written.map(drop)
+    }
+
+    fn is_unfinished_import(&self) -> bool {
+        let runs = self.tree.newest();
+        runs.live.is_none() && !runs.runs.is_empty()
+    }
+
+    fn reclaim(&self) {
+        self.tree.note(Progress::request_compaction);
+        // Merging a large tree takes long, so the node starts as soon as its WAL has space to grow.
+        self.tree.await_compaction(|_| {
+            let space = self.tree.directory.space();
+            space.missing_for(space.floor() / 2) == 0
+        });
     }
 
     fn scrub(&self) -> Result<bool, StorageError> {
@@ -207,6 +239,7 @@ impl Drop for Lsm {
     fn drop(&mut self) {
         self.tree.note(|_| self.tree.is_closing.store(true, Ordering::Relaxed));
         _ = self.compactor.take().map(JoinHandle::join);
+        self.tree.directory.reset_working_space();
     }
 }
 
@@ -231,9 +264,39 @@ impl Tree {
 
     /// Returns the total size of entries, in bytes, at which a new file is full.
     fn file_bytes(&self) -> u64 {
-        let runs = self.newest();
-        let data = runs.live.as_ref().map_or(u64::MAX, |live| live.weight);
-        (data / FILES_PER_DATA).clamp(*self.file_bytes.start(), *self.file_bytes.end())
+        let by_data =
+            (self.newest().live_weight() / FILES_PER_DATA).clamp(*self.file_bytes.start(), *self.file_bytes.end());
+        by_data.min(self.directory.space().floor() / FILES_PER_FLOOR)
+    }
+
+    /// Writes the changes of a commit as a new run, and returns its size in bytes.
+    fn add_run(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<u64, StorageError> {
+        let mut batch =
+            NewRun { tree: self, file_bytes: self.file_bytes(), files: Vec::new(), writer: None, live: None };
+        write(&mut batch)?;
+        let NewRun { mut files, writer, live, .. } = batch;
+        files.extend(writer.map(FileWriter::finish).transpose()?);
+        let bytes = files.iter().map(|file| file.info().len).sum();
+
+        self.update(|runs| {
+            match (&mut runs.runs[..], files.first()) {
+                (_, None) => {}
+                // A snapshot arrives in the order of its keys, and so needs no merge.
+                ([only], Some(first))
+                    if runs.live.is_none()
+                        && only.files.iter().all(|file| file.info().keys.1 < first.info().keys.0) =>
+                {
+                    only.files.extend(files);
+                }
+                _ => runs.runs.insert(0, Run { id: self.directory.new_number(), moved: Vec::new(), files }),
+            }
+            runs.live = live.or(runs.live.take());
+        })?;
+        Ok(bytes)
+    }
+
+    fn take_replaced(&self) -> Vec<Weak<Runs>> {
+        std::mem::take(&mut self.replaced.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn check(&self) -> Result<(), StorageError> {
@@ -256,6 +319,7 @@ impl Tree {
         let named = BTreeSet::from_iter(after.files().map(|file| file.info().number));
         before.files().filter(|file| !named.contains(&file.info().number)).for_each(|file| file.set_obsolete(true));
         *self.newest.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(after);
+        self.replaced.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&before));
         Ok(())
     }
 
@@ -275,47 +339,56 @@ impl Tree {
         self.changed.notify_all();
     }
 
-    /// Waits until the background compaction of the LSM tree has taken `count` more steps, or
-    /// cannot continue.
-    fn await_steps(&self, count: u64) {
+    /// Waits until `is_enough`, which gets the number of steps since this call, but only while the
+    /// compaction makes progress.
+    fn await_compaction(&self, is_enough: impl Fn(u64) -> bool) {
         let mut progress = self.progress();
-        let until = progress.steps.saturating_add(count);
-        progress.awaited = until;
+        let first = progress.steps;
+        progress.is_awaited = true;
         self.changed.notify_all();
-        let waits =
-            |progress: &mut Progress| progress.steps < until && progress.is_compacting && self.failure.get().is_none();
-        drop(self.changed.wait_while(progress, waits));
+        while progress.is_compacting && self.failure.get().is_none() && !is_enough(progress.steps - first) {
+            progress = self.changed.wait(progress).unwrap_or_else(PoisonError::into_inner);
+        }
+        progress.is_awaited = false;
     }
 
-    /// Runs the compaction of the LSM tree: merges sorted runs of files until the tree is closed or
-    /// fails. The merges that are under way take turns.
+    /// Merges runs until the tree is closed or fails.
     fn compact(&self) {
-        let mut merges = VecDeque::new();
+        let mut compactor = Compactor::default();
         while !self.is_closing() {
             self.await_credit();
-            self.progress().has_news = false;
-            let pause = match self.take_step(&mut merges) {
+            self.note(|progress| {
+                progress.has_news = false;
+                progress.is_compacting = true;
+            });
+            match compactor.step(self) {
                 Ok(true) => {
-                    self.note(|progress| (progress.steps, progress.is_compacting) = (progress.steps + 1, true));
+                    self.note(|progress| progress.steps += 1);
                     continue;
                 }
-                Ok(false) => Duration::MAX,
-                Err(StorageError::Full(_)) => PAUSE,
+                Ok(false) | Err(StorageError::Full(_)) => {}
                 Err(error) => return self.note(|_| _ = self.failure.set(error)),
-            };
-            self.note(|progress| progress.is_compacting = progress.has_news);
+            }
+
+            self.note(|progress| {
+                progress.is_compacting = progress.has_news;
+                if !progress.has_news && !progress.is_committing && !compactor.has_merges() {
+                    self.directory.reset_working_space();
+                }
+            });
             let is_idle = |progress: &mut Progress| !progress.has_news && !self.is_closing();
-            drop(self.changed.wait_timeout_while(self.progress(), pause, is_idle));
+            drop(self.changed.wait_timeout_while(self.progress(), PAUSE, is_idle));
         }
     }
 
     /// Throttles the compaction: while reads are waiting for the disk, blocks until its write
-    /// budget permits the next step. It does not block while a commit waits for the compaction.
+    /// budget permits the next step. It does not block while a commit or the disk needs the merge.
     fn await_credit(&self) {
         let mut progress = self.progress();
         while progress.credit < 0
-            && progress.steps >= progress.awaited
+            && !progress.is_awaited
             && self.directory.activity().was_cold_within(PAUSE)
+            && !compaction::crowds_disk(&self.newest(), self.directory.space())
             && !self.is_closing()
         {
             progress = self.changed.wait_timeout(progress, PAUSE).unwrap_or_else(PoisonError::into_inner).0;
@@ -329,34 +402,24 @@ impl Tree {
         // The steps of an idle time leave no debt.
         progress.credit = progress.credit.max(0) - len as i64;
     }
-
-    /// Begins a merge if one is due, and runs one step of the next merge in `merges`. Returns
-    /// `false` if there is no merge to run.
-    fn take_step(&self, merges: &mut VecDeque<Merge>) -> Result<bool, StorageError> {
-        let runs = self.newest();
-        if let Some(window) = compaction::choose(&runs, &Vec::from_iter(merges.iter().flat_map(Merge::runs))) {
-            // A merge that runs out of room keeps both its inputs and its result.
-            if compaction::room_for(&runs, window.clone()) <= self.directory.room_for_merges() {
-                merges.push_front(Merge::new(&runs, window, self.directory.new_number())?);
-            } else if merges.is_empty() {
-                return Err(self.directory.no_room());
-            }
-        }
-        drop(runs);
-        let Some(mut merge) = merges.pop_front() else { return Ok(false) };
-        if !merge.step(self)? {
-            merges.push_back(merge);
-        }
-        Ok(true)
-    }
 }
 
 /// The sorted run that a commit is writing, with its files so far.
 struct NewRun<'a> {
     tree: &'a Tree,
+    file_bytes: u64,
     files: Vec<Arc<SortedFile>>,
     writer: Option<FileWriter>,
     live: Option<Live>,
+}
+
+impl NewRun<'_> {
+    /// Tells a checkpoint from an import, as [`Engine::commit`] describes.
+    fn purpose(&self) -> Purpose {
+        let runs = self.tree.newest();
+        let is_first_checkpoint = self.live.is_some() && runs.runs.is_empty();
+        if runs.live.is_some() || is_first_checkpoint { Purpose::Working } else { Purpose::Import }
+    }
 }
 
 impl Batch for NewRun<'_> {
@@ -365,11 +428,11 @@ impl Batch for NewRun<'_> {
         table: TableId,
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
-        let file_bytes = self.tree.file_bytes();
         for (key, value) in changes {
-            let mut writer = self.writer.take().map_or_else(|| FileWriter::create(&self.tree.directory), Ok)?;
+            let mut writer =
+                self.writer.take().map_or_else(|| FileWriter::create(&self.tree.directory, self.purpose()), Ok)?;
             writer.push((prefixed(table, &key), value.map(|value| value[..].into())))?;
-            if writer.weight() < file_bytes {
+            if writer.weight() < self.file_bytes {
                 self.writer = Some(writer);
             } else {
                 self.files.push(writer.finish()?);

@@ -137,6 +137,15 @@ impl Runs {
         bytes
     }
 
+    pub(super) fn weight(&self) -> u64 {
+        self.runs.iter().map(Run::weight).sum()
+    }
+
+    /// The weight of the live entries, or `u64::MAX` while it is unknown.
+    pub(super) fn live_weight(&self) -> u64 {
+        self.live.as_ref().map_or(u64::MAX, |live| live.weight)
+    }
+
     pub(super) fn files(&self) -> impl Iterator<Item = &Arc<SortedFile>> {
         self.runs.iter().flat_map(|run| &run.files)
     }

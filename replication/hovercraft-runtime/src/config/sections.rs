@@ -58,7 +58,8 @@ section! {
         /// Growth of the log after which a durable node takes a snapshot, in bytes. An entry counts
         /// as its request and 80 bytes. The log takes about twice this size on disk, plus up to three
         /// segments of 64 MiB. A service with tables takes a checkpoint after 1/32 of it, and keeps
-        /// a quarter of it for nodes that are behind, but at least one segment.
+        /// a quarter of it for nodes that are behind, but at least one segment. A node uses at most 1/8
+        /// of the size of its disk.
         pub snapshot_bytes: usize = SnapshotLimits::default().after_bytes, range 1 << 10..=1 << 40, common true;
         /// Memory of a durable node in bytes, apart from the service's own fields. It sizes the cache
         /// of the tables, and caps their changes, the log and the queues in memory. Default: 512 MiB, or

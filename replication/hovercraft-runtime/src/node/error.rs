@@ -17,7 +17,7 @@ use crate::config::ConfigError;
 use crate::keys::KeyError;
 use crate::metrics::MetricsError;
 use crate::network::bind::BindError;
-use crate::storage::NoEngines;
+use crate::storage::{DiskTooSmall, NoEngines};
 
 /// Reason why a node cannot be started. Every message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +94,10 @@ pub enum StartError {
     #[error("cannot use the node's stored data: {0}")]
     #[doc(hidden)]
     Storage(#[from] StorageError),
+    /// The disk is too small for a new data directory.
+    #[error(transparent)]
+    #[doc(hidden)]
+    DiskTooSmall(#[from] DiskTooSmall),
     /// The node is durable, but the program includes no storage engines.
     #[error(transparent)]
     #[doc(hidden)]
@@ -108,6 +112,11 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Whether the node's disk is full, even after the node has freed what it could.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Storage(StorageError::Full(_)))
+    }
+
     /// Whether this program is incompatible with the node's data, its cluster or the encoding.
     /// Starting the same program again then fails too.
     pub fn is_incompatible(&self) -> bool {
@@ -158,6 +167,16 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// Whether the node stopped because its disk is full. Start it again after a pause: a start
+    /// frees what it can, and succeeds once there is enough space.
+    pub fn is_disk_full(&self) -> bool {
+        match self {
+            Self::Start(error) => error.is_disk_full(),
+            Self::Stopped(StopReason::Storage(StorageError::Full(_))) => true,
+            _ => false,
+        }
+    }
+
     /// Whether this executable is incompatible with the node's data or its cluster, so that the
     /// node can continue only with a different executable.
     pub fn is_incompatible(&self) -> bool {

@@ -201,8 +201,9 @@ impl Parts {
         let (member, boot_id) = (startup.identity.member, startup.identity.boot_id);
         let (data, journal) = startup::load(&config, member.node(), unidentified.into_store()?)?;
         service.2.iter().for_each(Stamp::write);
+        let tables = data.2.as_ref().map(|(_, tables)| Arc::clone(tables.activity()));
         let group = Group::start(&config, startup, data, service, publisher, &mut endpoint)?;
-        Ok(Driver::new(Process::start(endpoint, &config, member, boot_id, journal)?, group, stopper))
+        Ok(Driver::new(Process::start(endpoint, &config, member, boot_id, journal, tables)?, group, stopper))
     }
 }
 

@@ -59,9 +59,9 @@ impl FileSystem for OsFileSystem {
         if fs::symlink_metadata(path)?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
     }
 
-    fn room(&self, path: &Path) -> Option<DiskSpace> {
+    fn space(&self, path: &Path) -> Option<DiskSpace> {
         // Some user-space file systems report no size.
-        disk_space(path).ok().map(|(available, size)| DiskSpace { available, size }).filter(|room| room.size > 0)
+        disk_space(path).ok().map(|(available, size)| DiskSpace { available, size }).filter(|space| space.size > 0)
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), StorageError> {

@@ -5,6 +5,7 @@
 
 mod engines;
 mod file_system;
+mod space;
 mod tables;
 
 use std::path::Path;
@@ -19,6 +20,7 @@ pub use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, back
 
 pub(crate) use self::engines::installed as engines;
 pub use self::engines::{Engines, NoEngines, install};
+pub use self::space::{DiskTooSmall, check_disk_size, describe_full_disk};
 pub use self::tables::Activity;
 pub(crate) use self::tables::Tables;
 use crate::system::entropy;

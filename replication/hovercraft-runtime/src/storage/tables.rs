@@ -1,11 +1,11 @@
 //! The tables of a durable node on this machine: the core's [`Store`] on the installed engine.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{DiskSpace, StorageError};
 use hovercraft_core::table::{EngineFiles, Store};
 use hovercraft_storage::tables::TableFiles;
 use r2p2_udp::Clock;
@@ -60,6 +60,10 @@ impl Tables {
         &self.store
     }
 
+    pub(crate) fn activity(&self) -> &Arc<Activity> {
+        &self.activity
+    }
+
     pub(crate) fn counters(&self) -> TableCounters {
         let (of, value) = (&self.activity, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
         TableCounters {
@@ -88,6 +92,15 @@ pub struct Activity {
     prefetches_dropped: AtomicU64,
     bytes_written: AtomicU64,
     waits_for_room: AtomicU64,
+    working_space: Mutex<WorkingSpace>,
+}
+
+/// The bytes of disk space that running checkpoints and merges use.
+#[derive(Debug, Default)]
+struct WorkingSpace {
+    current: u64,
+    /// The highest value since the last measurement of the disk.
+    peak: u64,
 }
 
 impl Default for Activity {
@@ -113,6 +126,7 @@ impl Activity {
             prefetches_dropped,
             bytes_written,
             waits_for_room,
+            working_space: Mutex::default(),
         }
     }
 
@@ -154,7 +168,26 @@ impl Activity {
         self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts a write that must wait, because the disk has no room for it.
+    /// Records that the working space of one engine has changed from `before` to `after` bytes. An
+    /// engine reports growth before it writes, and shrinkage after it has deleted.
+    pub fn replace_working_space(&self, before: u64, after: u64) {
+        let mut working = self.working_space.lock().unwrap_or_else(PoisonError::into_inner);
+        working.current = working.current - before + after;
+        working.peak = working.peak.max(working.current);
+    }
+
+    /// Returns `measured` with the working space counted as available. The measurement must have
+    /// been taken since the previous call.
+    ///
+    /// It adds the peak since that call, because a merge may have ended just after the measurement.
+    pub fn with_working_space(&self, measured: DiskSpace) -> DiskSpace {
+        let mut working = self.working_space.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = working.peak.min(measured.floor());
+        working.peak = working.current;
+        DiskSpace { available: measured.available.saturating_add(used), ..measured }
+    }
+
+    /// Counts a write that must wait, because the disk has no space for it.
     pub fn count_full_disk(&self) {
         self.waits_for_room.fetch_add(1, Ordering::Relaxed);
     }

@@ -29,7 +29,7 @@ use self::writer::{GradualWriter, SYNC_EVERY};
 use crate::Safety;
 use crate::directory::{create_directory, is_of_volume, names_in, parent};
 use crate::file_system::{Access, File, Files, Kind};
-use crate::room::check_growth;
+use crate::space::check_growth;
 
 const TAKING: &str = "taking.part";
 const RECEIVING: &str = "receiving.part";
@@ -383,8 +383,8 @@ impl SnapshotStore for FileSnapshotStore {
         let Some(receiving) = &mut self.receiving else { return Ok(Received::Refused(Refusal::NothingBegun)) };
         let received = receiving.reception.judge(chunk);
         if received == Received::New {
-            let has_room = check_growth(&self.files, &self.path, chunk.number * SLOT_LEN);
-            if let Err(error) = has_room.and_then(|()| Self::receive_into(receiving, chunk)) {
+            let has_space = check_growth(&self.files, &self.path, chunk.bytes.len() as u64);
+            if let Err(error) = has_space.and_then(|()| Self::receive_into(receiving, chunk)) {
                 _ = self.abandon();
                 return Err(error);
             }

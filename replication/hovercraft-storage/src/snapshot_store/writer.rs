@@ -7,7 +7,7 @@ use hovercraft_core::storage::{StorageError, io_error};
 
 use super::format::SLOT_LEN;
 use crate::file_system::{File, Files};
-use crate::room::check_growth;
+use crate::space::check_growth;
 
 /// Number of bytes after which a snapshot file is synced while it is written, whatever the
 /// durability policy.
@@ -47,7 +47,7 @@ impl<'a> GradualWriter<'a> {
     }
 
     pub(super) fn flush(&mut self) -> Result<(), StorageError> {
-        check_growth(self.files, self.directory, self.written)?;
+        check_growth(self.files, self.directory, self.buffer.len() as u64)?;
         self.file.write_all_at(&self.buffer, self.written).map_err(io_error)?;
         self.written += self.buffer.len() as u64;
         self.unsynced += self.buffer.len();

@@ -12,7 +12,7 @@
 //! | `registers` | identity of the store and numbers of its segments (`manifest.rs`) |
 //! | `spare` | file of a removed segment, reused for the next one of the same process |
 //! | `bookmark` | the result of a replay up to one batch (`bookmark.rs`) |
-//! | `ballast` | room for a start on a full disk (`room.rs`) |
+//! | `ballast` | space for a start on a full disk (`space.rs`) |
 //!
 //! # Segments
 //! The journal consists of segments, and compacted entries are deleted one segment at a time. Each
@@ -52,9 +52,9 @@ use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hovercraft_core::id::{GroupId, LogIndex, NodeId};
+use hovercraft_core::id::{GroupId, LogIndex, NodeId, Term};
 use hovercraft_core::start::{Data, Identity};
-use hovercraft_core::storage::{Persist, Storage, StorageError, Stored, Terms, io_error};
+use hovercraft_core::storage::{DiskSpace, Persist, Storage, StorageError, Stored, Terms, io_error};
 
 use crate::bookmark::{Bookmark, bookmark_path};
 use crate::codec::Payload;
@@ -72,7 +72,7 @@ use crate::record::{self, RECORD_HEADER_LEN, SAFETY_MARKER, SEGMENT_HEADER_LEN, 
 use crate::replay::Replay;
 use crate::segment::{self, Segment};
 use crate::task::Task;
-use crate::{DiskJournal, Safety, StoreConfig, high_water, room};
+use crate::{DiskJournal, Safety, StoreConfig, high_water, space};
 
 /// Number of a store's first segment.
 const FIRST_SEGMENT: u64 = 1;
@@ -180,7 +180,8 @@ impl DiskStorage {
     /// See [`StorageError`].
     pub fn open(path: &Path, group: GroupId, node: NodeId, config: &StoreConfig) -> Result<Option<Self>, StorageError> {
         Self::open_with(path, group, node, config, |manifest| {
-            room::release(config.files(), path, config.segment_bytes())?;
+            space::release_spare(config.files(), path, config.segment_bytes())?;
+            space::release_ballast(config.files(), path)?;
             Manifest::open(config.files(), manifest, config.safety())
         })
     }
@@ -530,7 +531,7 @@ impl DiskStorage {
         // For the same reason, no power loss may bring a removed file back.
         self.files().sync_directory(&self.path)?;
         self.current = Some(current);
-        room::replenish(self.files(), &self.path);
+        space::restore_ballast(self.files(), &self.path);
         Ok(self.contents.stored().clone())
     }
 
@@ -609,6 +610,11 @@ impl DiskStorage {
     /// The file system of the store.
     pub fn files(&self) -> &Files {
         self.config.files()
+    }
+
+    /// Measures the disk of the store; `None` if it reports no size.
+    pub fn space(&self) -> Option<DiskSpace> {
+        self.files().space(&self.path)
     }
 
     /// Identity of the node that owns the store.
@@ -693,7 +699,7 @@ impl DiskStorage {
     /// state without the log entries.
     fn new_segment(&mut self, number: u64) -> Result<(SegmentHeader, Segment), StorageError> {
         let file = match self.prepared.take().map(Task::join) {
-            // The disk may have room again. The preparation only makes syncs cheaper.
+            // The disk may have space again. The preparation only makes syncs cheaper.
             None | Some(Err(StorageError::Full(_))) => {
                 segment::prepare(&segment_path(&self.path, number), &spare_path(&self.path), 0, &self.config)?
             }
@@ -720,7 +726,7 @@ impl DiskStorage {
     fn begin_next(&mut self) -> Result<(), StorageError> {
         self.current_mut().make_safe()?;
         self.publish();
-        self.follow_room()?;
+        self.adapt_to_free_space()?;
         let (header, segment) = self.new_segment(self.number + 1)?;
         verify!(segment.is_safe() && self.current_mut().is_safe(), "the manifest includes only safe segments");
         // From here on, the segment is part of the journal.
@@ -737,9 +743,9 @@ impl DiskStorage {
 
     /// Adapts the preallocated files to the free disk space. Removes the spare segment file if
     /// space is scarce, and restores the ballast file if there is enough.
-    fn follow_room(&self) -> Result<(), StorageError> {
-        room::replenish(self.files(), &self.path);
-        room::release_spare(self.files(), &self.path, self.config.segment_bytes())
+    fn adapt_to_free_space(&self) -> Result<(), StorageError> {
+        space::restore_ballast(self.files(), &self.path);
+        space::release_spare(self.files(), &self.path, self.config.segment_bytes())
     }
 
     /// Writes the bookmark file in the background, if it is due. The bookmark summarizes the
@@ -790,6 +796,31 @@ impl DiskStorage {
         Ok(())
     }
 
+    /// Compacts the log up to `entry` before the node core runs, and waits until the space is free.
+    /// Returns the equivalent batch.
+    pub(crate) fn compact_now(&mut self, entry: (LogIndex, Term)) -> Result<Persist, StorageError> {
+        // The batch repeats the last number. With a higher one, a stale store could pass as current.
+        let number = self.contents.stored().number;
+        let batch = Persist { number, compacted: Some(entry), first: self.log().last() + 1, ..Persist::default() };
+        // After an error, dropping the store must not sync again.
+        self.has_failed = true;
+        if entry.0 > self.log().base().0 {
+            self.write_batch(&batch)?;
+        }
+        self.sync_all()?;
+        await_removal(self.removing.take())?;
+
+        if self.highest > 0 && self.log().last() == entry.0 {
+            self.begin_next()?;
+            self.sync_all()?;
+            await_removal(self.removing.take())?;
+        }
+        self.write_marker()?;
+        self.register_end()?;
+        self.has_failed = false;
+        Ok(batch)
+    }
+
     /// Once the current segment is half full, prepares the file of the next one in the background,
     /// so that no write has to wait for it.
     fn prepare_next(&mut self) -> Result<(), StorageError> {
@@ -798,7 +829,7 @@ impl DiskStorage {
             let (len, config) = (segment::file_len(&self.config), self.config.clone());
             let directory = self.path.clone();
             let prepare = move || {
-                let len = if room::can_spare(config.files(), &directory, len) { len } else { 0 };
+                let len = if space::can_spare(config.files(), &directory, len) { len } else { 0 };
                 segment::prepare(&path, &spare, len, &config)
             };
             self.prepared = Some(Task::spawn(self.files(), prepare)?);
@@ -890,7 +921,7 @@ impl Storage for DiskStorage {
     }
 
     fn rest(&mut self) -> Result<(), StorageError> {
-        let registered = self.follow_room().and_then(|()| self.register_end());
+        let registered = self.adapt_to_free_space().and_then(|()| self.register_end());
         self.has_failed |= registered.is_err();
         registered
     }
@@ -918,7 +949,7 @@ impl Drop for DiskStorage {
 }
 
 /// Removes the segments `numbers`, which must be the oldest of the journal. The file of the last of
-/// them is kept for reuse, if the disk has room.
+/// them is kept for reuse, if the disk has space.
 fn remove(path: &Path, manifest: &Manifest, numbers: &[u64], config: &StoreConfig) -> Result<(), StorageError> {
     let Some((last, others)) = numbers.split_last() else { return Ok(()) };
     let files = config.files();
@@ -928,7 +959,7 @@ fn remove(path: &Path, manifest: &Manifest, numbers: &[u64], config: &StoreConfi
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
     if size.is_ok_and(|size| size / 2 <= segment::file_len(config))
-        && room::can_spare(files, path, config.segment_bytes())
+        && space::can_spare(files, path, config.segment_bytes())
     {
         files.rename(&file, &spare_path(path)).map_err(io_error)
     } else {

@@ -42,6 +42,10 @@ pub trait Engine: Debug + Send + Sync {
 
     /// Applies the changes that `write` makes atomically, and syncs them.
     ///
+    /// A checkpoint calls [`Batch::retain`] first, and may use the disk's
+    /// [floor](crate::storage::DiskSpace::floor). An import fills a new file with commits of which
+    /// only the last calls it, and none of them may take the disk below the floor.
+    ///
     /// # Errors
     /// After [`StorageError::Full`] nothing has changed, and the call may be retried.
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError>;
@@ -50,6 +54,15 @@ pub trait Engine: Debug + Send + Sync {
     /// [`SCRUB_STEP_BYTES`](crate::storage::journal::SCRUB_STEP_BYTES) on the disk, bypassing all
     /// caches. Returns whether this step has completed a pass over all contents.
     fn scrub(&self) -> Result<bool, StorageError>;
+
+    /// Whether the file has commits, but none of them has called [`Batch::retain`].
+    fn is_unfinished_import(&self) -> bool {
+        false
+    }
+
+    /// Frees the space of garbage, and blocks until the disk is clear of its floor or nothing more
+    /// can be freed.
+    fn reclaim(&self) {}
 
     /// Whether recent reads have waited for the disk, so that reading ahead is worth its cost.
     fn is_cold(&self) -> bool {

@@ -100,6 +100,10 @@ impl Group {
             digest_key: endpoint.digest_key(),
             ..config.node_config(member, boot_id, membership)
         };
+        let directory = (config.durability() != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
+        if let Some(disk) = directory.as_ref().and_then(|directory| crate::storage::files().space(directory)) {
+            node_config.limits = node_config.limits.within_disk(disk);
+        }
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let workers = config.workers.unwrap_or(default_workers(cores));
         node_config.workers = service.partitions().map_or(0, |_| workers);
@@ -121,7 +125,6 @@ impl Group {
         let store = durable.as_ref().map(|(_, tables)| Arc::clone(tables.store()));
         let snapshot_store =
             SnapshotThread::spawn(snapshot_store, durable, endpoint.waker(), id).map_err(StartError::Thread)?;
-        let directory = (config.durability() != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
         // Without a group, there is no leader that could decide to skip an entry.
         let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
         let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
@@ -240,7 +243,7 @@ impl Group {
             self.follow_network(now, process);
         }
         if now >= self.timeout {
-            process.take_room().into_iter().for_each(|room| self.node.set_room(room));
+            process.take_disk_space().into_iter().for_each(|room| self.node.set_room(room));
             self.node.handle_timeout(now);
         }
         loop {

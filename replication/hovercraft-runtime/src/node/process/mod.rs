@@ -11,6 +11,8 @@ mod vitals;
 mod waiting;
 mod watch;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use hovercraft_core::id::{GroupId, MemberId};
 use hovercraft_core::membership::Membership;
@@ -39,7 +41,7 @@ use crate::config::{ClusterConfig, NodeEntry};
 use crate::keys::Keys;
 use crate::log_output;
 use crate::metrics::{LoopCounters, of_part};
-use crate::storage::DiskStorage;
+use crate::storage::{Activity, DiskStorage};
 
 /// Maximum number of datagrams read from one client socket before the node reads its other sockets.
 /// It exceeds [`PEER_BUDGET`] because the node must read request bodies before it reports them as
@@ -147,13 +149,14 @@ pub(super) struct Process {
 impl Process {
     /// Starts the helper threads of a node's process. The process introduces itself to the other
     /// members with its member id `me` and with `boot_id`, the random id of its copy of the data.
-    /// `journal` is the write-ahead log, which only a durable node has.
+    /// Only a durable node has a `journal` (its WAL) and `tables`.
     pub(super) fn start(
         endpoint: Endpoint,
         config: &ClusterConfig,
         me: MemberId,
         boot_id: u64,
         journal: Option<DiskStorage>,
+        tables: Option<Arc<Activity>>,
     ) -> Result<Self, StartError> {
         let (secrets, clock, node) = (endpoint.secrets(), endpoint.clock(), me.node());
         let Endpoint { entry, sockets, attached, .. } = endpoint;
@@ -161,7 +164,7 @@ impl Process {
         let network_changes = NetworkChanges::spawn(config, entry, attached).map_err(StartError::Thread)?;
         let disk = journal.map(|journal| Disk::spawn(journal, sockets.waker(), node, config.realtime));
         let disk = disk.transpose().map_err(StartError::Thread)?;
-        let vitals = Vitals::spawn(directory).map_err(StartError::Thread)?;
+        let vitals = Vitals::spawn(directory.zip(tables)).map_err(StartError::Thread)?;
         let (hello, local) = (Hello { group: GroupId(config.group), member: me, boot_id }, entry.local(entry.peers));
         let watch = Watch::spawn(hello, secrets, entry.peers, local, clock, sockets.waker(), config.realtime);
         Ok(Self {
@@ -296,8 +299,8 @@ impl Process {
     }
 
     /// Returns the free space and the size of the disk, if they were measured since the last call.
-    pub(super) fn take_room(&mut self) -> Option<hovercraft_core::storage::DiskSpace> {
-        self.vitals.take_room()
+    pub(super) fn take_disk_space(&mut self) -> Option<hovercraft_core::storage::DiskSpace> {
+        self.vitals.take_disk_space()
     }
 
     /// Returns the number of the last batch that the journal has persisted, if it has changed since

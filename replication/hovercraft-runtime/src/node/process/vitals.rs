@@ -1,7 +1,7 @@
-//! Measures processor time, memory and free disk space, for status reports and for the node core's
-//! budget of disk space.
+//! Measures CPU time, memory and free disk space, for status reports and for the node core.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -12,46 +12,57 @@ use r2p2::Instant;
 use r2p2_udp::wall_time;
 
 use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, of_part};
-use crate::storage::files;
+use crate::storage::{Activity, files};
 
-/// Interval between two measurements of the free disk space. The node core plans its use of the
-/// disk with them.
+/// Interval between two measurements of the free disk space.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measures processor time, memory and free disk space for status reports. A separate thread asks
 /// for the free space, because a failing disk may block that call.
 pub(super) struct Vitals {
     /// Delivers the newest measurement of the disk space, once.
-    rooms: Receiver<DiskSpace>,
-    room: Option<DiskSpace>,
+    measurements: Receiver<Measurement>,
+    /// The last measurement of the file system, for the gauges.
+    raw: Option<DiskSpace>,
     /// The channel whose closing ends the thread.
     _stop: Sender<()>,
 }
 
+struct Measurement {
+    raw: DiskSpace,
+    /// Counts the working space of the tables as available, because its use must cause no exit.
+    for_core: DiskSpace,
+}
+
 impl Vitals {
-    /// Starts to measure the free space of `directory`, the data directory of a durable node.
-    /// Without one, starts no thread.
-    pub(super) fn spawn(directory: Option<PathBuf>) -> io::Result<Self> {
-        let ((newest, rooms), (stop, stopped)) = (bounded(1), bounded(0));
-        let room = directory.as_ref().and_then(|directory| files().room(directory));
-        room.into_iter().for_each(|room| _ = newest.try_send(room));
-        let vitals = Self { rooms: rooms.clone(), room, _stop: stop };
-        if let Some(directory) = directory {
-            thread::Builder::new().name("disk-space".to_owned()).spawn(move || {
-                while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                    if let Some(room) = files().room(&directory) {
-                        _ = rooms.try_recv();
-                        _ = newest.try_send(room);
-                    }
-                }
-            })?;
-        }
-        Ok(vitals)
+    /// Starts to measure the disk of a durable node, given its data directory and the activity of
+    /// its tables. Without a disk, starts no thread.
+    pub(super) fn spawn(disk: Option<(PathBuf, Arc<Activity>)>) -> io::Result<Self> {
+        let (newest, measurements) = bounded(1);
+        let (stop, stopped) = bounded(0);
+        let vitals = Self { measurements: measurements.clone(), raw: None, _stop: stop };
+        let Some((directory, tables)) = disk else { return Ok(vitals) };
+
+        let measure = move || {
+            let raw = files().space(&directory)?;
+            _ = measurements.try_recv();
+            _ = newest.try_send(Measurement { raw, for_core: tables.with_working_space(raw) });
+            Some(raw)
+        };
+        let raw = measure();
+        thread::Builder::new().name("disk-space".to_owned()).spawn(move || {
+            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                measure();
+            }
+        })?;
+        Ok(Self { raw, ..vitals })
     }
 
-    /// Returns the free space and the size of the disk, if they were measured since the last call.
-    pub(super) fn take_room(&mut self) -> Option<DiskSpace> {
-        self.rooms.try_recv().ok().inspect(|room| self.room = Some(*room))
+    /// Returns the disk space for the node core, if it was measured since the last call.
+    pub(super) fn take_disk_space(&mut self) -> Option<DiskSpace> {
+        let measurement = self.measurements.try_recv().ok()?;
+        self.raw = Some(measurement.raw);
+        Some(measurement.for_core)
     }
 
     pub(super) fn counters(&self, now: Instant) -> impl Iterator<Item = (String, u64)> {
@@ -61,7 +72,7 @@ impl Vitals {
             uptime_us: now.as_nanos() / 1000,
             resident_memory_bytes: process::own_memory(),
         };
-        let space = self.room.map(|room| SpaceGauges { available_bytes: room.available, size_bytes: room.size });
+        let space = self.raw.map(|raw| SpaceGauges { available_bytes: raw.available, size_bytes: raw.size });
         let space = of_part("disk", space.into_iter().flat_map(|space| space.iter()));
         of_part("process", counters.iter().chain(gauges.iter())).chain(space)
     }

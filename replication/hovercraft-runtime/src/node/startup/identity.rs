@@ -103,6 +103,7 @@ impl Unidentified {
             }
             // The node must not learn that it cannot store its identity only when it gets one.
             Ok(None) => {
+                crate::storage::check_disk_size(&path)?;
                 crate::storage::create_directory(&path, Safety::Synced).and_then(|()| super::check_writable(&path))?
             }
             _ => {}

@@ -9,9 +9,10 @@ mod stale_store;
 
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore};
-use hovercraft_core::storage::Stored;
+use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
+use hovercraft_storage::space::free_at_start;
 
 pub use fit::DataIncompatibility;
 pub(super) use fit::{Stamp, check_data, versions_of};
@@ -58,13 +59,18 @@ pub(super) fn load(
     node: NodeId,
     loaded: Option<(DiskStorage, Stored)>,
 ) -> Result<(Data, Option<DiskStorage>), StartError> {
-    let Some((journal, stored)) = loaded else {
+    let Some((mut journal, stored)) = loaded else {
         return Ok(((Stored::default(), Box::new(MemorySnapshotStore::new()), None), None));
     };
     let path = config.node_dir(node)?.join(restore::SNAPSHOTS);
     let mut snapshot_store = FileSnapshotStore::open(journal.files(), &path, journal.safety())?;
     let tables = Tables::open(&path, journal.identity().boot_id, config.limits.cache_bytes())?;
-    let stored = with_snapshot(stored, &mut snapshot_store, &tables)?;
+    let mut stored = with_snapshot(stored, &mut snapshot_store, &tables)?;
+    free_at_start(&mut journal, &mut snapshot_store, tables.store(), &mut stored)?;
+    // The core would stop too, but only after the service has loaded its state and the WAL has grown.
+    if journal.space().is_some_and(|space| tables.activity().with_working_space(space).missing_for(0) > 0) {
+        return Err(StorageError::Full("the free space is below the floor".to_owned()).into());
+    }
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
     tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");
     config.limits.memory_warning().inspect(|warning| tracing::warn!(%node, "{warning}"));

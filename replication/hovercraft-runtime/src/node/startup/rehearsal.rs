@@ -239,6 +239,9 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
     let path = config.node_dir(entry.node())?;
     crate::storage::check_trusted(&path).or_else(only_untrusted)?;
     check_writable(&path)?;
+    if data_in(&path)?.is_empty() {
+        crate::storage::check_disk_size(&path)?;
+    }
     stale_store::read(&path)?;
     StoredState::of_node(config, entry.node())
 }

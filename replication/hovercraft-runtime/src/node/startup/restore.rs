@@ -10,7 +10,7 @@ use hovercraft_storage::restore::{RestoreError, has_data};
 
 use crate::config::{ClusterConfig, ConfigError, Durability};
 use crate::storage::snapshot_store::FileSnapshotStore;
-use crate::storage::{NoEngines, Safety, Tables, files, store_config};
+use crate::storage::{DiskTooSmall, NoEngines, Safety, Tables, check_disk_size, files, store_config};
 
 pub(super) use hovercraft_storage::directory::SNAPSHOTS;
 
@@ -26,6 +26,9 @@ pub enum RestoreNodeError {
     /// The backup cannot be read, or the node's data cannot be written.
     #[error("{}", explain(.0))]
     Storage(#[from] StorageError),
+    /// The disk is too small for a new data directory.
+    #[error(transparent)]
+    DiskTooSmall(#[from] DiskTooSmall),
     /// The backup has no snapshot.
     #[error(
         "the backup contains no snapshot; check that it is a directory written by `hovercraft cluster backup`, and \
@@ -51,7 +54,7 @@ pub enum RestoreNodeError {
 /// only to a running node.
 fn explain(error: &StorageError) -> String {
     match error {
-        StorageError::Full(what) => format!("the disk is full: {what}. Make room, and restore again"),
+        StorageError::Full(what) => format!("the disk is full: {what}. Free disk space, and restore again"),
         StorageError::Damaged(what) => format!("the backup is damaged: {what}. Restore another one"),
         StorageError::Io(what) => format!("the disk fails: {what}"),
         other => other.detail(),
@@ -71,7 +74,7 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
     if has_data(&files(), &path, GroupId(config.group), node)? {
         return Err(RestoreNodeError::HasData(node));
     }
-    Ok(())
+    Ok(check_disk_size(&path)?)
 }
 
 /// Creates the data of `node` from the only snapshot in `backup`.

@@ -156,11 +156,33 @@ fn a_bookmark_behind_the_end_of_the_journal_is_removed() {
 }
 
 #[test]
-fn a_start_on_a_full_disk_gives_up_its_ballast_until_there_is_room() {
+fn a_start_on_a_full_disk_gives_up_its_ballast_until_it_fits_above_the_reserve() {
     let directory = TestStore::new();
-    for (usable, has_ballast) in [(1 << 20, true), (100_000, false), (130_000, false), (200_000, true)] {
+    for (usable, has_ballast) in
+        [(1 << 20, true), (100_000, false), (130_000, false), (150_000, false), (200_000, true)]
+    {
         directory.0.set_size(1 << 20, usable);
         drop(directory.load());
         assert_eq!(directory.file("ballast").exists(), has_ballast, "{usable} bytes");
+    }
+}
+
+#[test]
+fn a_compaction_at_the_start_removes_all_covered_segments_and_keeps_the_batch_number() {
+    for covered in [5, 6] {
+        let directory = TestStore::new();
+        let (mut store, _) = directory.load();
+        (1..=6).for_each(|index| write_synced(&mut store, index, &[1], 1000));
+        let current = store.number;
+        drop(store);
+
+        let mut store = directory.open().unwrap();
+        let before = store.load().unwrap();
+        store.compact_now((covered, 1)).unwrap();
+        assert!(!directory.segment(1).exists());
+        assert_eq!(directory.segment(current).exists(), covered < 6);
+
+        let after = directory.copy().open().unwrap().load().unwrap();
+        assert_eq!((after.number, after.log.base(), after.log.last()), (before.number, (covered, 1), 6));
     }
 }

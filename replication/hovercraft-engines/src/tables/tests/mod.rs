@@ -1,6 +1,8 @@
 //! The trials of the engine on real files: it gives the replies of its model, or an error. The core
 //! tests the tables above it.
 
+pub(super) mod space;
+
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader};
 use std::ops::Bound;
@@ -160,7 +162,7 @@ fn files_that_the_engine_has_not_written_are_left_alone() {
 }
 
 #[test]
-fn deleted_pairs_give_their_room_back() {
+fn deleted_rows_free_their_space() {
     let place = Place::new();
     let engine = place.open(false).unwrap();
     for (len, value) in [(5000, Some(Bytes::from(vec![1; 1000]))), (0, None)] {
@@ -169,7 +171,7 @@ fn deleted_pairs_give_their_room_back() {
             batch.write(1, &mut (0..5000_u64).map(|key| (key.to_be_bytes().to_vec(), value.clone())))
         };
         engine.commit(&mut write).unwrap();
-        engine.tree.await_steps(u64::MAX);
+        engine.tree.await_compaction(|_| false);
         assert!((len * 1000..len * 1150 + 1000).contains(&(place.size() as u64)), "{} bytes", place.size());
     }
 }

@@ -1,0 +1,110 @@
+//! Schedules the steps of merges within the free disk space: [`Compactor`].
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Weak;
+use std::thread;
+use std::time::Duration;
+
+use hovercraft_core::storage::{DiskSpace, StorageError};
+
+use super::Tree;
+use super::compaction::{self, Merge};
+use super::runs::{Run, Runs};
+
+/// How often, and at which interval, the compactor checks whether the reads of a replaced version
+/// have ended. A version that outlasts this belongs to a view.
+const READ_POLLS_MAX: u32 = 200;
+const READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The state of the compaction thread.
+#[derive(Default)]
+pub(super) struct Compactor {
+    /// The unfinished merges, which take turns.
+    merges: VecDeque<Merge>,
+    /// Replaced versions of the tree that are still in use, and so pin their files.
+    views: Vec<Weak<Runs>>,
+}
+
+impl Compactor {
+    pub(super) fn has_merges(&self) -> bool {
+        !self.merges.is_empty()
+    }
+
+    /// Starts a merge if one is due, and runs one step of the next merge. Returns `false` if none
+    /// can run.
+    pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
+        self.find_views(tree);
+        let runs = tree.newest();
+        let space = tree.directory().space();
+        let pinned = self.pinned_runs(&runs, space);
+
+        // Another process may have taken the space on which these merges counted. Their steps so far remain.
+        let budget = compaction::merge_budget(space);
+        let inputs: usize = self.merges.iter().map(Merge::input_count).sum();
+        if space.available < space.reserve() && self.working_space() > budget && inputs > 2 {
+            self.merges.clear();
+        }
+
+        let busy = Vec::from_iter(self.merges.iter().flat_map(Merge::runs).chain(pinned.iter().copied()));
+        if let Some(wanted) = compaction::choose(&runs, &busy, space) {
+            let file_bytes = tree.file_bytes();
+            let left = budget.saturating_sub(self.working_space());
+            let window = compaction::narrow(&runs, wanted, file_bytes, left);
+            let needed = compaction::working_space(&runs, window.clone(), file_bytes);
+            if needed <= left || self.merges.is_empty() {
+                self.merges.push_front(Merge::new(&runs, window, tree.directory().new_number(), needed)?);
+            }
+        }
+        // This version would pin the files that the step replaces.
+        drop(runs);
+
+        let next = self.merges.iter().position(|merge| !merge.reads_any(&pinned));
+        let Some(mut merge) = next.and_then(|at| self.merges.remove(at)) else {
+            return Ok(false);
+        };
+        if !merge.step(tree)? {
+            self.merges.push_back(merge);
+        }
+        Ok(true)
+    }
+
+    fn working_space(&self) -> u64 {
+        self.merges.iter().map(Merge::working_space).sum()
+    }
+
+    /// Updates `views`. If pins matter on this disk, first lets ordinary reads end, so that the
+    /// files that the last step has replaced are gone.
+    fn find_views(&mut self, tree: &Tree) {
+        let replaced = tree.take_replaced();
+        let is_used = |version: &Weak<Runs>| version.strong_count() > 0;
+        if !fits_copy(tree.directory().space(), tree.newest().weight()) {
+            for _ in 0..READ_POLLS_MAX {
+                if !replaced.iter().any(is_used) {
+                    break;
+                }
+                thread::park_timeout(READ_POLL_INTERVAL);
+            }
+        }
+        self.views.extend(replaced);
+        self.views.retain(is_used);
+    }
+
+    /// Returns the ids of the runs that must not be merged now. Merging pinned files frees nothing
+    /// and makes a copy of them, so it waits unless that copy fits.
+    fn pinned_runs(&self, runs: &Runs, space: DiskSpace) -> Vec<u64> {
+        let mut numbers = BTreeSet::new();
+        for view in self.views.iter().filter_map(Weak::upgrade) {
+            numbers.extend(view.files().map(|file| file.info().number));
+        }
+        let is_pinned = |run: &&Run| run.files.iter().any(|file| numbers.contains(&file.info().number));
+        let pinned = runs.runs.iter().filter(is_pinned);
+
+        let copy = pinned.clone().map(Run::weight).sum::<u64>().min(runs.live_weight());
+        if fits_copy(space, copy) { Vec::new() } else { pinned.map(|run| run.id).collect() }
+    }
+}
+
+/// Whether a copy of `bytes` stays clear of the reserve, below which the node would drop its views.
+fn fits_copy(space: DiskSpace, bytes: u64) -> bool {
+    space.available >= space.reserve() + space.floor() + bytes
+}

@@ -1,0 +1,59 @@
+//! What an operator is told about a disk that is too small or full.
+
+use std::path::{Path, PathBuf};
+
+use hovercraft_core::storage::DiskSpace;
+use hovercraft_storage::directory::{SNAPSHOTS, STALE_STORE};
+use hovercraft_storage::tables::DAMAGED;
+
+use super::files;
+
+/// The file system of a new data directory is smaller than [`DiskSpace::SIZE_MIN`].
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the disk of {} is too small: its file system has {} MiB, and the minimum is {} MiB. Choose a `data_dir` on a \
+     larger disk",
+    directory.display(), size >> 20, DiskSpace::SIZE_MIN >> 20
+)]
+pub struct DiskTooSmall {
+    directory: PathBuf,
+    size: u64,
+}
+
+/// Checks that a node may create its data in `directory`, which need not exist yet.
+///
+/// # Errors
+/// The disk is too small. One that reports no size passes.
+pub fn check_disk_size(directory: &Path) -> Result<(), DiskTooSmall> {
+    match measure(directory) {
+        Some(DiskSpace { size, .. }) if size < DiskSpace::SIZE_MIN => {
+            Err(DiskTooSmall { directory: directory.to_owned(), size })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Describes the full disk of a data directory: the missing bytes, and the files that may be deleted.
+pub fn describe_full_disk(directory: &Path) -> String {
+    let mut text = format!("The data directory is {}.", directory.display());
+    if let Some(space) = measure(directory) {
+        text += &format!(" Its disk has {} bytes free", space.available);
+        text += &match space.reserve().saturating_sub(space.available) {
+            0 => " now; also check its inodes and the disk quota of this user.".to_owned(),
+            missing => {
+                format!(": {} bytes are missing to the floor, and {missing} to the reserve.", space.missing_for(0))
+            }
+        };
+    }
+
+    let names = files().list(directory).unwrap_or_default();
+    let old_copies = names.iter().filter(|name| name.starts_with(STALE_STORE)).map(|name| directory.join(name));
+    for path in old_copies.chain([directory.join(SNAPSHOTS).join(DAMAGED)]).filter(|path| path.exists()) {
+        text += &format!(" {} was set aside, and may be deleted if the other members are intact.", path.display());
+    }
+    text
+}
+
+fn measure(directory: &Path) -> Option<DiskSpace> {
+    files().space(directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))
+}
