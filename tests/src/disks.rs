@@ -98,17 +98,25 @@ impl Disks {
         }
     }
 
-    /// Takes the room that has become free on a file system that was filled, except so many `bytes`.
+    /// Fills a file system until only `bytes` are free, without ever going below that.
     ///
     /// # Panics
-    /// If the file system was not filled before.
+    /// If the filler cannot be written.
     #[track_caller]
     pub fn fill_except(&self, mounted: &Path, bytes: u64) {
-        let ballast = File::options().append(true).open(self.ballast(mounted)).expect("the disk was filled before");
-        let len = |file: &File| file.metadata().expect("the file exists").len();
-        let before = len(&ballast);
-        self.fill(mounted);
-        ballast.set_len(before.max(len(&ballast).saturating_sub(bytes))).expect("the file can shrink");
+        let mut filler =
+            File::options().create(true).append(true).open(self.ballast(mounted)).expect("the file can be created");
+        while let excess @ 1.. = self.available(mounted).saturating_sub(bytes) {
+            filler.write_all(&vec![0; excess.min(1 << 20) as usize]).expect("the disk has space");
+        }
+    }
+
+    /// Returns the free bytes of a file system.
+    ///
+    /// # Panics
+    /// If it does not exist.
+    pub fn available(&self, mounted: &Path) -> u64 {
+        hovercraft_platform::file::disk_space(&self.inside(mounted)).expect("the disk is mounted").0
     }
 
     /// Removes the file that filled the file system.

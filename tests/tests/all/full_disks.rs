@@ -1,10 +1,11 @@
-//! Full disks. A node whose disk is full reports it and takes no entries, no acknowledged write is lost,
-//! and the cluster continues once there is room again.
+//! The three rules for disk space, on disks of the minimum size. A filler file stands for other
+//! processes, so that the tests write little data.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
+use hovercraft_core::storage::DiskSpace;
 use hovercraft_runtime::config::{ClusterConfig, Durability};
 use lab::fuzz::with_seeds;
 use rand::rngs::SmallRng;
@@ -15,8 +16,8 @@ use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{run, unicast_config, until};
 
-/// Size of each disk in bytes: less than a segment of the journal needs beside the tables.
-const DISK: usize = 64 << 20;
+const DISK: DiskSpace = DiskSpace { available: 0, size: DiskSpace::SIZE_MIN };
+const EXIT_DISK_FULL: i32 = 75;
 
 fn config(change: impl FnOnce(&mut ClusterConfig)) -> ClusterConfig {
     let mut config = unicast_config(3);
@@ -37,12 +38,16 @@ impl Cluster {
         let disks = Disks::new()?;
         let mut cluster = Self { nodes: Nodes::new(config(change)), disks };
         for id in 1..=3 {
-            cluster.disks.mount(&cluster.disk(id), DISK);
-            let own = ClusterConfig { data_dir: Some(cluster.disk(id)), ..cluster.nodes.config.clone() };
-            fs::write(cluster.config(id), own.to_toml()).expect("the file can be written");
+            cluster.mount(id, DISK.size);
             cluster.start(id);
         }
         Some(cluster)
+    }
+
+    fn mount(&self, id: u16, size: u64) {
+        self.disks.mount(&self.disk(id), size as usize);
+        let own = ClusterConfig { data_dir: Some(self.disk(id)), ..self.nodes.config.clone() };
+        fs::write(self.config(id), own.to_toml()).expect("the file can be written");
     }
 
     fn disk(&self, id: u16) -> PathBuf {
@@ -58,30 +63,44 @@ impl Cluster {
         self.nodes.start_by(id, &self.disks.enter(), &config);
     }
 
-    /// Fills the disk of a node, until the node runs and says that it takes no entries. A write that fails
-    /// stops it, and the next process starts with the room of its ballast.
-    fn fill(&mut self, id: u16) {
-        self.disks.fill(&self.disk(id));
-        until("the node says that its disk is full", || {
-            self.start_if_full(id);
-            let status = run(["status".as_ref(), "--config".as_ref(), self.nodes.path().as_os_str()]).stdout;
-            let says = |line: &str| line.contains(&format!("disk of n{id} lacks")) && line.contains("no new entries");
-            let is_full = status.lines().any(says);
-            if !is_full {
-                // The node frees its journal, which may give it enough room again. A start needs half a floor.
-                self.disks.fill_except(&self.disk(id), DISK as u64 / 32);
+    /// Takes all but `bytes` of a node's disk, and whatever the node frees, until the node exits.
+    fn fill(&mut self, id: u16, bytes: u64) {
+        until("the node exits", || {
+            match bytes {
+                0 => self.disks.fill(&self.disk(id)),
+                _ => self.disks.fill_except(&self.disk(id), bytes),
             }
-            is_full
+            !self.nodes.is_running(id)
         });
+        self.assert_exits(id);
     }
 
-    /// Starts a node that has stopped because its disk was full.
-    fn start_if_full(&mut self, id: u16) {
-        if !self.nodes.is_running(id) {
-            let (code, said) = (self.nodes.ended(id), self.nodes.log(id));
-            assert!(code == Some(1) && said.contains("the disk is full") && said.contains("make room"), "{said}");
-            self.start(id);
+    fn assert_exits(&mut self, id: u16) {
+        let code = self.nodes.ended(id);
+        let log = self.nodes.log(id);
+        assert_eq!(code, Some(EXIT_DISK_FULL), "{log}");
+        for part in ["the disk is full", &format!("disk-{id}/node-{id}"), "bytes are missing", "Enlarge the disk"] {
+            assert!(log.contains(part), "{part}: {log}");
         }
+    }
+
+    fn await_ready(&self) {
+        self.nodes.cluster(&["wait", "--timeout", "300"]).good();
+    }
+
+    /// Writes `rows` values of 60 kB, always to the same keys.
+    fn write_rows(&self, rows: usize) {
+        let load = format!(
+            "bench run --workload kv --reads 0 --records {rows} --value-size 60000 --rate 10 --duration 0.1 --warm-up 0 \
+             --attempts 1 --give-up 600 --config"
+        );
+        let finished = run(load.split_whitespace().chain(self.nodes.path().to_str()));
+        assert!(!finished.stderr.contains("error"), "{finished:?}");
+    }
+
+    fn misses_space(&self, id: u16) -> bool {
+        let status = run(["status".as_ref(), "--config".as_ref(), self.nodes.path().as_os_str()]);
+        status.stdout.contains(&format!("disk of n{id} "))
     }
 
     fn kill(&mut self, id: u16) {
@@ -99,7 +118,7 @@ impl Cluster {
     }
 }
 
-/// [`with_seeds`] says how to run this for longer. Each seed has one fault, and writes more than a disk holds.
+/// [`with_seeds`] says how to run this for longer. Each seed has one fault.
 #[test]
 fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
     let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 16 << 20) else { return };
@@ -110,7 +129,7 @@ fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
         let id = rng.random_range(1..=3);
         match seed % 4 {
             0 | 1 => cluster.kill(id),
-            2 => cluster.fill(id),
+            2 => cluster.fill(id, 0),
             _ => _ = cluster.damage(id, rng),
         }
         cluster.nodes.write_bulk(rng.random_range(1..12));
@@ -123,7 +142,7 @@ fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
             }
             2 => {
                 cluster.disks.make_room(&cluster.disk(id));
-                cluster.start_if_full(id);
+                cluster.start(id);
             }
             // The damage may be found only after a restart, when no cache hides it.
             _ if rng.random() => {
@@ -133,7 +152,7 @@ fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
             _ => {}
         }
         cluster.nodes.write_bulk(2);
-        cluster.nodes.cluster(&["wait", "--timeout", "300"]).good();
+        cluster.await_ready();
         assert!(
             (1..=3).all(|id| cluster.nodes.is_running(id) && cluster.nodes.counter(id, "node.states_diverged") == 0)
         );
@@ -142,69 +161,92 @@ fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
 }
 
 #[test]
-fn nodes_with_full_disks_take_no_entries_and_nothing_is_lost() {
+fn nodes_exit_below_the_floor_and_lose_nothing() {
     let Some(mut cluster) = Cluster::new(|_| {}) else { return };
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 8);
     load.answered(100);
-    cluster.fill(1);
+    fs::create_dir(cluster.disks.inside(&cluster.disk(1).join("node-1/old-copy-of-incarnation-7"))).unwrap();
+    cluster.fill(1, DISK.floor() / 2);
+    assert!(cluster.nodes.log(1).contains("old-copy-of-incarnation-7 was set aside"));
     load.answered(100);
-    cluster.fill(2);
-    // One of three nodes is left, so it acknowledges nothing.
-    let mut short_timeout = cluster.nodes.config.clone();
-    short_timeout.client.operation_timeout_ms = 500;
-    let path = cluster.nodes.directory().join("short_timeout.toml");
-    fs::write(&path, short_timeout.to_toml()).expect("the file can be written");
-    let before = load.total();
-    let refused =
-        run(["kv".as_ref(), "--config".as_ref(), path.as_os_str(), "set".as_ref(), "a".as_ref(), "1".as_ref()]);
-    assert_ne!(refused.code, Some(0), "{refused:?}");
-    // Replies that were in flight when the second disk was filled may have arrived since.
-    assert!(load.total() <= before + 3 * 8, "one of three nodes must not acknowledge anything");
-    // A node starts on a full disk, and goes on by itself when there is room.
-    cluster.start_if_full(2);
-    cluster.kill(2);
-    cluster.start(2);
-    until("node 2 runs", || cluster.nodes.applied(2).is_some());
+
+    // The first of these starts has its ballast, and the later ones have no space at all.
+    cluster.fill(2, 0);
+    for _ in 0..3 {
+        cluster.disks.fill(&cluster.disk(2));
+        cluster.start(2);
+        cluster.assert_exits(2);
+    }
+
+    // These two are a majority, so they must have every acknowledged write.
+    cluster.kill(3);
     for id in 1..=2 {
         cluster.disks.make_room(&cluster.disk(id));
-        cluster.start_if_full(id);
+        cluster.start(id);
     }
-    load.answered(100);
-    // These two nodes are a majority, so their disks also have everything that was acknowledged
-    // with the third one.
-    cluster.nodes.kill_all();
-    (1..=2).for_each(|id| cluster.start(id));
     load.answered(100);
     load.finish();
 }
 
 #[test]
-fn a_node_without_room_for_its_tables_votes_and_continues_when_there_is_room() {
-    let cluster = Cluster::new(|config| config.limits.snapshot_bytes = 320_000);
-    let Some(mut cluster) = cluster else { return };
-    until("all nodes answer", || (1..=3).all(|id| cluster.nodes.applied(id).is_some()));
-    // The tables of node 3 are on a disk of their own, so its journal still has room.
-    cluster.nodes.stop(3);
-    let disk = cluster.disk(3).join("node-3/snapshots");
-    cluster.disks.mount(&disk, DISK);
-    cluster.start(3);
-    let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 1);
-    until("node 3 has a checkpoint", || cluster.nodes.counter(3, "node.checkpoints_saved") > 0);
-    cluster.disks.fill(&disk);
-    let (config, value) = (cluster.nodes.path(), "x".repeat(50_000));
-    let mut keys = 0..;
-    until("node 3 waits for room, and executes nothing more", || {
-        let key = keys.next().unwrap_or_default().to_string();
-        run(["kv", "--timeout=60", "--config", &config.to_string_lossy(), "set", &key, &value]).good();
-        ["tables.waits_for_room", "node.waits_for_checkpoints"].iter().all(|name| cluster.nodes.counter(3, name) > 0)
-    });
-    assert!(cluster.nodes.log(3).contains("no room for the tables"), "{}", cluster.nodes.log(3));
-    // Node 3 is still a full member: without it there would be no majority now.
-    cluster.nodes.stop(1);
-    load.answered(100);
-    let (saved, applied) = (cluster.nodes.counter(3, "node.checkpoints_saved"), cluster.nodes.applied(2));
-    cluster.disks.make_room(&disk);
-    until("node 3 has caught up", || cluster.nodes.applied(3) >= applied);
-    assert!(cluster.nodes.counter(3, "node.checkpoints_saved") > saved);
+fn nodes_that_start_without_a_free_byte_free_their_wal_and_their_garbage() {
+    let Some(mut cluster) = Cluster::new(|_| {}) else { return };
+    cluster.await_ready();
+    cluster.write_rows(500);
+    cluster.write_rows(150);
+    cluster.await_ready();
+    cluster.nodes.kill_all();
+
+    for id in 1..=3 {
+        cluster.disks.fill(&cluster.disk(id));
+        cluster.start(id);
+    }
+    let load = Load::pipelined(&cluster.nodes.config.client_options(), 1, 1);
+    load.answered(10);
     load.finish();
+    cluster.await_ready();
+}
+
+#[test]
+fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
+    let Some(mut cluster) = Cluster::new(|_| {}) else { return };
+    cluster.await_ready();
+    cluster.write_rows(400);
+    for id in 1..=3 {
+        until("the node reports its disk", || {
+            cluster.disks.fill_except(&cluster.disk(id), DISK.reserve() - DISK.floor() / 8);
+            cluster.misses_space(id)
+        });
+    }
+
+    cluster.write_rows(400);
+    assert!((1..=3).all(|id| cluster.nodes.is_running(id)));
+    cluster.disks.make_room(&cluster.disk(1));
+    until("the report ends", || !cluster.misses_space(1));
+}
+
+#[test]
+fn a_transfer_waits_until_it_fits_above_the_floor() {
+    let Some(mut cluster) = Cluster::new(|_| {}) else { return };
+    cluster.await_ready();
+    cluster.nodes.stop(3);
+    cluster.write_rows(500);
+    cluster.disks.fill_except(&cluster.disk(3), DISK.reserve() + DISK.floor() / 4);
+    cluster.start(3);
+    until("node 3 reports its disk", || cluster.misses_space(3));
+    assert!(cluster.disks.available(&cluster.disk(3)) >= DISK.reserve());
+
+    cluster.disks.make_room(&cluster.disk(3));
+    cluster.await_ready();
+}
+
+#[test]
+fn a_disk_below_the_minimum_is_refused() {
+    let Some(disks) = Disks::new() else { return };
+    let mut cluster = Cluster { nodes: Nodes::new(config(|_| {})).without_init(), disks };
+    cluster.mount(1, DISK.size - 4096);
+    cluster.start(1);
+    assert_eq!(cluster.nodes.ended(1), Some(1));
+    assert!(cluster.nodes.log(1).contains("the minimum is 256 MiB"), "{}", cluster.nodes.log(1));
+    assert!(!cluster.disks.inside(&cluster.disk(1).join("node-1")).exists());
 }
