@@ -5,7 +5,7 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   resources:
-    # It holds one backup more than BACKUPS_KEPT.
+    # It holds one backup more than BACKUPS_KEPT, each as large as the default quota of 3 GiB.
     requests: {storage: 50Gi}
 ---
 apiVersion: batch/v1
