@@ -108,6 +108,11 @@ impl Service for Ledger {
         if matches!(request, Request::Statement { .. }) { Class::Read } else { Class::Write }
     }
 
+    /// A payment that has started can complete. That adds little, because no new holds are accepted.
+    fn allow_over_quota(request: &Request) -> bool {
+        matches!(request, Request::Capture { .. })
+    }
+
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
         context.transaction(self, |ledger, context| ledger.write(request, context))
     }

@@ -209,6 +209,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftSnapshotFailed"}', value: 1}
 
+  - name: QuotaNearlyFull
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_quota_used_bytes{job="hovercraft", node="1"}'
+        values: 79x19 80x20
+      - series: 'hovercraft_node_quota_bytes{job="hovercraft", node="1"}'
+        values: 100x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftQuotaNearlyFull"}', value: 1}
+
   - name: DiskNearlyFull
     interval: 1m
     input_series:

@@ -112,6 +112,14 @@ groups:
           summary: 'The disk of n{{ $labels.node }} lacks at least {{ humanize1024 $value }}B of room.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#disklacksroom'
 
+      - alert: HovercraftQuotaNearlyFull
+        expr: max by (job) (hovercraft_node_quota_used_bytes / hovercraft_node_quota_bytes) >= 0.8
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The tables take {{ humanizePercentage $value }} of the quota, above which writes are refused.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#quotanearlyfull'
+
       - alert: HovercraftDiskDamaged
         expr: |
           increase(hovercraft_node_snapshots_damaged_total[1h]) > 0

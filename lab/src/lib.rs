@@ -10,6 +10,8 @@
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "benchmarks run real processes")]
 pub mod bench;
 #[cfg(feature = "sim")]
+pub mod blobs;
+#[cfg(feature = "sim")]
 pub mod fuzz;
 #[cfg(feature = "sim")]
 pub mod overload;

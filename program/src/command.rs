@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::ONLY_READS;
-use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, LastError, NotExecuted, Outcome, SubmitError};
+use hovercraft_core::applier::{ONLY_READS, OVER_QUOTA};
+use hovercraft_runtime::client::{
+    Client, ClientOptions, Event, Kind, LastError, NotExecuted, Operator, Outcome, SubmitError,
+};
 use hovercraft_runtime::config::{ClusterConfig, limit_look_ups};
 use r2p2::Instant;
 use r2p2_udp::Clock;
@@ -194,11 +196,22 @@ pub fn overloaded() -> Failure {
         .todo("Repeat the command later. `hovercraft doctor` shows whether the cluster is overloaded.")
 }
 
+/// Sets the cluster's quota, as `cluster quota` does.
+///
+/// # Errors
+/// The cluster has not committed the change in time, or the key is not an operator's.
+pub fn set_quota(client: &ClientArgs, bytes: u64) -> Result<(), Failure> {
+    let mut operator = Operator::connect(&client.options()?).map_err(Failure::new)?;
+    crate::cluster::quota::set(&mut operator, Some(bytes), client.timeout).map(drop)
+}
+
 /// Explains that the cluster has refused a request with this reason.
 pub fn refused(reason: &str) -> Failure {
     let failure = Failure::new(format!("the cluster has refused the command: {reason}"));
     let todo = if reason.starts_with(ONLY_READS) {
         "Ask an operator for a key that may write."
+    } else if reason.starts_with(OVER_QUOTA) {
+        "Repeat it when `hovercraft cluster quota` shows a usage below the quota."
     } else {
         "Compare this program with the service and the version that `hovercraft status` shows."
     };

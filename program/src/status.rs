@@ -100,6 +100,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Some(version) = version(&reports) {
             say(version);
         }
+        let newest = reports.iter().max_by_key(|report| report.applied);
+        if let Some(quota) = newest.and_then(|report| report.quota).filter(|quota| quota.used > 0) {
+            say(crate::cluster::quota::describe(quota));
+        }
         if outage.is_none() {
             for (node, reason) in reports.iter().filter_map(|report| Some((report.node, report.unready()?))) {
                 say(format_args!("n{node} is not ready: {reason}"));
@@ -346,6 +350,7 @@ fn to_json(id: u16, reply: &Result<StatusReport, String>) -> Value {
         "overloaded": report.is_overloaded,
         "waits": waits,
         "missing_room_bytes": report.missing_room.as_ref().map(|missing| missing.bytes),
+        "quota": report.quota.map(crate::cluster::quota::to_json),
         "incarnation": report.incarnation,
         "group": report.group,
         "mode": report.mode,

@@ -35,11 +35,6 @@ impl Expiries {
         self.set_timer(context);
     }
 
-    /// Returns the number of bytes by which a new deadline for `key` would grow the tables.
-    pub(super) fn growth(&self, key: &[u8]) -> u64 {
-        if self.deadlines.get_pinned(key).is_some() { 0 } else { 2 * (key.len() + size_of::<u64>()) as u64 }
-    }
-
     /// Forgets the deadline of a key.
     #[inline]
     pub(super) fn remove(&mut self, key: &[u8], context: &mut Context<'_>) {
@@ -97,9 +92,9 @@ impl Expiries {
         Some(Self { deadlines: self.deadlines.read_view()?, queue: self.queue.read_view()?, ..*self })
     }
 
-    /// Bytes that the tables of expiry times occupy, counting their keys and values.
-    pub(super) fn size(&self) -> u64 {
-        self.deadlines.size() + self.queue.size()
+    /// Bytes that count against the quota.
+    pub(super) fn usage(&self) -> u64 {
+        self.deadlines.usage() + self.queue.usage()
     }
 
     pub(super) fn hash(&self) -> u64 {

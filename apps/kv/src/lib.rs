@@ -27,9 +27,6 @@ use watches::Watches;
 /// The key-value store.
 pub type Kv = Parallel<Partition, Bytewise>;
 
-/// The [quota](Request::Quota) of a new store, in bytes.
-pub const QUOTA_DEFAULT: u64 = 8 << 30;
-
 /// Maximum number of expired values that one partition of the store deletes within one log entry.
 /// Changes stay in memory until they are saved to disk, which happens only between entries. So
 /// deleting millions of keys with the same deadline at once would fill the memory. Requests treat
@@ -38,14 +35,14 @@ const EXPIRED_PER_TIMER_MAX: usize = 256;
 
 /// One partition of the store. A key's hash decides to which partition it belongs. Each partition
 /// knows all watches.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Partition {
     pairs: ByteTable,
     expiries: Expiries,
     watches: Watches,
-    /// Size limit of the whole key-value store in bytes. Each partition (shard) enforces an equal
-    /// share of it, so that a write never has to consult another partition.
-    quota: u64,
+    /// Has no effect. Earlier builds kept a quota here, which the layout and the state hash of
+    /// their backups include.
+    reserved: u64,
 }
 
 /// First bytes of a snapshot, which identify its format.
@@ -53,25 +50,18 @@ const SNAPSHOT_MAGIC: &[u8; 8] = b"hcraftkv";
 /// Version of the snapshot format.
 const SNAPSHOT_VERSION: u32 = 3;
 
-impl Default for Partition {
-    fn default() -> Self {
-        let (pairs, expiries, watches) = Default::default();
-        Self { pairs, expiries, watches, quota: QUOTA_DEFAULT }
-    }
-}
-
 impl Partition {
     /// Executes a write. On an error, the write has changed nothing and the message gives the
     /// reason.
     fn change(&mut self, request: Request<&[u8]>, context: &mut Context<'_>) -> Result<Response, String> {
         Ok(match request {
             Request::Set { key, value } => {
-                self.set(key, value, context)?;
+                self.set(key, value, context);
                 self.expiries.remove(key, context);
                 Response::Stored
             }
             Request::SetFor { key, value, ttl } => {
-                self.set_with(key, value, self.expiries.growth(key), context)?;
+                self.set(key, value, context);
                 self.expiries.remove(key, context);
                 self.expiries.insert(key, context.now() + ttl, context);
                 Response::Stored
@@ -82,7 +72,7 @@ impl Partition {
             }
             Request::Cas { key, expect, new } => match self.pairs.get(key) {
                 found if found.as_deref() == expect => {
-                    self.set(key, new, context)?;
+                    self.set(key, new, context);
                     self.expiries.remove(key, context);
                     Response::Swapped
                 }
@@ -93,6 +83,9 @@ impl Partition {
                 let client = context.client().ok_or("only clients with a session can watch keys")?;
                 self.watches.insert(client, Bytes::copy_from_slice(prefix));
                 Response::Watching
+            }
+            Request::Quota { bytes: Some(_) } => {
+                return Err("the quota is a setting of the cluster; change it with `cluster quota`".to_owned());
             }
             Request::Get { .. } | Request::Scan { .. } | Request::Quota { .. } => {
                 return Err("a read was ordered as a write".to_owned());
@@ -106,36 +99,17 @@ impl Partition {
         let number = self.pairs.get_pinned(key).map_or(Some(0), |value| number(&value));
         let number = number.ok_or("the value is not a decimal number of 64 bits")?;
         let sum = number.checked_add(delta).ok_or_else(|| format!("{number} + {delta} does not fit 64 bits"))?;
-        self.set(key, sum.to_string().as_bytes(), context).map(|()| sum)
+        self.set(key, sum.to_string().as_bytes(), context);
+        Ok(sum)
     }
 
-    /// Sets the value of a key. Fails if that would grow this partition of the store beyond its
-    /// share of the size quota.
     #[inline]
-    fn set(&mut self, key: &[u8], value: &[u8], context: &mut Context<'_>) -> Result<(), String> {
-        self.set_with(key, value, 0, context)
-    }
-
-    /// Like [`set`](Self::set), but also needs room for `extra` bytes that the caller adds.
-    #[inline]
-    fn set_with(&mut self, key: &[u8], value: &[u8], extra: u64, context: &mut Context<'_>) -> Result<(), String> {
-        let (share, len) = (self.quota / Self::PARTITIONS as u64, (key.len() + value.len()) as u64 + extra);
-        if self.size() + len > share {
-            let old = self.pairs.get_pinned(key).map_or(0, |old| (key.len() + old.len()) as u64);
-            if len > old && self.size() + len - old > share {
-                return Err(format!(
-                    "the store has no room for {len} bytes within its quota of {} bytes; delete keys, or raise the \
-                     quota with `kv quota`",
-                    self.quota
-                ));
-            }
-        }
+    fn set(&mut self, key: &[u8], value: &[u8], context: &mut Context<'_>) {
         if !self.watches.is_empty() {
             let [own_key, value] = [key, value].map(Bytes::copy_from_slice);
             self.notify(key, &Change::Set { key: own_key, value }, context);
         }
         self.pairs.set(key, value);
-        Ok(())
     }
 
     /// Deletes the value of a key, and returns whether it existed. `change` builds the notification
@@ -162,13 +136,9 @@ impl Partition {
     }
 
     /// Number of bytes that count against the quota.
-    fn size(&self) -> u64 {
-        self.pairs.size() + self.expiries.size()
+    fn usage(&self) -> u64 {
+        self.pairs.usage() + self.expiries.usage()
     }
-}
-
-fn usage(parts: &Parts<Partition>) -> Response {
-    Response::Usage { used: parts.iter().map(Partition::size).sum(), quota: parts[0].quota }
 }
 
 impl ParallelMachine for Partition {
@@ -201,14 +171,8 @@ impl ParallelMachine for Partition {
         })
     }
 
-    /// Executes a write that spans all partitions of the store: sets the storage quota, or
-    /// subscribes a client to changes of keys (a watch). All partitions give the same reply to a
-    /// watch.
+    /// Registers a watch in every partition. All of them give the same reply.
     fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        if let Ok(Request::Quota { bytes: Some(bytes) }) = Request::decode(request) {
-            parts.iter_mut().for_each(|partition| partition.quota = bytes);
-            return usage(parts).write(|bytes| reply.write(bytes));
-        }
         for partition in parts.iter_mut() {
             reply.clear();
             partition.apply(context, request, reply);
@@ -221,7 +185,9 @@ impl ParallelMachine for Partition {
                 let ranges = parts.iter().map(|partition| partition.pairs_from(&start, context.now()));
                 scan::scan(ranges, end.as_ref(), limit, reply.remaining())
             }
-            Ok(Request::Quota { bytes: None }) => usage(parts),
+            Ok(Request::Quota { bytes: None }) => {
+                Response::Usage { used: parts.iter().map(Partition::usage).sum(), quota: context.quota() }
+            }
             _ => return parts[0].query(context, request, reply),
         };
         response.write(|bytes| reply.write(bytes));
@@ -233,6 +199,10 @@ impl StateMachine for Partition {
     /// its rejection is cached like the reply to any write.
     fn classify(request: &[u8]) -> Class {
         if Request::is_valid_read(request) { Class::Read } else { Class::Write }
+    }
+
+    fn allow_over_quota(request: &[u8]) -> bool {
+        matches!(Request::read(request), Ok(Request::Del { .. } | Request::Watch { .. }))
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
@@ -280,7 +250,7 @@ impl StateMachine for Partition {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        let parts = [self.pairs.state_hash(), self.expiries.hash(), self.watches.hash(), self.quota];
+        let parts = [self.pairs.state_hash(), self.expiries.hash(), self.watches.hash(), self.reserved];
         Some(parts.into_iter().fold(0, |hash: u64, part| hash.rotate_left(16) ^ part))
     }
 

@@ -277,30 +277,20 @@ fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_valu
 }
 
 #[test]
-fn beyond_the_quota_only_writes_that_add_bytes_are_refused() {
-    let mut kv = Kv::default();
-    let is_refused = |response| matches!(response, Response::Error(why) if why.contains("quota of 80 bytes"));
-    assert_eq!(ask(&mut kv, Request::Quota { bytes: Some(80) }), Response::Usage { used: 0, quota: 80 });
-    assert_eq!(ask(&mut kv, set("a", "123456789")), Response::Stored, "a partition has room for 10 bytes");
-    assert!(is_refused(ask(&mut kv, set("a", "1234567890"))));
-    assert!(is_refused(ask(&mut kv, Request::Incr { key: "a".into(), delta: 1_000_000_000 })));
-    assert_eq!(ask(&mut kv, Request::Quota { bytes: None }), Response::Usage { used: 10, quota: 80 });
-
-    ask(&mut kv, Request::Quota { bytes: Some(0) });
-    assert_eq!(ask(&mut kv, set("a", "12345")), Response::Stored);
-    assert_eq!(ask(&mut kv, Request::Del { key: "a".into() }), Response::Deleted(true));
-    assert!(matches!(ask(&mut kv, set("a", "")), Response::Error(_)));
+fn only_deletes_and_watches_are_allowed_over_the_quota() {
+    let is_allowed = |request: Request| Kv::allow_over_quota(&request.encode());
+    assert!(is_allowed(Request::Del { key: "a".into() }) && is_allowed(Request::Watch { prefix: "a".into() }));
+    assert!(!is_allowed(set("a", "")) && !is_allowed(Request::Incr { key: "a".into(), delta: 1 }));
 }
 
 #[test]
-fn a_deadline_needs_room_within_the_quota() {
+fn the_usage_includes_deadlines_and_the_overhead_of_rows() {
     let mut group = Group::default();
-    group.ask(Request::Quota { bytes: Some(8 * 19) });
-    assert_eq!(group.ask(set("a", "1")), Response::Stored);
-    assert!(matches!(group.ask(set_for("a", "1", 10)), Response::Error(_)), "the pair and its deadline have 20 bytes");
-    group.ask(Request::Quota { bytes: Some(8 * 20) });
-    assert_eq!([10, 20].map(|seconds| group.ask(set_for("a", "1", seconds))), [Response::Stored, Response::Stored]);
-    assert_eq!(ask(&mut group.kv, Request::Quota { bytes: None }), Response::Usage { used: 20, quota: 160 });
+    group.ask(set_for("a", "1", 10));
+    assert_eq!(
+        ask(&mut group.kv, Request::Quota { bytes: None }),
+        Response::Usage { used: 20 + 3 * 32, quota: u64::MAX }
+    );
 }
 
 #[test]

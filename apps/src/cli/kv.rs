@@ -10,7 +10,7 @@ use clap::Subcommand;
 use hovercraft::client::{Event, Kind, LastError};
 use hovercraft::command::{ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex};
 use hovercraft_core::applier::MESSAGE_BYTES_MAX;
-use hovercraft_program::command::{EXIT_FAILED, has_stdout_failed, say_value};
+use hovercraft_program::command::{EXIT_FAILED, has_stdout_failed, say_value, set_quota};
 use serde_json::{Value, json};
 
 use crate::kv::{Change, CodecError, Request, Response};
@@ -124,10 +124,9 @@ enum KvCommand {
     },
     /// Print how many bytes the store has, and its quota; with an argument, set the quota first.
     ///
-    /// Beyond the quota, writes that add bytes are refused. It applies in 8 equal shares, by the
-    /// hash of the key. The disk of each node needs about three times as much.
+    /// Above the quota, all writes except deletes are refused. See `hovercraft cluster quota --help`.
     Quota {
-        /// The new quota in mebibytes [default of a new store: 8192].
+        /// The new quota in mebibytes. Setting it needs an operator's key.
         #[arg(value_name = "MIB")]
         mebibytes: Option<u32>,
     },
@@ -144,7 +143,12 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let Args { client, hex, json, command } = args;
     // Invalid arguments are reported before the cluster is contacted.
-    let request = command.into_request(hex)?;
+    let mut request = command.into_request(hex)?;
+    if let Request::Quota { bytes } = &mut request
+        && let Some(bytes) = bytes.take()
+    {
+        set_quota(&client, bytes)?;
+    }
     Request::decode(&request.encode()).map_err(too_long)?;
     let format = OutputFormat { hex, json };
     let is_watch = matches!(request, Request::Watch { .. });

@@ -276,6 +276,11 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         Registers::classify(request)
     }
 
+    /// The versions disagree, so replicas would diverge if they did not obey the leader's mark.
+    fn allow_over_quota(request: &[u8]) -> bool {
+        scramble(tag_of(request)) % 3 == u64::from(VERSION)
+    }
+
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         if refuses(context, request, reply) {
             return;

@@ -57,6 +57,9 @@ pub struct AppendAck {
     /// Mean time for which entries have lately waited for the sender's service, in microseconds. Only
     /// the reply to a Heartbeat carries it.
     pub service_wait_us: u32,
+    /// Size of the sender's file system in bytes, for the default quota. Only a durable node's reply
+    /// to a Heartbeat carries it.
+    pub disk_size: Option<u64>,
     /// Number of the sender's request for a read index, or 0 for none (protocol.md §5.8). Always 0
     /// in a message to the aggregator.
     pub read_question: u64,
@@ -86,14 +89,20 @@ impl AppendAck {
     /// are present.
     #[inline]
     pub fn encoded_len(&self) -> usize {
-        let optional =
-            [(self.heartbeat, 8), (self.reject.is_some(), 24), (self.arrived > 0, 8), (self.read_question > 0, 8)];
+        let optional = [
+            (self.heartbeat, 8),
+            (self.reject.is_some(), 24),
+            (self.arrived > 0, 8),
+            (self.read_question > 0, 8),
+            (self.disk_size.is_some(), 8),
+        ];
         54 + optional.iter().map(|(is_present, len)| usize::from(*is_present) * len).sum::<usize>()
     }
 
     /// Writes the fields.
     pub fn emit(&self, to: &mut Writer) {
-        to.u8(u8::from(self.heartbeat) + u8::from(self.of_copy) + 4 * u8::from(self.read_question > 0));
+        let heartbeat = u8::from(self.heartbeat) + u8::from(self.of_copy);
+        to.u8(heartbeat + 4 * u8::from(self.read_question > 0) + 8 * u8::from(self.disk_size.is_some()));
         to.u8(u8::from(self.reject.is_some()) + 2 * u8::from(self.arrived > 0) + 4 * (self.format.number() - 1));
         for number in [self.matched, self.applied, self.commit, self.arm] {
             to.u64(number);
@@ -116,6 +125,9 @@ impl AppendAck {
         if self.read_question > 0 {
             to.u64(self.read_question);
         }
+        if let Some(size) = self.disk_size {
+            to.u64(size);
+        }
     }
 
     /// Parses the fields of an `AppendAck` message from `from`.
@@ -123,8 +135,11 @@ impl AppendAck {
     /// # Errors
     /// [`MessageError`] if a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let (heartbeat, asks) = from.u8().map(|first| (first & !4, first & 4 != 0))?;
-        if heartbeat > 2 {
+        let first = from.u8()?;
+        let heartbeat = first & !(4 | 8);
+        let asks = first & 4 != 0;
+        let has_disk_size = first & 8 != 0;
+        if heartbeat > 2 || heartbeat == 0 && has_disk_size {
             return Err(MessageError::BadValue("heartbeat"));
         }
         let (heartbeat, of_copy) = (heartbeat > 0, heartbeat == 2);
@@ -146,6 +161,7 @@ impl AppendAck {
             of_copy,
             disk_wait_us: 0,
             service_wait_us: 0,
+            disk_size: None,
             read_question: 0,
             arrived: 0,
             reject: None,
@@ -176,6 +192,9 @@ impl AppendAck {
             if ack.read_question == 0 {
                 return Err(MessageError::BadValue("number of a question"));
             }
+        }
+        if has_disk_size {
+            ack.disk_size = Some(from.u64()?);
         }
         Ok(ack)
     }

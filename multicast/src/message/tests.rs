@@ -224,6 +224,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 of_copy,
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
+                disk_size: (heartbeat && commit % 2 == 1).then_some(commit),
                 read_question: if arm == 0 { commit % 3 } else { 0 },
                 arrived: if heartbeat { applied } else { 0 },
                 reject,

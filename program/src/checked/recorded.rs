@@ -142,6 +142,10 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         }
     }
 
+    fn allow_over_quota(request: &[u8]) -> bool {
+        matches!(split(request), Some((OPERATION, _, body)) if M::allow_over_quota(body))
+    }
+
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let Some((OPERATION, number, body)) = split(request) else {
             return reply.refuse("only `demo` uses this cluster");

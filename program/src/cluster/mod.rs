@@ -9,6 +9,7 @@ mod can_stop;
 mod contact;
 mod init;
 mod members;
+pub(crate) mod quota;
 mod recover;
 mod remove;
 mod restore;
@@ -60,6 +61,7 @@ enum Command {
     Add(add::Args),
     Remove(remove::Args),
     Set(set::Args),
+    Quota(quota::Args),
     Upgrade(upgrade::Args),
     Revoke(revoke::Args),
     Skip(skip::Args),
@@ -82,6 +84,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Add(args) => add::run(args),
         Command::Remove(args) => remove::run(args),
         Command::Set(args) => set::run(args),
+        Command::Quota(args) => quota::run(args),
         Command::Upgrade(args) => upgrade::run(args),
         Command::Revoke(args) => revoke::run(args),
         Command::Skip(args) => skip::run(args),

@@ -54,6 +54,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Some(status) = newest(&all) {
             json["cluster"] = format!("{:016x}", status.cluster).into();
             json["settings"] = status.settings.iter().map(|of| (of.name.clone(), Value::from(of.value))).collect();
+            json["quota"] = status.quota.map(super::quota::to_json).into();
             json["skipped"] = status.skipped.clone().into();
         }
         json["members"] = all.iter().map(|(id, member, status)| to_json(*id, member, status.as_ref())).collect();
@@ -63,6 +64,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         say(table(&all));
         if let Some(status) = newest(&all) {
             say(settings(status));
+            if let Some(quota) = status.quota.filter(|quota| quota.used > 0) {
+                say(super::quota::describe(quota));
+            }
         }
         if let Some(version) = crate::status::version(all.iter().filter_map(|(_, _, status)| status.as_ref())) {
             say(version);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 use hovercraft_core::node::{MissingRoom, StatusReport};
+use hovercraft_core::storage::DiskSpace;
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;
@@ -42,6 +43,7 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
     findings.extend(interval.nodes.iter().find_map(|node| unsafe_rollback(&node.now)));
+    findings.extend(interval.leader().and_then(quota_nearly_full));
     for node in &interval.nodes {
         if node.now.is_waiting() {
             findings.push(waiting(node));
@@ -51,6 +53,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
             [diverged, halted, slow_disk, full_disk, damaged_disk, failed_snapshot, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
         findings.extend(missing_room(&node.now));
+        findings.extend(quota_exceeds_disk(node));
         findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|leader| outdated(leader, node).or_else(|| behind(node))));
     }
@@ -201,6 +204,46 @@ fn full_disk(node: &Activity) -> Option<Finding> {
     let what = format!("the disk of n{} has {} of {} left", node.now.node, short_bytes(available), short_bytes(size));
     let todo = "Make room before the node stops. Delete nothing in its data directory.";
     is_nearly_full(available, size).then(|| Warning.of("DiskNearlyFull", what).todo(todo))
+}
+
+fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
+    let quota = leader.quota?;
+    if quota.used == 0 || quota.used < quota.bytes - quota.bytes / 5 {
+        return None;
+    }
+    let todo = if quota.is_explicit {
+        "Delete data, or raise the quota with `hovercraft cluster quota SIZE` if the disks can hold more."
+    } else {
+        "Delete data, or enlarge the disks; the default quota follows their size."
+    };
+    Some(Warning.of("QuotaNearlyFull", crate::cluster::quota::describe(quota)).todo(todo))
+}
+
+/// Reports a node that would run out of disk space before the tables reach the quota.
+fn quota_exceeds_disk(node: &Activity) -> Option<Finding> {
+    let quota = node.now.quota?;
+    let disk = DiskSpace { available: node.value("disk.available_bytes"), size: node.value("disk.size_bytes") };
+    // Tables take up to twice their logical size.
+    let needed = quota.bytes.saturating_sub(quota.used).saturating_mul(2).saturating_add(disk.reserve());
+    if disk.size == 0 || disk.available >= needed || is_nearly_full(disk.available, disk.size) {
+        return None;
+    }
+
+    // The default assumes a dedicated disk. A shared one, as in a laptop, is fine while the data is small.
+    let is_ample = disk.size >= needed && disk.available.saturating_sub(1 << 30) / 10 >= quota.used;
+    if !quota.is_explicit && (quota.used == 0 || is_ample) {
+        return None;
+    }
+
+    let what = format!(
+        "the disk of n{} has {} free, but needs {} for the tables to reach the quota of {}",
+        node.now.node,
+        short_bytes(disk.available),
+        short_bytes(needed),
+        short_bytes(quota.bytes)
+    );
+    let todo = "Free space on this disk, enlarge it, or lower the quota with `hovercraft cluster quota SIZE`.";
+    Some(Warning.of("QuotaExceedsDisk", what).todo(todo))
 }
 
 fn damaged_disk(node: &Activity) -> Option<Finding> {
@@ -354,7 +397,7 @@ fn slow_operations(interval: &Interval) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::node::{CounterValue, StatusReport};
+    use hovercraft_core::node::{CounterValue, QuotaStatus, StatusReport};
 
     use super::*;
 
@@ -408,6 +451,25 @@ mod tests {
         assert_eq!(causes(|all| all.nodes[0].now.upgrade_waits = Some("waits".into())), ["UpgradeWaiting"]);
         assert_eq!(causes(|all| all.nodes[1].now.clock_jump_s = Some(3600)), ["ClockJumped"]);
         assert_eq!(causes(|all| all.nodes[0].now.median_jump_s = Some(-3600)), ["ClockJumped"]);
+    }
+
+    #[test]
+    fn the_quota_is_compared_with_the_usage_and_the_free_space() {
+        let with = |quota: QuotaStatus, available_gib: u64, size_gib: u64| {
+            let disk = [("disk.available_bytes", available_gib), ("disk.size_bytes", size_gib)];
+            causes(|all| {
+                all.nodes[0].now.quota = Some(quota);
+                all.nodes[0].now.counters =
+                    disk.map(|(name, gib)| CounterValue { name: name.into(), value: gib << 30 }).into();
+            })
+        };
+        let used = |gib: u64| QuotaStatus { bytes: 100 << 30, used: gib << 30, is_explicit: false };
+        assert_eq!(with(used(79), 140, 301), [""; 0]);
+        assert_eq!(with(used(80), 140, 301), ["QuotaNearlyFull"]);
+        assert_eq!(with(used(1), 100, 301), [""; 0], "little data on a shared disk");
+        assert_eq!(with(used(10), 100, 301), ["QuotaExceedsDisk"]);
+        assert_eq!(with(used(1), 48, 50), ["QuotaExceedsDisk"], "a smaller disk than those of the majority");
+        assert_eq!(with(QuotaStatus { is_explicit: true, ..used(0) }, 100, 301), ["QuotaExceedsDisk"]);
     }
 
     #[test]

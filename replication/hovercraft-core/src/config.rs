@@ -93,6 +93,8 @@ pub struct NodeConfig {
     /// Whether the service's state is split into partitions that execute requests in parallel.
     /// Replicas may then answer log entries out of order.
     pub has_partitions: bool,
+    /// The service's [filter](crate::service::Machine::quota_filter) for writes above the quota.
+    pub allow_over_quota: fn(u32, &[u8]) -> bool,
     /// Number of worker threads on which the applier can execute requests in parallel, in addition
     /// to its own thread.
     pub workers: usize,
@@ -493,6 +495,7 @@ impl NodeConfig {
             mode: Mode::default(),
             service: Arc::new(Versions::bytewise("", 1)),
             has_partitions: false,
+            allow_over_quota: |_, _| false,
             workers: 0,
             settings: Settings::default(),
             sessionless_clients: true,

@@ -18,6 +18,7 @@ use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use history::linearizability::BUDGET_DEFAULT;
+use hovercraft_core::applier::OVER_QUOTA;
 use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::{NotExecuted, Outcome};
 
@@ -156,8 +157,10 @@ fn wrong_refusal(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operations: &[O
     operations.iter().find_map(|operation| {
         let (client, request) = (operation.client, &operation.request);
         if let Some((_, Outcome::NotExecuted(NotExecuted::Refused(reason)))) = &operation.end {
-            let is_right =
-                logs.iter().any(|log| log.has_refused(request)) || changes_interface && may_be_foreign(operation);
+            // `checkers::quota` has checked the refusals for the quota.
+            let is_right = reason.starts_with(OVER_QUOTA)
+                || logs.iter().any(|log| log.has_refused(request))
+                || changes_interface && may_be_foreign(operation);
             return (!is_right).then(|| {
                 let request = text(plan, operation);
                 format!("client {client} sent `{request}`, which the service knows, but it was refused: {reason}")

@@ -174,6 +174,14 @@ impl Machine for Observed {
         self.machine.classifier()
     }
 
+    fn quota_filter(&self) -> fn(u32, &[u8]) -> bool {
+        self.machine.quota_filter()
+    }
+
+    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+        self.machine.repeat_reply(context, request, reply)
+    }
+
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         self.call(Action::Write(request.clone()), context, reply);
         self.is_damaged |= self.next_write_damages.take();

@@ -119,6 +119,7 @@ pub mod persisted;
 pub mod plain_once;
 pub mod pre_vote;
 pub mod process;
+mod quota;
 pub mod read_only;
 pub mod recent;
 pub mod replier_queue;
@@ -548,6 +549,7 @@ impl Checkers {
             self.read_only.started(id);
         }
         self.read_only.applied(id, index, entry, effect, hash)?;
+        quota::applied(node, operation, effect, applier)?;
         if effect == Effect::Wrote && entry.request.only_reads {
             return Err(Violation::RightsExceeded {
                 index,

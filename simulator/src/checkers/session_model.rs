@@ -181,8 +181,10 @@ impl SessionModel {
                 Effect::SessionOpened
             }
             (EntryKind::Request, Some(request)) => {
-                let executed = match (entry.read_only, entry.request.only_reads) {
+                let executed = match (entry.read_only, entry.request.only_reads || entry.request.is_refused) {
                     (true, _) => Effect::ReadElsewhere,
+                    // The model does not know the idempotency keys.
+                    (false, true) if entry.request.is_over_quota && effect == Effect::Duplicate => effect,
                     (false, true) => Effect::Refused,
                     (false, false) => Effect::Wrote,
                 };

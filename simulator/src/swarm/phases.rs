@@ -12,6 +12,7 @@ use super::fault_kinds::LastingFault;
 use super::injector::{Injector, end_slow_steps};
 use super::neighbour::Neighbour;
 use super::options::Options;
+use super::quota::QuotaOperator;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
 use super::verdict::{Report, Verdict};
 use super::workload::{Workload, age_of_client};
@@ -134,11 +135,15 @@ fn observed_world(options: &Options, mut config: WorldConfig, plan: &Arc<Plan>, 
 fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, watch: &ErrorWatch) -> Option<String> {
     let mut injector = Injector::new(options, world);
     let mut neighbour = Neighbour::start(options);
+    let mut quota = QuotaOperator::start(options);
     let end = injector.end();
     let goes_on = |world: &World, workload: &Workload| goes_on(world, workload, watch);
     while world.now() < end && goes_on(world, workload) {
         if let Some(neighbour) = &mut neighbour {
             neighbour.act(world);
+        }
+        if let Some(quota) = &mut quota {
+            quota.act(world);
         }
         injector.act(options, world);
         if injector.take_burst() {

@@ -487,7 +487,9 @@ impl Host {
         let mut settings = world.node.settings.clone();
         settings.sessions = self.settings.sessions.unwrap_or(settings.sessions);
         settings.service = Arc::new(program.versions().own().with_version(0));
+        let service = program.make(self.id);
         let config = NodeConfig {
+            allow_over_quota: service.quota_filter(),
             settings: Settings { cluster, ..settings.clone() },
             me,
             boot_id,
@@ -519,7 +521,7 @@ impl Host {
         let twin = new_twin(number, &config, world, program);
         let restored = || Restored::new(program.make(0), config.clone(), stream(world.seed, "restored", number));
         let copies = (twin, world.restores.then(restored));
-        let mut applier = Applier::new(program.make(self.id), config);
+        let mut applier = Applier::new(service, config);
         if let Some(store) = self.volume.snapshot_store().store() {
             applier = applier.with_store(Arc::clone(store));
         }

@@ -22,6 +22,7 @@ mod operating;
 mod pauses;
 mod platforms;
 mod program;
+mod quota;
 #[cfg(target_os = "linux")]
 mod redis;
 mod replacement;

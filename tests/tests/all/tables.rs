@@ -100,6 +100,6 @@ fn the_quota_refuses_growth_and_survives_a_restart() {
     assert!(kv(&cluster, &["quota", "0"]).good().ends_with(" of 0 bytes"));
     cluster.kill_all();
     cluster.start_each(1..=3);
-    assert!(kv(&cluster, &["set", "key", "longer value"]).bad(1).contains("kv quota"));
+    assert!(kv(&cluster, &["set", "key", "longer value"]).bad(1).contains("cluster quota"));
     kv(&cluster, &["del", "key"]).good();
 }

@@ -76,14 +76,10 @@ pub enum Request<B = Bytes> {
         /// The prefix; all keys if it is empty.
         prefix: B,
     },
-    /// Asks for the store's [usage](Response::Usage) in bytes, and optionally sets a new quota
-    /// first.
-    ///
-    /// Keys, values and expiry times count towards the quota. The store is split into 8 partitions,
-    /// each of which may use an eighth of the quota. A write that would add bytes beyond that limit
-    /// gets the same error on all replicas.
+    /// Asks for the store's [usage](Response::Usage) and the cluster's quota. Keys, values and
+    /// expiry times count towards it.
     Quota {
-        /// The new quota in bytes, if it is to change.
+        /// A new quota. The store answers that with an error, because it takes an admin command.
         bytes: Option<u64>,
     },
 }

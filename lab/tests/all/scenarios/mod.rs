@@ -202,6 +202,7 @@ mod operator;
 mod overload;
 mod paths;
 mod plain;
+mod quota;
 mod random;
 mod reads;
 mod recordings;

@@ -77,6 +77,11 @@ pub enum AdminCommand {
         /// operations.
         position: u8,
     },
+    /// Set the quota on the size of the tables.
+    Quota {
+        /// The quota in bytes, or `None` for the default.
+        bytes: Option<u64>,
+    },
     /// Revoke the key of a client, and end its sessions.
     Revoke {
         /// Number that identifies the client key (credential) to revoke.
@@ -176,6 +181,7 @@ impl AdminCommand {
             Self::Hold => "upgrade hold",
             Self::Release { .. } => "upgrade release",
             Self::Skip { .. } => "skip",
+            Self::Quota { .. } => "quota",
             Self::Revoke { .. } => "revoke",
             Self::Snapshot { .. } => "snapshot",
             Self::AcceptTime => "accept-time",
@@ -237,6 +243,7 @@ impl AdminCommand {
                 Arguments::Release(ReleaseMessage { without: without.iter().map(|node| node.0.into()).collect() })
             }
             Self::Skip { index, position } => Arguments::Skip(SkipMessage { index, position: position.into() }),
+            Self::Quota { bytes } => Arguments::Quota(QuotaMessage { bytes }),
             Self::Revoke { key, undo } => Arguments::Revoke(RevokeMessage { key, undo }),
             Self::Snapshot { enough } => Arguments::Snapshot(SnapshotMessage { enough }),
             Self::AcceptTime => Arguments::AcceptTime(NoArguments {}),
@@ -300,6 +307,7 @@ impl AdminCommand {
             Arguments::Skip(SkipMessage { index, position }) => {
                 Self::Skip { index, position: position.try_into().map_err(|_| InvalidCommand::Malformed)? }
             }
+            Arguments::Quota(QuotaMessage { bytes }) => Self::Quota { bytes },
             Arguments::Revoke(RevokeMessage { key, undo }) => Self::Revoke { key, undo },
             Arguments::Snapshot(SnapshotMessage { enough }) => Self::Snapshot { enough },
             Arguments::AcceptTime(NoArguments {}) => Self::AcceptTime,
@@ -386,7 +394,7 @@ struct CommandMessage {
     /// refusal.
     #[prost(string, tag = "2")]
     name: String,
-    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 20, 30, 40, 41")]
+    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 16, 20, 30, 40, 41")]
     arguments: Option<Arguments>,
 }
 
@@ -412,6 +420,8 @@ enum Arguments {
     Init(InitMessage),
     #[prost(message, tag = "15")]
     Revoke(RevokeMessage),
+    #[prost(message, tag = "16")]
+    Quota(QuotaMessage),
     #[prost(message, tag = "20")]
     AcceptTime(NoArguments),
     #[prost(message, tag = "30")]
@@ -420,6 +430,12 @@ enum Arguments {
     Hold(NoArguments),
     #[prost(message, tag = "41")]
     Release(ReleaseMessage),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct QuotaMessage {
+    #[prost(uint64, optional, tag = "1")]
+    bytes: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -570,6 +586,8 @@ mod tests {
             AdminCommand::Release { without: Vec::new() },
             AdminCommand::Release { without: vec![NodeId(3), node] },
             AdminCommand::Revoke { key: u32::MAX, undo: true },
+            AdminCommand::Quota { bytes: Some(0) },
+            AdminCommand::Quota { bytes: None },
         ]
     }
 

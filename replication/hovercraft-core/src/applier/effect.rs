@@ -28,7 +28,7 @@ pub enum Effect {
     /// The entry is a read that another node executes.
     ReadElsewhere,
     /// The request was refused without being executed. Its client is incompatible with the active
-    /// version of the service or lacks the right to write, or `classify` has panicked on it.
+    /// version of the service or lacks the right to write, or the leader has marked it as refused.
     Refused,
     /// The write was already executed by an earlier entry.
     Duplicate,
@@ -104,11 +104,13 @@ r2p2::counters! {
     /// that is hidden from the service.
     messages_without_session,
     /// Requests refused without execution. The cluster's active service version does not know them,
-    /// their client belongs to another service or may only read, or `classify` has panicked on
-    /// them.
+    /// their client belongs to another service or may only read, the quota is exceeded, or
+    /// `classify` has panicked on them.
     requests_refused,
     /// Writes refused because the key of their client permits only reads.
     writes_forbidden,
+    /// Writes refused because the tables exceeded the quota.
+    writes_over_quota,
     /// Log entries that were not executed, because they duplicate a write that had already been
     /// executed.
     duplicate_writes,

@@ -48,7 +48,7 @@ use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
 use crate::panics::catch;
 pub use crate::restore::RestoreError;
-use crate::service::table::scope;
+use crate::service::table::{Meter, scope};
 use crate::service::{Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
 use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
@@ -63,7 +63,7 @@ use frozen::Head;
 use health::Health;
 use pipeline::Pipeline;
 pub use r2p2::wire::MESSAGE_COST;
-pub use refusal::ONLY_READS;
+pub use refusal::{ONLY_READS, OVER_QUOTA};
 pub use replicated::ApplyReport;
 use replicated::{Replicated, Turn};
 use reply_writer::{ReplyWriter, Response};
@@ -117,6 +117,7 @@ pub struct Applier {
     /// Bytes of changes to the service's tables since this node started; see
     /// [`ApplyReport::table_growth`].
     table_growth: u64,
+    meter: Meter,
     /// Initial value of the counter of retransmission rounds, in which the leader resends messages
     /// that the service has pushed to a client. With `None`, the value is derived from the time;
     /// see [`ApplierConfig::rounds_after`].
@@ -154,6 +155,7 @@ impl Applier {
             is_cold: false,
             has_premature_pair: false,
             table_growth: 0,
+            meter: Meter::default(),
             rounds_after: config.rounds_after,
         }
     }
@@ -385,6 +387,7 @@ impl Applier {
             assert_eq!(body.len(), entry.request.body_len as usize, "entry {index} comes without its body");
         }
         let (is_replier, growth) = (entry.replier == self.me && !replayed, scope::growth());
+        let _metered = self.meter.enter();
         if is_replier {
             self.reply_writer.set_timing(committed.timing());
         }
@@ -509,6 +512,9 @@ impl Applier {
     fn decline(&mut self, admission: Admission, shared: &Shared, of: &Committed, send: &mut Transmit<'_>) -> Effect {
         let (index, request, is_replier) = (of.index, &of.entry.request, shared.is_replier);
         match admission {
+            Admission::Execute if request.is_refused && request.is_over_quota => {
+                self.refuse_over_quota(shared, of, send)
+            }
             Admission::Execute if request.is_refused => self.refuse(shared, of, refusal::OF_PANIC, send),
             Admission::Execute => {
                 self.counters.writes_forbidden += 1;
@@ -553,6 +559,23 @@ impl Applier {
             self.reply_writer.send_reply(&entry.request, index, &mut self.counters, send);
         }
         Effect::Refused
+    }
+
+    /// Refuses a write because of the quota, unless its idempotency key shows that it was executed
+    /// before. "Not executed" would then be false, so the client gets the original reply.
+    fn refuse_over_quota(&mut self, shared: &Shared, of: &Committed, send: &mut Transmit<'_>) -> Effect {
+        let reply = self.reply_writer.new_reply();
+        if !self.replicated.repeat_reply(&shared.context, &of.body, reply) {
+            self.counters.writes_over_quota += 1;
+            return self.refuse(shared, of, &refusal::of_quota(self.settings().quota.bytes()), send);
+        }
+
+        reply_writer::finish_reply(reply, &mut self.counters);
+        self.replicated.record_reply(shared.session, of, reply);
+        if shared.is_replier {
+            self.reply_writer.send_reply(&of.entry.request, of.index, &mut self.counters, send);
+        }
+        Effect::Duplicate
     }
 
     /// Executes a request that has passed the session checks. If a worker thread has already
@@ -753,7 +776,7 @@ impl Applier {
         let (scheduler, mut lender) = self.lender();
         let Some(mut next) = scheduler.next(&mut lender) else { return Ok(None) };
         if let Next::Run(job) | Next::Dispatch(job) = &mut next {
-            job.complete_context(&self.replicated);
+            job.complete_context(&self.replicated, &self.meter);
         }
         Ok(Some(match next {
             Next::Retire => self.retire(send)?,
@@ -858,6 +881,8 @@ impl Applier {
         let recount_tables = stream::recounter(&tables, &self.tables);
         // The node core takes checkpoints only for a service whose tables have grown.
         self.table_growth += u64::from(!tables.is_empty());
+        let _metered = self.meter.enter();
+        tables.iter().for_each(ByteTable::attach_to_meter);
         let restored = self.replicated.restore(head, (tables, from));
         recount_tables();
         self.health.restored(restored.is_ok());
@@ -931,7 +956,12 @@ impl Applier {
     /// due. The driver passes it to [`Node::handle_apply_report`](crate::Node::handle_apply_report)
     /// together with the applied index.
     pub fn apply_report(&mut self) -> ApplyReport {
-        ApplyReport { table_growth: self.table_growth, is_cold: self.is_cold, ..self.replicated.apply_report() }
+        ApplyReport {
+            table_growth: self.table_growth,
+            table_usage: self.meter.bytes(),
+            is_cold: self.is_cold,
+            ..self.replicated.apply_report()
+        }
     }
 
     /// Takes the state hashes that the last [`Work::Digest`] has computed; a second call returns

@@ -11,6 +11,9 @@ use crate::session::Compatibility;
 /// permits only reads.
 pub const ONLY_READS: &str = "the key of this client permits only reads";
 
+/// Start of the reason for a write that is refused because the tables exceed the cluster's quota.
+pub const OVER_QUOTA: &str = "the cluster's data exceeds its quota";
+
 /// Error text for a request that made the service panic on the leader, while it was decoded or
 /// classified as a read or write.
 pub(super) const OF_PANIC: &str =
@@ -37,6 +40,10 @@ pub(super) fn of_reader(compatibility: Compatibility, in_force: &Descriptor) -> 
          it is a write, use a key that permits more than reads",
         cluster_runs(in_force)
     )
+}
+
+pub(super) fn of_quota(bytes: u64) -> String {
+    format!("{OVER_QUOTA} of {bytes} bytes; delete data, or raise the quota with larger disks or `cluster quota`")
 }
 
 /// Returns the error text with which a node refuses the requests of an incompatible client. The

@@ -111,6 +111,9 @@ pub struct ApplyReport {
     /// Bytes of changes that the tables of the service have put into memory since this node
     /// started. It is 0 for a service without tables.
     pub table_growth: u64,
+    /// Bytes of the tables that count against the quota. Workers may be ahead of the applied index,
+    /// so replicas can report different values.
+    pub table_usage: u64,
     /// Whether the service's tables are *cold*: recent lookups in them have waited for the disk.
     pub is_cold: bool,
 }
@@ -135,6 +138,7 @@ impl Default for ApplyReport {
             has_timers: false,
             token_surplus: 0,
             table_growth: 0,
+            table_usage: 0,
             is_cold: false,
         }
     }
@@ -231,6 +235,7 @@ impl Replicated {
             token_surplus: self.numbering.token_surplus(self.applied, self.settings.timeline),
             is_cold: false,
             table_growth: 0,
+            table_usage: 0,
         }
     }
 
@@ -249,6 +254,7 @@ impl Replicated {
             caller,
             clock: self.clock,
             timeline: self.numbering.timeline(),
+            quota: self.settings.quota.bytes(),
         }
     }
 
@@ -460,6 +466,12 @@ impl Replicated {
     pub(super) fn write(&mut self, context: QueryContext, body: &Bytes, reply: &mut Reply) -> Result<(), Panic> {
         catch(|| self.service.apply(&mut Context::new(context, &mut self.effects), body, reply))
             .map_err(|message| Panic { cause: Cause::Write, message })
+    }
+
+    /// Writes the reply that is stored under the request's idempotency key, and returns whether
+    /// there is one. The leader may have refused the request because decoding it panics.
+    pub(super) fn repeat_reply(&mut self, context: &QueryContext, body: &[u8], reply: &mut Reply) -> bool {
+        catch(|| self.service.repeat_reply(context, body, reply)).unwrap_or(false)
     }
 
     /// Merges `effects`, the timers and the messages to clients that a write has produced, into the

@@ -84,11 +84,13 @@ pub struct RequestHead {
     pub only_reads: bool,
     /// Whether the client's key has operator rights. A service may base decisions on this.
     pub operates: bool,
-    /// Whether the service panicked when the leader asked it to classify this operation as a read
-    /// or a write. Every replica then refuses the operation (protocol.md §7.9). The flag is set
+    /// Whether the leader has decided that every replica refuses this operation, because of the
+    /// quota or because the service panicked while classifying it (protocol.md §7.9). The flag is set
     /// only in log entries. A request that contains several operations does not use this flag, but
     /// has a separate bit for each operation.
     pub is_refused: bool,
+    /// Whether the quota is the reason for the refused operations of this entry (protocol.md §7.20).
+    pub is_over_quota: bool,
     /// Whether the request is a single operation, a bundle of several operations, or an operation
     /// taken from a bundle.
     pub bundling: Bundling,
@@ -132,6 +134,7 @@ impl RequestHead {
         only_reads: false,
         operates: false,
         is_refused: false,
+        is_over_quota: false,
         bundling: Bundling::Alone,
     };
 
@@ -316,8 +319,8 @@ impl Entry {
         self.request.only_reads && !self.read_only && self.kind == EntryKind::Request && !mutated!(ReadersWrite)
     }
 
-    /// Whether every replica refuses the operation: either the client may not write, or the service
-    /// panicked when the leader classified the operation.
+    /// Whether every replica refuses the operation: either the client may not write, or the leader
+    /// has [marked](RequestHead::is_refused) it.
     #[inline]
     pub fn is_refused(&self) -> bool {
         self.is_forbidden() || self.request.is_refused
@@ -389,8 +392,8 @@ const OPERATES_BIT: u32 = 1 << 29;
 /// hold a bit mask of the operations that are reads.
 const BUNDLE_BIT: u32 = 1 << 30;
 
-/// The bit of an entry's encoded body length that stores [`RequestHead::is_refused`]: the service
-/// panicked when classifying the operation, so all replicas refuse it. In an entry with several
+/// The bit of an entry's encoded body length that stores [`RequestHead::is_refused`].
+/// In an entry with several
 /// operations (a bundle), the bit means that at least one of them is refused.
 ///
 /// A bundle with this bit reuses the eight-byte field of the first unacknowledged sequence number
@@ -398,6 +401,9 @@ const BUNDLE_BIT: u32 = 1 << 30;
 /// read, 2 if refused. The higher digits hold the distance between the entry's own sequence number
 /// and the first unacknowledged one.
 const REFUSED_BIT: u32 = 1 << 28;
+
+/// The bit of an entry's encoded body length that stores [`RequestHead::is_over_quota`].
+const OVER_QUOTA_BIT: u32 = 1 << 27;
 
 /// Maximum amount by which the sequence number of a bundle (a request with several operations) may
 /// exceed the first unacknowledged sequence number of its session.
@@ -431,7 +437,8 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
         }
         Bundling::Alone | Bundling::Member => (if head.is_refused { REFUSED_BIT } else { 0 }, session.first_unacked),
     };
-    bytes[20..24].copy_from_slice(&(head.body_len | rights | bundle).to_be_bytes());
+    let quota = if head.is_over_quota { OVER_QUOTA_BIT } else { 0 };
+    bytes[20..24].copy_from_slice(&(head.body_len | rights | bundle | quota).to_be_bytes());
     bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
     bytes[28..36].copy_from_slice(&session.client.to_be_bytes());
     bytes[36..44].copy_from_slice(&session.seq.to_be_bytes());
@@ -447,7 +454,8 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
-    let (body_len, bundling, first_unacked) = match u32_at(20) & !(ONLY_READS_BIT | OPERATES_BIT | REFUSED_BIT) {
+    let flags = ONLY_READS_BIT | OPERATES_BIT | REFUSED_BIT | OVER_QUOTA_BIT;
+    let (body_len, bundling, first_unacked) = match u32_at(20) & !flags {
         len if len & BUNDLE_BIT == 0 => (len, Bundling::Alone, u64_at(44)),
         _ => {
             let (mut reads, mut refused, mut distance) = (u32_at(44), 0, u64::from(u32_at(48)));
@@ -472,6 +480,7 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         only_reads: u32_at(20) & ONLY_READS_BIT != 0,
         operates: u32_at(20) & OPERATES_BIT != 0,
         is_refused: u32_at(20) & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
+        is_over_quota: u32_at(20) & OVER_QUOTA_BIT != 0,
         session,
         nonce: if has_session { 0 } else { u64_at(36) },
         identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
@@ -503,6 +512,7 @@ mod tests {
                 only_reads: false,
                 operates: false,
                 is_refused: false,
+                is_over_quota: false,
             },
             time: Instant::from_nanos(0x0102_0304_0506_0708),
         }
@@ -533,7 +543,8 @@ mod tests {
 
     #[test]
     fn a_refusal_survives_the_encoding() {
-        let entry = Entry { request: RequestHead { is_refused: true, ..sample().request }, ..sample() };
+        let entry =
+            Entry { request: RequestHead { is_refused: true, is_over_quota: true, ..sample().request }, ..sample() };
         assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
     }
 
@@ -595,6 +606,7 @@ mod tests {
                 session,
                 bundling,
                 body_len: 1400,
+                is_over_quota: refused > 2,
                 only_reads: true,
                 operates: true,
                 ..RequestHead::NONE

@@ -12,6 +12,7 @@
 
 mod config_history;
 pub mod entry;
+pub mod quota;
 pub(crate) mod read_cache;
 pub(crate) mod request_index;
 pub mod settings;

@@ -10,6 +10,7 @@ use prost::Message as _;
 use r2p2::wire::{BUNDLE_MAX, ClientKey, SessionTerms};
 
 use crate::id::{ClusterId, LogIndex};
+use crate::log::quota::Quota;
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, Timeline};
 pub use crate::storage::MESSAGE_LEN_MAX;
 
@@ -93,6 +94,8 @@ pub struct Settings {
     /// The point at which this cluster began writing the log: when it was initialized, restored
     /// from a backup, or recovered (protocol.md §3.7).
     pub timeline: Timeline,
+    /// Limit on the size of the tables.
+    pub quota: Quota,
 }
 
 /// The parts of one log entry that all nodes skip on an administrator's command (protocol.md §7.9).
@@ -152,6 +155,7 @@ impl Default for Settings {
             skipped: BTreeMap::new(),
             revoked: Vec::new(),
             timeline: Timeline::default(),
+            quota: Quota::default(),
         }
     }
 }
@@ -206,6 +210,8 @@ impl Settings {
             began_ns,
             token_lead,
             lease_wait_s,
+            explicit_quota: self.quota.explicit,
+            derived_quota: self.quota.derived,
         };
         let bytes = message.encode_to_vec();
         // The encoding shortens an endless expiry time.
@@ -240,6 +246,7 @@ impl Settings {
             seed: message.seed,
             skipped: skipped.iter().enumerate().map(skip).collect(),
             revoked: message.revoked,
+            quota: Quota { explicit: message.explicit_quota, derived: message.derived_quota },
             timeline: Timeline::from_numbers([
                 message.first_index,
                 message.first_token,
@@ -484,6 +491,10 @@ struct SettingsMessage {
     version_since: u64,
     #[prost(bool, tag = "31")]
     is_upgrade_held: bool,
+    #[prost(uint64, optional, tag = "40")]
+    explicit_quota: Option<u64>,
+    #[prost(uint64, optional, tag = "41")]
+    derived_quota: Option<u64>,
 }
 
 #[cfg(test)]
@@ -497,6 +508,7 @@ mod tests {
             cluster: ClusterId(7 << 32 | 8),
             service: Arc::new(Descriptor::bytewise("book", 2)),
             seed: 9,
+            quota: Quota { explicit: Some(0), derived: Some(6) },
             version_since: 7,
             is_upgrade_held: true,
             skipped: [(3, Skip::FIRST), (5, Skip::CALLBACKS)].into(),

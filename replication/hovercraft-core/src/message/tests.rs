@@ -228,6 +228,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 of_copy,
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
+                disk_size: (heartbeat && commit % 2 == 1).then_some(commit),
                 read_question: if is_direct { commit % 3 } else { 0 },
                 arrived: if heartbeat { applied } else { 0 },
                 reject,

@@ -173,6 +173,7 @@ impl Changes<'_> {
             }
             AdminCommand::Transfer { to } => self.transfer(to),
             AdminCommand::Set { ref name, value } => self.set(name, value),
+            AdminCommand::Quota { bytes } => self.set_quota(bytes),
             AdminCommand::Hold => self.hold_upgrade(),
             AdminCommand::Release { ref without } => self.release_upgrade(without),
             AdminCommand::Revoke { key, undo } => self.revoke(key, undo),
@@ -443,6 +444,8 @@ impl Changes<'_> {
             origin => origin.drawn(self.config.cluster_seed),
         };
         let (time, date) = time.time_of_founding(self.now, leader, self.raft())?;
+        // A backup may come from a cluster with other disks.
+        next.quota.derived = None;
         // The operator may have raised the lease wait after the backup was taken.
         let wait = next.timeline.lease_wait_s().max(self.config.settings.timeline.lease_wait_s());
         next.timeline = next.timeline.next(self.raft().log().last() + 1, time, date).with_lease_wait_s(wait);
@@ -506,6 +509,27 @@ impl Changes<'_> {
     pub(super) fn set(&self, name: &str, value: u64) -> Result<Change, CommandError> {
         self.must_lead()?;
         self.settings(&self.raft().settings().with(name, value)?)
+    }
+
+    /// Returns the change that sets the quota to `bytes`, or back to its default.
+    pub(super) fn set_quota(&self, bytes: Option<u64>) -> Result<Change, CommandError> {
+        self.must_lead()?;
+        let mut next = self.raft().settings().clone();
+        next.quota.explicit = bytes;
+        self.settings(&next)
+    }
+
+    /// Returns the change that adapts the default quota to the disks of the voters, if one is needed.
+    pub(super) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
+        let replicator = self.must_lead()?.replicator();
+        let disk_size =
+            |voter| if voter == self.config.me { own_disk_size } else { replicator.follower(voter)?.disk_size() };
+
+        let current = self.raft().settings();
+        match current.quota.derive(self.raft().membership().incoming().map(disk_size)) {
+            Some(quota) => self.settings(&Settings { quota, ..current.clone() }),
+            None => Ok(Change::None),
+        }
     }
 
     /// Returns a proposal to revoke the client authentication key with the number `key`

@@ -731,6 +731,7 @@ impl Follower {
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
             disk_wait_us: 0,
             service_wait_us: 0,
+            disk_size: None,
             read_question: 0,
             arrived: std::mem::take(&mut self.term.arrived),
             reject: None,

@@ -78,7 +78,7 @@
 //! | `scrubber` | the search for damage on the disk |
 //! | `replica` | Raft, its log, and their persistence |
 //! | `snapshots` | taking, keeping, serving and receiving snapshots, and the room on the disk |
-//! | `intake` | requests of clients, refusals, reports to gateways |
+//! | `intake` | requests of clients, refusals, the quota, reports to gateways |
 //! | `execution` | the progress of the applier, panics, comparison of states |
 //! | `reads` | reads without an entry of their own |
 //! | `bodies` | bodies that wait for an entry, and missing ones |
@@ -160,7 +160,8 @@ pub use hovercraft_multicast::CounterValue;
 pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub use status::{
-    Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, STALL_MAX, StatusReport, Waits,
+    Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, QuotaStatus, STALL_MAX, StatusReport,
+    Waits,
 };
 
 /// A client request counts as stale once it has waited this long in the socket's receive queue.
@@ -531,6 +532,7 @@ impl Node {
     pub fn handle_apply_report(&mut self, apply_report: ApplyReport) {
         self.parts.snapshots.handle_table_growth(apply_report.table_growth);
         self.parts.execution.backlog_mut().set_cold(apply_report.is_cold);
+        self.parts.intake.quota_mut().set_used(apply_report.table_usage);
         let before = self.parts.time.set_apply_report(apply_report);
         if apply_report.is_urgent_after(&before) || apply_report != before && self.parts.steady.is_none() {
             self.parts.unsettle();
@@ -647,6 +649,11 @@ impl Node {
         self.change(now, |changes| changes.set(name, value))
     }
 
+    /// Sets the cluster's quota in bytes, or with `None` returns to the default.
+    pub fn set_quota(&mut self, now: Instant, bytes: Option<u64>) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.set_quota(bytes))
+    }
+
     /// Keeps the cluster on its current version of the service, even after all members have been
     /// updated to a newer executable.
     pub fn hold_upgrade(&mut self, now: Instant) -> Result<(), CommandError> {
@@ -750,6 +757,7 @@ impl Node {
     /// The driver calls this about ten times a second, and counts the working space of checkpoints and
     /// merges as available. Without any call, the node assumes unlimited space.
     pub fn set_room(&mut self, room: DiskSpace) {
+        self.parts.intake.quota_mut().set_disk(room);
         if !self.is_stopped() {
             self.parts.snapshots.handle_disk_space(self.parts.now, room, &mut self.parts.out);
         }

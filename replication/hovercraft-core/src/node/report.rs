@@ -14,7 +14,7 @@ use super::load::Load;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::repair::Repair;
-use super::status::{LAG_MAX, MissingRoom, NotReady, STALL_MAX, StatusReport};
+use super::status::{LAG_MAX, MissingRoom, NotReady, QuotaStatus, STALL_MAX, StatusReport};
 use super::time::Timekeeper;
 use crate::admin::{MembersReport, ServiceReport};
 use crate::config::{Mode, NodeConfig};
@@ -81,6 +81,11 @@ impl Report<'_> {
             settings: if settings.is_complete() { values.into() } else { Vec::new() },
             skipped: settings.skipped.keys().copied().collect(),
             revoked: settings.revoked.clone(),
+            quota: Some(QuotaStatus {
+                bytes: settings.quota.bytes(),
+                used: self.intake.quota().used(),
+                is_explicit: settings.quota.explicit.is_some(),
+            }),
             halted: self.execution.halted(),
             halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),
             diverged_at: divergence.diverged_at(),

@@ -129,6 +129,9 @@ pub struct StatusReport {
     /// The disk space that this node lacks, if any, and the consequence.
     #[prost(message, optional, tag = "161")]
     pub missing_room: Option<MissingRoom>,
+    /// The committed quota, and how much of it this node's tables use.
+    #[prost(message, optional, tag = "180")]
+    pub quota: Option<QuotaStatus>,
     /// Whether this replica's state has diverged, but is not being repaired because the majority
     /// runs a different program. While this is set, it is not [safe to
     /// stop](crate::operator::Overview::without) any node.
@@ -289,6 +292,20 @@ impl StatusReport {
             (_, Some(_)) => None,
         }
     }
+}
+
+/// The quota and its usage (protocol.md §7.20).
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct QuotaStatus {
+    /// The quota in bytes.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// Bytes that count against the quota; 0 for a service without tables.
+    #[prost(uint64, tag = "2")]
+    pub used: u64,
+    /// Whether an operator has set the quota.
+    #[prost(bool, tag = "3")]
+    pub is_explicit: bool,
 }
 
 /// The disk space that a node lacks, and the consequence (protocol.md §7.19).

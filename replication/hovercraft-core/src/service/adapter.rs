@@ -210,6 +210,28 @@ impl<S: Service> StateMachine for Typed<S> {
         Self::classify(request)
     }
 
+    /// Allows a request that cannot be decoded, so that its refusal names that cause instead.
+    fn allow_over_quota(request: &[u8]) -> bool {
+        decode_request(request).is_none_or(|(request, _)| S::allow_over_quota(&request))
+    }
+
+    fn allow_over_quota_in(version: u32, request: &[u8]) -> bool {
+        match S::migration() {
+            Some(migration) if (1..=migration.version()).contains(&version) => {
+                migration.allow_over_quota(version, request)
+            }
+            _ => Self::allow_over_quota(request),
+        }
+    }
+
+    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+        if let InForce::Previous(previous) = &mut self.2 {
+            return previous.repeat_reply(context, request, reply);
+        }
+        let Some((_, Some(key))) = self.known(request) else { return false };
+        self.1.repeat(context, key, request, reply)
+    }
+
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         if let InForce::Previous(previous) = &mut self.2 {
             return previous.apply(context, request, reply);

@@ -67,6 +67,7 @@ pub struct QueryContext {
     pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
     pub(crate) timeline: Timeline,
+    pub(crate) quota: u64,
 }
 
 impl QueryContext {
@@ -81,6 +82,7 @@ impl QueryContext {
             caller: Caller::NONE,
             clock: AgreedClock { zero: UnixTime::EPOCH, floor: UnixTime::EPOCH },
             timeline: Timeline::from_numbers([0; 5]),
+            quota: u64::MAX,
         }
     }
 
@@ -160,6 +162,13 @@ impl QueryContext {
     /// before that event. A service can use the timeline to tell when those leases have expired.
     pub const fn timeline(&self) -> Timeline {
         self.timeline
+    }
+
+    /// The cluster's quota in bytes, for a read that reports it. A write must not depend on it,
+    /// because recorded histories do not contain it.
+    #[doc(hidden)]
+    pub const fn quota(&self) -> u64 {
+        self.quota
     }
 
     /// Log time: when the leader ordered the request, in nanoseconds since the group was founded.

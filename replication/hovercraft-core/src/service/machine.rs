@@ -44,6 +44,10 @@ pub trait Machine: Any + Send {
     /// Returns the function that [classifies](StateMachine::classify) a request as a read or a
     /// write. Its arguments are the service version that the cluster runs, and the request.
     fn classifier(&self) -> fn(u32, &[u8]) -> Class;
+    /// Returns [`StateMachine::allow_over_quota`], with the arguments of the [classifier](Self::classifier).
+    fn quota_filter(&self) -> fn(u32, &[u8]) -> bool;
+    /// Answers a duplicate by its idempotency key; see [`StateMachine::repeat_reply`].
+    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool;
     /// Executes a write; see [`StateMachine::apply`].
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
     /// Executes a read; see [`StateMachine::query`].
@@ -133,6 +137,14 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn classifier(&self) -> fn(u32, &[u8]) -> Class {
         M::classify_in
+    }
+
+    fn quota_filter(&self) -> fn(u32, &[u8]) -> bool {
+        M::allow_over_quota_in
+    }
+
+    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+        self.0.repeat_reply(context, request, reply)
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {

@@ -140,6 +140,27 @@ pub trait StateMachine: Send + 'static {
         Self::classify(request)
     }
 
+    /// Whether a write may run while the tables exceed the quota; see [`Service::allow_over_quota`].
+    fn allow_over_quota(request: &[u8]) -> bool {
+        let _ = request;
+        false
+    }
+
+    /// Like [`allow_over_quota`](Self::allow_over_quota), while `version` is the active version.
+    #[doc(hidden)]
+    fn allow_over_quota_in(version: u32, request: &[u8]) -> bool {
+        let _ = version;
+        Self::allow_over_quota(request)
+    }
+
+    /// Writes the reply that is stored under the idempotency key of `request`, and returns whether
+    /// there is one. Never executes the request.
+    #[doc(hidden)]
+    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+        let _ = (context, request, reply);
+        false
+    }
+
     /// Executes a write: changes the state and writes the reply.
     ///
     /// Every node calls this in log order, once for each write. If a client with a session

@@ -60,6 +60,19 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// correct, but costs more.
     fn classify(request: &Self::Request) -> Class;
 
+    /// Whether a write may run while the tables exceed the cluster's quota.
+    ///
+    /// Return `true` for requests that free space, and for those that add a bounded amount, such as
+    /// the renewal of a lease. Other writes are refused as not executed. So by default the service
+    /// is read-only until an operator raises the quota. A service without tables has no quota.
+    ///
+    /// Only the leader calls this, so a change needs no new [`VERSION`](Self::VERSION). A panic
+    /// counts as `false`.
+    fn allow_over_quota(request: &Self::Request) -> bool {
+        let _ = request;
+        false
+    }
+
     /// Executes a write: changes the state and returns the reply.
     ///
     /// **Changes are not rolled back automatically,** even if the reply is an `Err`: a change made

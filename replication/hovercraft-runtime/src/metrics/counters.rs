@@ -189,6 +189,10 @@ r2p2::counters! {
     log_commit_index,
     /// Index of the last executed entry.
     log_applied_index,
+    /// Size of the tables above which writes are refused.
+    quota_bytes,
+    /// Size of the tables that counts against the quota.
+    quota_used_bytes,
     /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
     diverged,
     /// Bytes of disk space that the node lacks to catch up, to accept log entries, or to serve a

@@ -118,6 +118,8 @@ const EXPORTED: &[&str] = &[
     "hovercraft_node_overloaded",
     "hovercraft_node_peer_messages_ignored_total",
     "hovercraft_node_program_version",
+    "hovercraft_node_quota_bytes",
+    "hovercraft_node_quota_used_bytes",
     "hovercraft_node_requests_received_total",
     "hovercraft_node_requests_refused_total",
     "hovercraft_node_service_wait_seconds",

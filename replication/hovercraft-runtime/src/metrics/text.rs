@@ -29,6 +29,8 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         log_last_index: report.last,
         log_commit_index: report.commit,
         log_applied_index: report.applied,
+        quota_bytes: report.quota.map_or(0, |quota| quota.bytes),
+        quota_used_bytes: report.quota.map_or(0, |quota| quota.used),
         missing_room_bytes: report.missing_room.as_ref().map_or(0, |missing| missing.bytes),
         diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
         clock_refused: report.refuses_clock().into(),

@@ -38,6 +38,8 @@ mod asynchronous;
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncClient, Subscription};
 #[doc(inline)]
+pub use hovercraft_core::applier::OVER_QUOTA;
+#[doc(inline)]
 pub use hovercraft_runtime::client::{
     ActsFor, Client, ClientOptions, Completion, ConnectError, Event, KeyRefusal, Kind, LastError, NotExecuted, Outcome,
     PipelinedClient, SubmitError, Ticket,

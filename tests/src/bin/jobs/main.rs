@@ -13,6 +13,7 @@
 //! | `other` | 1 | is a counter |
 //! | `tagged` | 1 | has requests that the encoding cannot carry |
 //! | `rows-1` to `rows-3` | 1 to 3 | has a table instead, whose rows get a field in each version |
+//! | `blobs` | 1 | stores texts in a table instead |
 
 mod first;
 mod rows;
@@ -300,6 +301,7 @@ fn main() -> ExitCode {
         "third" => run::<migrated::Jobs<3>>(),
         "other" => run::<Other>(),
         "tagged" => run::<tagged::Jobs>(),
+        "blobs" => run::<lab::blobs::Blobs>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),
         "rows-2" => run::<rows::Rows<rows::Second>>(),
         "rows-3" => run::<rows::Rows<rows::Third>>(),

@@ -130,3 +130,18 @@ fn the_python_client_in_the_documentation_works() {
     let output = prerequisites::require!("python3", Command::new("python3").args(["-c", &client]).output());
     assert_eq!(String::from_utf8_lossy(&output.stdout), "5\n", "{output:?}");
 }
+
+#[test]
+fn a_write_over_the_quota_gets_507() {
+    let up = Up::start(&["--nodes", "1"]);
+    let server = Server::start(&up, "kv");
+    let set = json!({ "Set": { "key": "a", "value": "x" } });
+    server.reply("", &set);
+    up.cluster(&["quota", "1B"]).good();
+
+    let (status, body) = server.call(&set);
+    assert!(status == 507 && body.contains("quota of 1 bytes"), "{status}: {body}");
+
+    assert_eq!(up.cluster(&["quota", "default", "--json"]).json()["quota"], 8_u64 << 30);
+    assert_eq!(server.reply("", &set), "Stored");
+}

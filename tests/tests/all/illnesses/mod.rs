@@ -54,6 +54,7 @@ fn a_slow_disk() {
 fn a_nearly_full_disk() {
     let Some(disks) = Disks::new() else { return };
     let mut patient = Patient::of_processes();
+    patient.nodes.cluster(&["quota", "32MiB"]).good();
     let small = patient.nodes.directory().join("small");
     disks.mount(&small, 256 << 20);
     patient.restart_n3(&disks.enter(), |config| (config.data_dir, config.nodes[2].join) = (Some(small.clone()), true));

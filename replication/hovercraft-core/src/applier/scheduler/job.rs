@@ -12,7 +12,7 @@ use crate::applier::{ApplierCounters, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
-use crate::service::table::scope;
+use crate::service::table::{Meter, scope};
 use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply};
 
 /// Maximum capacity in bytes of a reply buffer that is kept for reuse by another job.
@@ -33,6 +33,8 @@ pub struct Job {
     panic: Option<String>,
     /// Bytes of changes that the request has added to tables.
     table_growth: u64,
+    /// Counts the tables that a write changes. `None` for a read.
+    meter: Option<Meter>,
 }
 
 /// The inputs that a worker thread needs to execute one request.
@@ -62,7 +64,7 @@ impl Job {
     pub(super) fn new(task: Task, reply_max: usize, spare: Option<Box<Self>>) -> Box<Self> {
         let (effects, panic) = Default::default();
         let Some(mut job) = spare else {
-            return Box::new(Self { task, reply: Reply::new(reply_max), effects, panic, table_growth: 0 });
+            return Box::new(Self { task, reply: Reply::new(reply_max), effects, panic, table_growth: 0, meter: None });
         };
         job.reply.set_limit(reply_max);
         (job.task, job.effects, job.panic) = (task, effects, panic);
@@ -74,6 +76,7 @@ impl Job {
         let class = if self.is_write() { Class::Write } else { Class::Read };
         let mut context = Context::new(self.task.context, &mut self.effects);
         let loan = self.task.loan.as_mut().expect("a job runs once");
+        let _metered = self.meter.as_ref().map(Meter::enter);
         let growth = scope::growth();
         self.panic = catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
         self.table_growth = scope::growth() - growth;
@@ -115,9 +118,10 @@ impl Job {
     /// random seed, time of day and timeline (the basis of fencing tokens) from the replicated
     /// state. The scheduler has set only the operation's serial number, the entry's timestamp and
     /// the caller.
-    pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated) {
+    pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated, meter: &Meter) {
         let QueryContext { index, now, caller, .. } = self.task.context;
         self.task.context = replicated.context(index, now, caller);
+        self.meter = if self.is_write() { Some(meter.clone()) } else { None };
     }
 
     /// Sends the reply to this job's executed request, if this node was chosen to answer the

@@ -207,6 +207,11 @@ impl Execution {
         &self.divergence
     }
 
+    /// Whether some entries that were in the log when this process started are not applied yet.
+    pub(super) fn is_replaying(&self) -> bool {
+        self.applied() < self.restored
+    }
+
     /// Returns whether the replay of the log after a restart has been checked against all state
     /// hashes that the node stored before the restart. Until then, nothing that depends on the
     /// state may leave the node.

@@ -304,6 +304,7 @@ fn acknowledge(parts: &mut Parts) {
         AppendAck { read_question, ..parts.follower.make_ack(&parts.replica, &parts.execution, &parts.time, cx) };
     if ack.heartbeat {
         parts.load.state_waits(&mut ack);
+        ack.disk_size = parts.intake.quota().disk_size();
     }
     parts.follower.acknowledge(ack, gaps, &parts.peers, cx);
 }

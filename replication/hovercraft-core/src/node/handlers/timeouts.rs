@@ -134,4 +134,6 @@ fn tick_as_leader(parts: &mut Parts) {
     if parts.leader.as_mut().is_some_and(|leader| leader.watch_upgrade(now, agrees, parts.replica.raft())) {
         try_change(parts, |changes| changes.upgrade());
     }
+    let disk_size = parts.intake.quota().disk_size();
+    try_change(parts, |changes| changes.derive_quota(disk_size));
 }

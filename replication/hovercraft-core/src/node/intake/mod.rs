@@ -3,6 +3,7 @@
 //! (§9).
 
 mod forwarders;
+mod quota;
 
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use r2p2::wire::{
 use r2p2::{Address, Instant};
 
 use self::forwarders::Forwarders;
+use self::quota::QuotaGate;
 use super::bodies::{Bodies, Known, Queued};
 use super::context::Context;
 use super::execution::Execution;
@@ -48,6 +50,7 @@ pub(super) struct Intake {
     /// id, the latest settings in the log provide it, even before they are committed.
     serves: ClusterId,
     forwarders: Forwarders,
+    quota: QuotaGate,
     /// Time at which the latest datagram arrived in its socket.
     arrived: Instant,
     /// Time from which the queueing delay of the last received client datagram is measured. That
@@ -129,6 +132,7 @@ impl Intake {
             request_max: config.limits.request_max,
             serves: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
+            quota: QuotaGate::default(),
             arrived: now,
             queued: now,
             shared: SocketQueue { read: now, queued: now },
@@ -146,6 +150,7 @@ impl Intake {
     /// some would refuse requests that the log orders.
     pub(super) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         self.version = settings.service_version();
+        self.quota.set_setting(settings.quota);
         let serves = if cluster.is_complete() { cluster } else { settings.cluster };
         if serves != self.serves {
             self.serves = serves;
@@ -303,12 +308,39 @@ impl Intake {
         }
     }
 
+    /// Returns a bit mask of the operations that the service does not allow above the quota.
+    #[cold]
+    fn denied_over_quota(&self, head: &RequestHead, body: &[u8]) -> u32 {
+        // A client that may not write should learn that reason instead.
+        if head.opens_session() || head.only_reads {
+            return 0;
+        }
+        let denied = |body| u32::from(catch(|| (self.config.allow_over_quota)(self.version, body)) != Ok(true));
+        match head.items(body) {
+            Some(items) => items.zip(0..u32::BITS).map(|(item, position)| denied(&body[item.body]) << position).sum(),
+            None => denied(body),
+        }
+    }
+
+    pub(super) fn quota(&self) -> &QuotaGate {
+        &self.quota
+    }
+
+    pub(super) fn quota_mut(&mut self) -> &mut QuotaGate {
+        &mut self.quota
+    }
+
     /// Creates the log entry for a client request. `replier` is the node that is to answer the
     /// client, and `time` is the entry's timestamp. `body` is examined to classify the request, for
     /// example as read-only, but is not stored in the entry.
     pub(super) fn entry_for(&self, head: &RequestHead, body: &[u8], replier: NodeId, time: Instant) -> Entry {
         let kind = if head.opens_session() { EntryKind::SessionOpen } else { EntryKind::Request };
-        let ((reads, refused), mut request) = (self.classify(head, body), *head);
+        let (reads, panicked) = self.classify(head, body);
+        let over_quota =
+            if self.quota.is_exceeded() { self.denied_over_quota(head, body) & !(reads | panicked) } else { 0 };
+        let refused = panicked | over_quota;
+
+        let mut request = RequestHead { is_over_quota: over_quota != 0, ..*head };
         match head.bundling {
             Bundling::Bundle { count, .. } => request.bundling = Bundling::Bundle { count, reads, refused },
             Bundling::Alone | Bundling::Member => request.is_refused = refused != 0,

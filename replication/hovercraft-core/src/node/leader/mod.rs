@@ -239,7 +239,9 @@ impl Leader {
         if self.orderer.pending() == 0 {
             return None;
         }
-        if !self.has_quorum(now, raft) {
+        // A restarted node does not know the size of its tables yet, so it cannot enforce the quota.
+        let is_replaying = execution.is_replaying() && !self.orderer.has_applied_earlier_terms(execution.applied());
+        if is_replaying || !self.has_quorum(now, raft) {
             cx.counters().ordering_stalls += 1;
             return None;
         }

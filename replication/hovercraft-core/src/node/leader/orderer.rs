@@ -21,6 +21,9 @@ use crate::node::status::Queue;
 use crate::requests::repliers::Repliers;
 use crate::requests::unordered::Waiting;
 
+/// Bytes of unapplied requests that may be in the log beyond what the quota has space for.
+const QUOTA_OVERSHOOT: u64 = 1 << 20;
+
 /// The leader's queue of requests that wait for a log entry, and its record of the replies assigned
 /// to each node.
 #[derive(Debug)]
@@ -35,6 +38,8 @@ pub(crate) struct Orderer {
     /// reported their ids in a ForwardIds message.
     by_forward_ids: BTreeSet<Digest>,
     window: ByteWindow,
+    /// Index of the first entry of this term. `window` does not count the entries before it.
+    term_start: LogIndex,
     repliers: Repliers,
     /// Estimated time until the service would execute a request that is appended to the log now,
     /// behind the entries not yet executed. A request needs this much time before its client's
@@ -120,6 +125,7 @@ impl Orderer {
             pending,
             by_forward_ids: BTreeSet::new(),
             window: ByteWindow::default(),
+            term_start: log.last(),
             repliers,
             time_needed: Duration::ZERO,
         }
@@ -212,6 +218,9 @@ impl Orderer {
     ) -> (Vec<AppendEntry>, bool) {
         let (Position { mut last, applied, time }, now) = (at, cx.now);
         self.window.applied(applied);
+        // The size of the tables does not include unapplied writes, so the window narrows near the quota.
+        let remaining = if self.has_applied_earlier_terms(applied) { intake.quota().remaining() } else { 0 };
+        let bytes_max = remaining.saturating_add(QUOTA_OVERSHOOT).min(self.config.limits.window_bytes_max as u64);
         let count_max = self.pending.len().min(self.config.limits.batch_entries_max);
         let mut entries = Vec::with_capacity(count_max);
         while let Some(&(identity, stay)) =
@@ -224,8 +233,8 @@ impl Orderer {
             }
             let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
             let (len, limits) = (waiting.body.len(), &self.config.limits);
-            let is_window_full = last - applied >= limits.window_entries_max as u64
-                || !self.window.has_room(len, limits.window_bytes_max);
+            let is_window_full =
+                last - applied >= limits.window_entries_max as u64 || !self.window.has_room(len, bytes_max as usize);
             if is_window_full && !mutated!(WindowUnbounded) {
                 return (entries, true);
             }
@@ -246,6 +255,10 @@ impl Orderer {
             entries.push(AppendEntry { entry, body: None });
         }
         (entries, false)
+    }
+
+    pub(super) fn has_applied_earlier_terms(&self, applied: LogIndex) -> bool {
+        applied + 1 >= self.term_start
     }
 
     /// Returns why a waiting request must no longer be appended to the log; `None` if it still may

@@ -23,8 +23,8 @@ use crate::config::{Mode, NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::flow::{self, RoundTrip};
 use crate::id::{LogIndex, MemberId, NodeId};
-use crate::log::entry::ENTRY_LEN;
 use crate::log::LogRecord;
+use crate::log::entry::ENTRY_LEN;
 use crate::message::{
     APPEND_LEN, Append, AppendAck, AppendEntries, AppendEntry, Behind, CommitNotice, ENVELOPE_LEN, Heartbeat, Message,
     PIECE_LEN, READ_INDEX_LEN, ReadIndex, Reject,
@@ -319,6 +319,7 @@ impl Replicator {
         }
         if ack.heartbeat {
             follower.service_wait = Duration::from_micros(ack.service_wait_us.into());
+            follower.disk_size = ack.disk_size;
         }
         let is_deaf = follower.reach.acknowledged(ack);
         if is_deaf == Some(false) {
@@ -962,6 +963,7 @@ pub(crate) struct Progress {
     /// Mean time for which log entries wait to be executed on this follower, as the follower last
     /// reported.
     service_wait: Duration,
+    disk_size: Option<u64>,
     catch_up: CatchUp,
     /// Whether the follower needs entries that the log no longer has.
     needs_snapshot: bool,
@@ -985,6 +987,11 @@ impl Progress {
     /// Time of the follower's last acknowledgement in this term.
     pub(crate) fn heard(&self) -> Option<Instant> {
         self.heard
+    }
+
+    /// Size of the follower's file system in bytes, if it has reported one in this term.
+    pub(crate) fn disk_size(&self) -> Option<u64> {
+        self.disk_size
     }
 
     /// Highest index that the follower has reported applied.
@@ -1030,6 +1037,7 @@ impl Progress {
             round_trip: RoundTrip::new(min * 4, min, timing.append_retry_max),
             timed: None,
             service_wait: Duration::ZERO,
+            disk_size: None,
             catch_up: CatchUp::new(),
             needs_snapshot: false,
             hold: None,

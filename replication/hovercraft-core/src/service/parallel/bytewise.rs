@@ -81,6 +81,10 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         M::classify(request)
     }
 
+    fn allow_over_quota(request: &[u8]) -> bool {
+        M::allow_over_quota(request)
+    }
+
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         self.write(
             (M::needs(request), reply),

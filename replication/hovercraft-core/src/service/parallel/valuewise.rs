@@ -116,6 +116,10 @@ impl<S: ParallelService> Service for Parallel<S> {
         S::classify(request)
     }
 
+    fn allow_over_quota(request: &S::Request) -> bool {
+        S::allow_over_quota(request)
+    }
+
     fn apply(&mut self, request: S::Request, context: &mut Context<'_, S::Event>) -> S::Reply {
         self.write((S::needs(&request), request), context, S::apply, S::apply_across)
     }

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{Bound, Deref, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::layers::Layers;
 use super::scope::{self, Read};
-use super::{Scan, undo};
+use super::{Meter, Scan, undo};
 use crate::small_bytes::SmallBytes;
 
 /// Number of pairs in the first page that an iterator reads. Most ranges are short, or are not read
@@ -23,6 +23,9 @@ const PAGE_MAX: usize = 256;
 /// Number of in-memory layers of changes at which a table stops offering a [copy for long
 /// reads](ByteTable::read_view).
 const VIEW_DEPTH_MAX: usize = 4;
+
+/// Bytes that each row adds to the [usage](ByteTable::usage), for its header, index and filter on disk.
+const ROW_OVERHEAD: u64 = 32;
 
 /// A [`Table`](super::Table) whose keys and values are bytes, and whose keys sort byte by byte.
 ///
@@ -38,9 +41,25 @@ pub struct ByteTable(Arc<Shared>);
 struct Shared {
     layers: RwLock<Layers>,
     /// Number of pairs. This field and `size` duplicate the totals in `layers`, so that a service
-    /// can check a quota without the lock.
+    /// can read them without the lock.
     len: AtomicU64,
     size: AtomicU64,
+    meter: OnceLock<Meter>,
+}
+
+impl Shared {
+    #[inline]
+    fn usage(&self) -> u64 {
+        self.size.load(Ordering::Relaxed) + ROW_OVERHEAD * self.len.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        if let Some(meter) = self.meter.get() {
+            meter.update(self.usage(), 0);
+        }
+    }
 }
 
 /// The start or the end of a range of keys.
@@ -107,8 +126,24 @@ impl ByteTable {
     fn change_layers(&mut self, key: &[u8], value: Option<&[u8]>, see_old: impl FnMut(&SmallBytes)) {
         let mut layers = self.write();
         layers.change(key, value, see_old);
+
+        let before = self.usage();
         self.0.len.store(layers.totals().len, Ordering::Relaxed);
         self.0.size.store(layers.totals().bytes, Ordering::Relaxed);
+        match self.0.meter.get() {
+            Some(meter) => meter.update(before, self.usage()),
+            None => self.attach_to_meter(),
+        }
+    }
+
+    /// Counts this table in the thread's [`Meter`] from now on, unless it is counted already.
+    #[cold]
+    pub(crate) fn attach_to_meter(&self) {
+        if let Some(meter) = Meter::current()
+            && self.0.meter.set(meter.clone()).is_ok()
+        {
+            meter.update(0, self.usage());
+        }
     }
 
     /// Iterates over the pairs in a range of keys, such as `&b"a"[..]..&b"b"[..]`. A range that
@@ -141,11 +176,16 @@ impl ByteTable {
         self.len() == 0
     }
 
-    /// Length of all keys and values in bytes. It is equal on all replicas, so it can enforce a
-    /// quota.
+    /// Length of all keys and values in bytes. It is equal on all replicas.
     #[inline]
     pub fn size(&self) -> u64 {
         self.0.size.load(Ordering::Relaxed)
+    }
+
+    /// Bytes that count against the cluster's quota: the [size](Self::size), plus 32 for each row.
+    #[inline]
+    pub fn usage(&self) -> u64 {
+        self.0.usage()
     }
 
     /// Hash of all pairs, for a [`state_hash`](crate::StateMachine::state_hash). It takes constant
@@ -178,7 +218,12 @@ impl ByteTable {
 
     pub(crate) fn of(layers: Layers) -> Self {
         let totals = layers.totals();
-        Self(Arc::new(Shared { layers: RwLock::new(layers), len: totals.len.into(), size: totals.bytes.into() }))
+        Self(Arc::new(Shared {
+            layers: RwLock::new(layers),
+            len: totals.len.into(),
+            size: totals.bytes.into(),
+            meter: OnceLock::new(),
+        }))
     }
 
     /// Returns another handle of this same table.
@@ -218,7 +263,9 @@ impl WeakTable {
 /// time the tables are saved to disk.
 impl Clone for ByteTable {
     fn clone(&self) -> Self {
-        Self::of(self.read().copy())
+        let copy = Self::of(self.read().copy());
+        copy.attach_to_meter();
+        copy
     }
 }
 

@@ -14,6 +14,7 @@
 //! | `undo` | takes the changes of a failed transaction back |
 //! | `layers`, `key`, `file` | the changes in memory, on top of the file |
 //! | `scope` | finds the tables of a service while serde writes or reads its state |
+//! | `meter` | adds up the sizes of the tables, for the quota |
 //! | `engine` | the traits that a storage engine implements |
 
 pub(crate) mod bytewise;
@@ -23,6 +24,7 @@ mod key;
 pub(crate) mod key_codec;
 pub(crate) mod layers;
 pub(crate) mod layout;
+mod meter;
 mod migrating;
 mod pair_hash;
 mod range;
@@ -34,6 +36,7 @@ pub use bytewise::{ByteTable, Pairs};
 pub use engine::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
 pub use file::UNREADABLE;
 pub(crate) use layout::{Entered, InForce, TableType};
+pub(crate) use meter::Meter;
 pub use migrating::MigratingTable;
 pub use range::{Range, StartsWith};
 pub use scope::{Summary, copy_state};

@@ -174,8 +174,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         self.len() == 0
     }
 
-    /// Length of all encoded keys and rows in bytes, as they were written. It is equal on all replicas, so it
-    /// can enforce a quota.
+    /// Length of all encoded keys and rows in bytes, as they were written. It is equal on all replicas.
     pub fn size(&self) -> u64 {
         self.parts().map(ByteTable::size).sum()
     }

@@ -13,6 +13,7 @@ use crate::service::{Class, IntoStateMachine, Machine, Parallel, ParallelService
 pub struct Migration<S> {
     version: u32,
     classify: fn(u32, &[u8]) -> Class,
+    allow_over_quota: fn(u32, &[u8]) -> bool,
     initial: Box<dyn Fn() -> Box<dyn Machine>>,
     migrate: Migrate<S>,
 }
@@ -30,6 +31,7 @@ impl<S: Service> Migration<S> {
         Self {
             version: P::VERSION,
             classify: Typed::<P>::classify_in,
+            allow_over_quota: Typed::<P>::allow_over_quota_in,
             initial: Box::new(move || initial().into_state_machine().into()),
             migrate: Box::new(move |machine| {
                 let (previous, keys) = machine.into_inner::<Typed<P>>().into_parts();
@@ -47,6 +49,11 @@ impl<S: Service> Migration<S> {
     /// this migration converts. `version` is the service version that the cluster currently runs.
     pub(in crate::service) fn classify(&self, version: u32, request: &[u8]) -> Class {
         (self.classify)(version, request)
+    }
+
+    /// Whether the previous service allows a write while its tables exceed the quota.
+    pub(in crate::service) fn allow_over_quota(&self, version: u32, request: &[u8]) -> bool {
+        (self.allow_over_quota)(version, request)
     }
 
     /// The previous service in its initial state.

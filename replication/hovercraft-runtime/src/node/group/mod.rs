@@ -95,6 +95,7 @@ impl Group {
             build: build_id(),
             service: Arc::clone(&versions),
             has_partitions: service.partitions().is_some(),
+            allow_over_quota: service.quota_filter(),
             cluster_seed,
             feedback_epoch,
             digest_key: endpoint.digest_key(),

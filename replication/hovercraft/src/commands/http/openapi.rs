@@ -15,7 +15,7 @@ pub(super) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
     let object = |schema: &str| json!({ "application/json": { "schema": reference(schema) } });
     let problem = json!({
         "description": "There is no reply. `executed` says whether the service has executed the request. The status \
-            409 means that the version of the service in force refuses the request.",
+            409 means that the version of the service in force refuses the request, and 507 that the quota is exceeded.",
         "content": { "application/problem+json": { "schema": reference("Problem") } },
     });
     let body = json!({ "required": true, "content": content("Request") });

@@ -1,7 +1,7 @@
 //! Replies that explain a failure.
 
 use bytes::Bytes;
-use hovercraft_core::applier::ONLY_READS;
+use hovercraft_core::applier::{ONLY_READS, OVER_QUOTA};
 use hovercraft_core::service::KEY_REUSED;
 use hovercraft_runtime::client::{ConnectError, Kind, LastError, NotExecuted, Outcome};
 use hyper::header::{ALLOW, CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -133,6 +133,9 @@ impl Problem {
             ),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) if reason.starts_with(ONLY_READS) => {
                 Self::forbidden("the client key lacks the right to write", reason)
+            }
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) if reason.starts_with(OVER_QUOTA) => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, "the quota is exceeded", reason)
             }
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
                 Self::new(StatusCode::CONFLICT, "the cluster refuses the request", reason)

@@ -1,0 +1,98 @@
+//! `hovercraft cluster quota`: shows and sets the limit on the size of the tables.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::node::QuotaStatus;
+use hovercraft_runtime::client::Operator;
+use serde_json::{Value, json};
+
+use super::contact::{Contact, Options, no_leader};
+use crate::output::{Failure, short_bytes};
+
+/// Show how much of the quota the tables use; with an argument, set the quota first.
+///
+/// Above the quota, writes are refused unless the service allows them, as it should for deletes.
+/// The default is what the disks of a majority can hold, or 8 GiB without disks.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Exit code 1 if no leader completes the command within the timeout.\n\n\
+    Examples:\n  \
+        hovercraft cluster quota\n  \
+        hovercraft cluster quota 20GiB\n  \
+        hovercraft cluster quota default")]
+pub(super) struct Args {
+    /// The new quota with its unit (B, KiB, MiB, GiB or TiB), or `default`.
+    #[arg(value_name = "SIZE", value_parser = parse)]
+    quota: Option<NewQuota>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum NewQuota {
+    Default,
+    Bytes(u64),
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let Contact { mut operator, timeout, .. } = Contact::new(&args.options)?;
+    let quota = match args.quota {
+        Some(NewQuota::Default) => set(&mut operator, None, timeout)?,
+        Some(NewQuota::Bytes(bytes)) => set(&mut operator, Some(bytes), timeout)?,
+        None => {
+            let report = operator.members(timeout / 2)?;
+            let (_, leader) = report.leader.and_then(|node| report.membership.of_node(node)).ok_or_else(no_leader)?;
+            operator.status(leader.addresses.requests, timeout / 2)?.quota.unwrap_or_default()
+        }
+    };
+    args.options.print(to_json(quota), describe(quota));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Sets the quota, or with `None` returns to the default, and waits until that is committed.
+pub(crate) fn set(operator: &mut Operator, bytes: Option<u64>, timeout: Duration) -> Result<QuotaStatus, Failure> {
+    let mut quota = QuotaStatus::default();
+    operator.settle(&AdminCommand::Quota { bytes }, timeout, |status| {
+        quota = status.quota.unwrap_or_default();
+        quota.is_explicit.then_some(quota.bytes) == bytes
+    })?;
+    Ok(quota)
+}
+
+pub(crate) fn describe(quota: QuotaStatus) -> String {
+    let origin = if quota.is_explicit { "operator's" } else { "default" };
+    let effect = if quota.used > quota.bytes { ", so writes that add data are refused" } else { "" };
+    format!("the tables use {} of the {origin} quota of {}{effect}", short_bytes(quota.used), short_bytes(quota.bytes))
+}
+
+pub(crate) fn to_json(quota: QuotaStatus) -> Value {
+    json!({ "used": quota.used, "quota": quota.bytes, "default": !quota.is_explicit })
+}
+
+/// Requires a unit, because a number that was meant as GiB would make the cluster read-only.
+fn parse(text: &str) -> Result<NewQuota, &'static str> {
+    if text == "default" {
+        return Ok(NewQuota::Default);
+    }
+    let units = [("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
+    let bytes = units.into_iter().find_map(|(unit, shift)| {
+        let count: u64 = text.strip_suffix(unit)?.trim().parse().ok()?;
+        count.checked_mul(1 << shift)
+    });
+    bytes.map(NewQuota::Bytes).ok_or("expected a whole number with a unit, such as 512MiB or 20GiB, or `default`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_needs_a_unit() {
+        assert_eq!(parse("20GiB"), Ok(NewQuota::Bytes(20 << 30)));
+        assert_eq!(parse("0B"), Ok(NewQuota::Bytes(0)));
+        for wrong in ["20", "GiB", "-1MiB", "20GB", "99999999TiB"] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! [`Quota`]: the cluster setting that limits the size of the tables (protocol.md §7.20).
+
+use crate::storage::DiskSpace;
+
+/// The size of the tables above which the leader refuses writes, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Quota {
+    /// The value that an operator has set, which takes precedence.
+    pub explicit: Option<u64>,
+    /// The default that a leader has derived from the disks of the voters.
+    pub derived: Option<u64>,
+}
+
+impl Quota {
+    /// The default of a cluster without disks.
+    pub const WITHOUT_DISKS: u64 = 8 << 30;
+
+    /// The quota that applies.
+    #[inline]
+    pub fn bytes(self) -> u64 {
+        self.explicit.or(self.derived).unwrap_or(Self::WITHOUT_DISKS)
+    }
+
+    /// Returns this quota with the largest default that a majority can hold, or `None` if it stays.
+    ///
+    /// `disk_sizes` has one item for each voter, which is `None` if its size is unknown.
+    pub(crate) fn derive(self, disk_sizes: impl Iterator<Item = Option<u64>>) -> Option<Self> {
+        let mut voters = 0_usize;
+        let mut known = Vec::new();
+        for size in disk_sizes {
+            voters += 1;
+            known.extend(size.map(|size| DiskSpace { available: size, size }.quota()));
+        }
+        known.sort_unstable();
+
+        // The unknown disks may be the smallest or the largest, so they only leave a range.
+        let majority = voters / 2 + 1;
+        let at_least = known[known.len().checked_sub(majority)?];
+        let at_most = known[voters - majority];
+        let next = self.derived.unwrap_or(Self::WITHOUT_DISKS).clamp(at_least, at_most);
+
+        // ZFS reports a size that varies with the use of its pool, and each change costs an entry.
+        if self.derived.is_some_and(|current| current.abs_diff(next) <= current / 100) {
+            return None;
+        }
+        Some(Self { derived: Some(next), ..self })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Derives a default, with all values in MiB. A size of 0 is unknown.
+    fn derive(current: Option<u64>, sizes: &[u64]) -> Option<u64> {
+        let quota = Quota { explicit: Some(7), derived: current.map(|current| current << 20) };
+        let next = quota.derive(sizes.iter().map(|&size| (size > 0).then_some(size << 20)))?;
+        assert_eq!(next.bytes(), 7, "the operator's value stays");
+        next.derived.map(|bytes| bytes >> 20)
+    }
+
+    #[test]
+    fn the_default_is_what_a_majority_can_hold() {
+        assert_eq!(derive(None, &[256]), Some(64));
+        assert_eq!(derive(None, &[1024, 256, 512]), Some(128));
+        assert_eq!(derive(None, &[1024, 256, 512, 2048]), Some(128));
+        assert_eq!(derive(Some(64), &[1024, 512, 0]), Some(128));
+        assert_eq!(derive(Some(256), &[256, 256, 0]), Some(64));
+    }
+
+    #[test]
+    fn silence_and_jitter_change_nothing() {
+        assert_eq!(derive(None, &[256, 0, 0]), None);
+        assert_eq!(derive(Some(256), &[1024, 256, 0]), None);
+        assert_eq!(derive(Some(64), &[1024, 256, 0]), None);
+        assert_eq!(derive(Some(256), &[1020, 1020, 1020]), None);
+    }
+}

@@ -1,0 +1,51 @@
+//! [`QuotaGate`]: compares the size of this node's tables with the quota (protocol.md §7.20).
+
+use crate::log::quota::Quota;
+use crate::storage::DiskSpace;
+
+/// What a node needs to know to enforce the quota when it leads.
+#[derive(Debug, Default)]
+pub(crate) struct QuotaGate {
+    /// The latest setting in the log, which applies to the next entry.
+    setting: Quota,
+    disk: Option<DiskSpace>,
+    used: u64,
+}
+
+impl QuotaGate {
+    pub(super) fn set_setting(&mut self, setting: Quota) {
+        self.setting = setting;
+    }
+
+    pub(crate) fn set_disk(&mut self, disk: DiskSpace) {
+        self.disk = Some(disk);
+    }
+
+    pub(crate) fn set_used(&mut self, bytes: u64) {
+        self.used = bytes;
+    }
+
+    /// Size of this node's file system in bytes, if it has one.
+    pub(crate) fn disk_size(&self) -> Option<u64> {
+        self.disk.map(|disk| disk.size)
+    }
+
+    /// Bytes that count against the quota, as of the applied index.
+    pub(crate) fn used(&self) -> u64 {
+        self.used
+    }
+
+    /// Bytes by which the tables may still grow.
+    #[inline]
+    pub(crate) fn remaining(&self) -> u64 {
+        self.setting.bytes().saturating_sub(self.used)
+    }
+
+    #[inline]
+    pub(super) fn is_exceeded(&self) -> bool {
+        // A large restored cluster must not refuse writes in the moment before it derives its default.
+        let awaits_default =
+            || self.setting == Quota::default() && self.disk.is_some_and(|disk| self.used <= disk.quota());
+        self.used > self.setting.bytes() && !awaits_default()
+    }
+}
