@@ -49,8 +49,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let status = status.ok().filter(is_member);
         all.push((*id, *member, status));
     }
+    let statuses: Vec<_> = all.iter().filter_map(|(_, _, status)| status.as_ref()).collect();
+    let is_serving = crate::health::serves(&statuses);
     if args.options.json {
         let mut json = members::to_json(&report);
+        json["serving"] = is_serving.into();
         if let Some(status) = newest(&all) {
             json["cluster"] = format!("{:016x}", status.cluster).into();
             json["settings"] = status.settings.iter().map(|of| (of.name.clone(), Value::from(of.value))).collect();
@@ -75,9 +78,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             if let Some(reason) = status.unready() {
                 say(format_args!("{name} is not ready: {reason}"));
             }
-            for finding in
-                [crate::health::overload_of(status), crate::health::missing_room(status)].into_iter().flatten()
-            {
+            if let Some(finding) = crate::health::missing_room(status) {
                 say(finding.what);
             }
             if let Some(index) = status.diverged_at {
@@ -102,6 +103,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                      and `hovercraft cluster skip {index}` skips the entry"
                 ));
             }
+        }
+        if !is_serving {
+            say("the cluster does not serve; `hovercraft doctor` lists the remedies");
+        } else if let Some(overload) = crate::health::overload_of(statuses.iter().copied()) {
+            say(overload.what);
         }
     }
     Ok(if report.leader.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -15,4 +15,4 @@ pub(crate) use diagnosis::{SYNC_MAX, is_nearly_full, missing_room, overload_of, 
 pub use finding::{Finding, Severity};
 pub use interval::{Activity, Interval};
 pub use observer::Observer;
-pub(crate) use outage::outage;
+pub(crate) use outage::{outage, serves};

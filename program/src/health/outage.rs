@@ -46,7 +46,7 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
 
 /// A leader that orders nothing looks idle to its followers, so they count only if no leader
 /// answers. It may be out of reach only from this machine.
-fn serves(reports: &[&StatusReport]) -> bool {
+pub(crate) fn serves(reports: &[&StatusReport]) -> bool {
     let term = reports.iter().map(|report| report.term).max();
     match reports.iter().find(|report| report.role == "leader" && Some(report.term) == term) {
         Some(leader) => leader.is_serving,
