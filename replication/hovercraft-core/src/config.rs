@@ -98,6 +98,9 @@ pub struct NodeConfig {
     /// Number of worker threads on which the applier can execute requests in parallel, in addition
     /// to its own thread.
     pub workers: usize,
+    /// Names the files that this node has set aside and that an operator may delete, in sentences
+    /// that follow a report of missing disk space. Empty if there are none.
+    pub set_aside: String,
     /// The replicated settings with which a new cluster begins. Settings found in the log override
     /// them. The maximum lengths of requests and replies are taken from `limits` instead.
     ///
@@ -267,8 +270,8 @@ pub struct SnapshotLimits {
     /// Upper bound, in bytes, on the amount of unsaved table changes that triggers a checkpoint (an
     /// incremental save to disk). Up to four times this amount may be in memory.
     pub checkpoint_bytes_max: usize,
-    /// Minimum number of bytes of on-disk log (journal) that a node keeps, even though its saved
-    /// state already covers these entries. It is the size of one journal segment.
+    /// Minimum number of bytes of WAL that a node retains for followers after a checkpoint has
+    /// covered them.
     pub journal_kept_min: usize,
     /// Maximum number of chunks that a node receiving a snapshot has requested and not yet stored.
     /// The transfer's congestion window grows up to this number.
@@ -313,7 +316,7 @@ impl SnapshotLimits {
         Self {
             after_bytes: at_most(self.after_bytes, disk.snapshot_bytes_max()),
             checkpoint_bytes_max: at_most(self.checkpoint_bytes_max, disk.checkpoint_bytes_max().max(1)),
-            journal_kept_min: at_most(self.journal_kept_min, disk.segment_max()),
+            journal_kept_min: at_most(self.journal_kept_min, disk.retained_max()),
             ..self
         }
     }
@@ -497,6 +500,7 @@ impl NodeConfig {
             has_partitions: false,
             allow_over_quota: |_, _| false,
             workers: 0,
+            set_aside: String::new(),
             settings: Settings::default(),
             sessionless_clients: true,
             cluster_seed: me.raft(),

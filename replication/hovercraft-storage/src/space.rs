@@ -37,7 +37,7 @@ pub fn free_at_start(
         return Ok(None);
     }
     // A node that has lost its state keeps all its files.
-    if stored.snapshot_index() < stored.log.base().0 {
+    if stored.has_lost_state() {
         return Ok(None);
     }
     let Some((newest, _)) = stored.snapshot else {

@@ -220,7 +220,6 @@ impl Machine {
             self.watched = Some(self.tree.clone());
         }
         self.watch = self.watch.and_then(|left| left.checked_sub(1));
-        let no_space = || Err(io::Error::new(ErrorKind::StorageFull, "no space left on the simulated device"));
         let broken = || Err(io::Error::other("simulated I/O error"));
         match &mut self.trap {
             Some((_, left @ 1..)) => *left -= 1,
@@ -243,8 +242,11 @@ impl Machine {
     pub(super) fn write(&mut self, process: u64, inode: Inode, bytes: &[u8], at: u64) -> io::Result<()> {
         self.check_alive(process)?;
         let (end, len) = (at + bytes.len() as u64, self.tree.contents(inode)?.bytes().len() as u64);
-        let admitted =
-            self.admit(process, if end > len.next_multiple_of(PAGE) { Change::Allocate } else { Change::Overwrite });
+        let change = if end > len.next_multiple_of(PAGE) { Change::Allocate } else { Change::Overwrite };
+        let mut admitted = self.admit(process, change);
+        if change == Change::Allocate && self.room().is_some_and(|space| space.available < end - len) {
+            admitted = admitted.and(no_space());
+        }
         let until = if admitted.is_ok() { end } else { (self.rng.random_range(at..=end) / PAGE * PAGE).max(at) };
         self.tree.contents(inode)?.write(&bytes[..(until - at) as usize], at as usize, &mut self.rng);
         admitted
@@ -283,4 +285,8 @@ impl Machine {
     pub(super) fn free(&mut self) {
         self.tree.free(&self.open);
     }
+}
+
+fn no_space() -> io::Result<()> {
+    Err(io::Error::new(ErrorKind::StorageFull, "no space left on the simulated device"))
 }

@@ -630,7 +630,7 @@ impl Host {
     /// the length of the longest snapshot or table file on any disk so far.
     pub(super) fn measure_disk(&mut self, now: Instant, state: &mut u64) {
         let room = self.volume.measure(now, self.process.as_ref().map(Process::node), state);
-        self.node_mut().into_iter().zip(room).for_each(|(node, room)| node.set_room(room));
+        self.node_mut().into_iter().zip(room).for_each(|(node, room)| node.handle_disk_space(room));
     }
 
     // Output of the node.

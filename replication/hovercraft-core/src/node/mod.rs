@@ -756,10 +756,10 @@ impl Node {
     ///
     /// The driver calls this about ten times a second, and counts the working space of checkpoints and
     /// merges as available. Without any call, the node assumes unlimited space.
-    pub fn set_room(&mut self, room: DiskSpace) {
-        self.parts.intake.quota_mut().set_disk(room);
+    pub fn handle_disk_space(&mut self, space: DiskSpace) {
+        self.parts.intake.quota_mut().set_disk(space);
         if !self.is_stopped() {
-            self.parts.snapshots.handle_disk_space(self.parts.now, room, &mut self.parts.out);
+            self.parts.snapshots.handle_disk_space(self.parts.now, space, &mut self.parts.out);
         }
     }
 

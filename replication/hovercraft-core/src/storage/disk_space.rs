@@ -47,6 +47,11 @@ impl DiskSpace {
         SEGMENT_MIN.max(self.size / 64)
     }
 
+    /// Upper bound on the WAL that is retained for followers after a checkpoint has covered it.
+    pub fn retained_max(self) -> u64 {
+        self.size / 16
+    }
+
     /// Upper bound on the changes after which a checkpoint is due.
     ///
     /// A checkpoint can have four times as many, plus a [backlog](Self::backlog_max). That leaves

@@ -166,6 +166,11 @@ pub struct Stored {
 }
 
 impl Stored {
+    /// Whether no intact snapshot or checkpoint reaches the start of the log.
+    pub fn has_lost_state(&self) -> bool {
+        self.snapshot_index() < self.log.base().0
+    }
+
     /// Index of the last entry in the snapshot; 0 if there is none.
     pub fn snapshot_index(&self) -> LogIndex {
         self.snapshot.as_ref().map_or(0, |(info, _)| info.index)

@@ -20,6 +20,7 @@ pub use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, back
 
 pub(crate) use self::engines::installed as engines;
 pub use self::engines::{Engines, NoEngines, install};
+pub(crate) use self::space::describe_set_aside;
 pub use self::space::{DiskTooSmall, check_disk_size, describe_full_disk};
 pub use self::tables::Activity;
 pub(crate) use self::tables::Tables;

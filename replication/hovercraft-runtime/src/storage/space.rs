@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_core::storage::DiskSpace;
 use hovercraft_storage::directory::{SNAPSHOTS, STALE_STORE};
-use hovercraft_storage::tables::DAMAGED;
+use hovercraft_storage::tables::{DAMAGED, SUFFIX};
 
 use super::files;
 
@@ -46,10 +46,21 @@ pub fn describe_full_disk(directory: &Path) -> String {
         };
     }
 
-    let names = files().list(directory).unwrap_or_default();
-    let old_copies = names.iter().filter(|name| name.starts_with(STALE_STORE)).map(|name| directory.join(name));
-    for path in old_copies.chain([directory.join(SNAPSHOTS).join(DAMAGED)]).filter(|path| path.exists()) {
-        text += &format!(" {} was set aside, and may be deleted if the other members are intact.", path.display());
+    text + &describe_set_aside(directory, false)
+}
+
+/// Names the files in a data directory that its node has no use for, in one sentence each. If it
+/// `has_lost_state`, these include all its tables.
+pub(crate) fn describe_set_aside(directory: &Path, has_lost_state: bool) -> String {
+    let mut text = String::new();
+    for directory in [directory, &directory.join(SNAPSHOTS)] {
+        for name in files().list(directory).unwrap_or_default() {
+            if name.starts_with(STALE_STORE) || name == DAMAGED || has_lost_state && name.ends_with(SUFFIX) {
+                let path = directory.join(name);
+                text +=
+                    &format!(" {} was set aside, and may be deleted if the other members are intact.", path.display());
+            }
+        }
     }
     text
 }

@@ -317,7 +317,8 @@ impl Transfer {
         tracing::warn!(
             node = %self.config.me.node(), index, len, missing_bytes,
             "not enough disk space for a snapshot that this node needs, so it waits. Free some space or enlarge the \
-             disk; `status` lists any files that can be deleted"
+             disk.{}",
+            self.config.set_aside
         );
         out.counters_mut().snapshots_out_of_space += 1;
         (receiver.needed_room, receiver.room_checked_from) = (Some(room_for(info)), now);

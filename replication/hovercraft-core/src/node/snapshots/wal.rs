@@ -112,7 +112,6 @@ impl Wal {
 
         for point in &mut self.points {
             point.later.add(covered);
-            // Dropping less than a segment would free no space.
             if point.later.reaches(limits, RETAINED) && point.later.bytes >= limits.journal_kept_min as u64 {
                 self.released = self.released.max(point.index);
             }
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_outlast_eight_checkpoints_and_one_segment() {
+    fn entries_outlast_eight_checkpoints_and_a_minimum_of_bytes() {
         let mut wal = Wal::default();
         assert!((1..=RETAINED).all(|number| save(&mut wal, 10 * number, 0).is_none()));
         assert_eq!(save(&mut wal, 90, 0), Some(10));

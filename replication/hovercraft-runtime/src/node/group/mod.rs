@@ -102,7 +102,10 @@ impl Group {
             ..config.node_config(member, boot_id, membership)
         };
         let directory = (config.durability() != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
-        if let Some(disk) = directory.as_ref().and_then(|directory| crate::storage::files().space(directory)) {
+        if let Some(directory) = &directory
+            && let Some(disk) = crate::storage::files().space(directory)
+        {
+            node_config.set_aside = crate::storage::describe_set_aside(directory, stored.has_lost_state());
             node_config.limits = node_config.limits.within_disk(disk);
         }
         let cores = thread::available_parallelism().map_or(1, usize::from);
@@ -244,7 +247,7 @@ impl Group {
             self.follow_network(now, process);
         }
         if now >= self.timeout {
-            process.take_disk_space().into_iter().for_each(|room| self.node.set_room(room));
+            process.take_disk_space().into_iter().for_each(|room| self.node.handle_disk_space(room));
             self.node.handle_timeout(now);
         }
         loop {
