@@ -29,11 +29,11 @@ fn a_server_is_ready_while_a_majority_runs_and_alive_without_one() {
     assert_eq!(probe(&server, "POST /readyz"), 405);
     assert_eq!(probe(&server, "GET /limits"), 403);
 
-    (1..=2).for_each(|id| signal(up.pid(id), libc::SIGSTOP));
+    (1..=2).for_each(|id| assert!(signal(up.pid(id), libc::SIGSTOP)));
     until_readiness_is(&server, 503);
     assert_eq!(probe(&server, "GET /livez"), 200);
 
-    (1..=2).for_each(|id| signal(up.pid(id), libc::SIGCONT));
+    (1..=2).for_each(|id| assert!(signal(up.pid(id), libc::SIGCONT)));
     until_readiness_is(&server, 200);
 }
 
