@@ -523,8 +523,7 @@ impl Options {
         node.limits.snapshots.after_entries = self.snapshot_after;
         self.tables.iter().for_each(|tables| tables.configure(&mut node.limits.snapshots));
         if self.storage.is_small {
-            node.limits.snapshots.after_bytes =
-                node.limits.snapshots = node.limits.snapshots.within_disk(crate::world::SMALL_DISK);
+            node.limits.snapshots = node.limits.snapshots.within_disk(crate::world::SMALL_DISK);
         }
         node.limits.snapshots.chunks_in_flight_max = self.chunks_max;
         node.limits.snapshots.hold_entries_max = self.held_entries_max;

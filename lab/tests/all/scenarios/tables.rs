@@ -131,7 +131,7 @@ fn without_recent_tables_there_are_no_elections_until_the_operator_recovers_the_
 #[test]
 fn a_node_without_space_for_a_transfer_keeps_its_tables_and_holds_no_log() {
     let mut world = cluster();
-    let checkpoint = world.node(3).unwrap().status(world.now()).snapshot;
+    let checkpoint = world.node(3).unwrap().snapshots().map(|info| info.index).max();
     world.kill(3);
     write(&mut world, 12 * CHECKPOINT_AFTER);
     world.host_mut(3).volume_mut().squeeze(Squeeze::Tight, Instant::FAR_FUTURE);
@@ -139,7 +139,7 @@ fn a_node_without_space_for_a_transfer_keeps_its_tables_and_holds_no_log() {
     world.run_for(2 * SECOND);
     let status = world.node(3).unwrap().status(world.now());
     assert_eq!(status.missing_room.unwrap().bytes, 1);
-    assert!(status.snapshot >= checkpoint);
+    assert!(world.node(3).unwrap().snapshots().map(|info| info.index).max() >= checkpoint);
 
     let last = world.node(1).unwrap().applied();
     write(&mut world, 12 * CHECKPOINT_AFTER);
