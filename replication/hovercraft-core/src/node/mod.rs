@@ -141,7 +141,7 @@ use self::peers::Received;
 use self::repair::Repair;
 use self::replica::Restoration;
 use self::report::Report;
-use crate::admin::{AdminCommand, Applicant, MembersReport, SnapshotsReport};
+use crate::admin::{AdminCommand, AdminReply, Applicant, MembersReport, RefusalReason, SnapshotsReport};
 use crate::applier::digests::StateDigest;
 use crate::applier::{ApplyReport, Halt};
 use crate::config::{Mode, NodeConfig, StaleStore};
@@ -588,6 +588,10 @@ impl Node {
             Ok(AdminCommand::Members) => self.members_report().encode(),
             Ok(AdminCommand::Service) => self.report().service().encode(),
             Ok(AdminCommand::Snapshots) => SnapshotsReport { snapshots: self.snapshots().collect() }.encode(),
+            // Without its whole log, the node may not know that this operator's key is revoked.
+            Ok(AdminCommand::Chunk { .. }) if self.repair().is_some() => {
+                AdminReply::refused(RefusalReason::Busy, "this node is repairing its data; choose another one").encode()
+            }
             Ok(AdminCommand::Chunk { id, number }) => {
                 self.parts.snapshots.read_for_operator(now, request, id, number, &mut self.parts.out);
                 return None;

@@ -47,7 +47,9 @@ impl<'a> GradualWriter<'a> {
     }
 
     pub(super) fn flush(&mut self) -> Result<(), StorageError> {
-        check_growth(self.files, self.directory, self.buffer.len() as u64)?;
+        // The margin is for the WAL, which keeps growing while a file that does not fit is removed.
+        let margin = self.written / 16;
+        check_growth(self.files, self.directory, self.buffer.len() as u64 + margin)?;
         self.file.write_all_at(&self.buffer, self.written).map_err(io_error)?;
         self.written += self.buffer.len() as u64;
         self.unsynced += self.buffer.len();

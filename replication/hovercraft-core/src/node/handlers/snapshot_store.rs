@@ -171,7 +171,7 @@ pub(super) fn tick(parts: &mut Parts) {
     let cx = context!(parts);
     parts.snapshots.tick(cx.now, &parts.execution, cx.out);
     if let Some(hold) = parts.transfer.tick(parts.snapshots.disk(), &parts.execution, cx) {
-        for member in parts.peers.members() {
+        for member in parts.peers.sources() {
             cx.send(member.node(), &Message::Hold(hold));
         }
     }

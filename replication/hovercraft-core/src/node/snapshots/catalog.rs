@@ -111,10 +111,12 @@ impl Catalog {
         }
     }
 
-    /// Releases the pins of peers and backups. Returns whether one of them was keeping a snapshot.
-    pub(super) fn unpin_all(&mut self, now: Instant) -> bool {
-        let was_keeping = self.replaced().iter().any(|snapshot| now < snapshot.pinned_until());
-        for snapshot in &mut self.snapshots {
+    /// Releases the pins of peers and backups on the snapshots before `index`. Returns whether one of
+    /// them was keeping its snapshot.
+    pub(super) fn unpin_before(&mut self, now: Instant, index: LogIndex) -> bool {
+        let count = self.snapshots.partition_point(|snapshot| snapshot.info.index < index);
+        let was_keeping = self.replaced().iter().take(count).any(|snapshot| now < snapshot.pinned_until());
+        for snapshot in &mut self.snapshots[..count] {
             snapshot.pins = [Instant::ZERO; 2];
         }
         was_keeping

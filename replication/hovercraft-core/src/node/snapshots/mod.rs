@@ -139,7 +139,8 @@ impl Snapshots {
 
     /// Removes the snapshots that precede the state from which the node has started.
     pub(super) fn remove_leftovers(&mut self, started_from: SnapshotInfo, out: &mut Outbox) {
-        self.catalog.remove_before(started_from.index, out);
+        let exported = self.export.map_or(LogIndex::MAX, |export| export.index);
+        self.catalog.remove_before(started_from.index.min(exported), out);
     }
 
     /// The states that others can fetch, sorted by index.
@@ -177,6 +178,7 @@ impl Snapshots {
         }
         self.pacer.tick(now);
         self.disk.tick(now);
+        self.catalog.unpin_before(now, execution.divergence().trusted_from());
         self.remove_unused(now, execution, out);
     }
 
@@ -313,7 +315,10 @@ impl Snapshots {
         }
         if !self.has_tables() {
             self.protect_reserve(cx.now, self.file_len(), cx.out);
-            if self.catalog.is_full() || self.missing_for_file() > 0 {
+            // The state may have shrunk since the last snapshot, and nothing else can free the WAL. So
+            // once that is due, the store has the last word on what fits.
+            let is_wal_due = self.wal.unsaved().reaches(&self.config.limits.snapshots, 1);
+            if self.catalog.is_full() || self.missing_for_file() > 0 && !is_wal_due {
                 return;
             }
         }
@@ -546,9 +551,9 @@ impl Snapshots {
         if self.has_tables() { self.disk.missing_for_others() } else { self.missing_for_file() }
     }
 
-    /// The expected size of the next snapshot file.
+    /// The expected disk space for the next snapshot file.
     fn file_len(&self) -> u64 {
-        self.catalog.snapshots().next_back().map_or(0, |info| info.len)
+        self.catalog.snapshots().next_back().map_or(0, transfer::room_for)
     }
 
     /// Drops everything that this node keeps for others, unless `bytes` fit above the reserve.
@@ -562,7 +567,7 @@ impl Snapshots {
         // A reader that still needs a view asks again.
         let had_request = self.wanted.first().is_some_and(|wanted| *wanted <= self.catalog.checkpoint_index());
         self.wanted.retain(|wanted| *wanted > self.catalog.checkpoint_index());
-        let had_pin = self.catalog.unpin_all(now);
+        let had_pin = self.catalog.unpin_before(now, LogIndex::MAX);
 
         if had_request || had_pin || self.disk.held().is_some() {
             tracing::warn!(

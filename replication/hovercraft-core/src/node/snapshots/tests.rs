@@ -81,7 +81,7 @@ fn the_end_of_a_repair_keeps_the_view_for_another_node() {
     assert!(promises(&mut parts, 3));
     assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::Export]);
 
-    parts.snapshots.remove_leftovers(CHECKPOINT, &mut parts.out);
+    parts.snapshots.remove_leftovers(SnapshotInfo { index: 5, ..INFO }, &mut parts.out);
     assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(3)]);
 }
 
@@ -128,12 +128,22 @@ fn an_export_that_is_cancelled_below_the_reserve_does_not_restart_by_itself() {
 #[test]
 fn a_snapshot_file_starts_only_if_it_fits_above_the_floor() {
     let mut parts = executed(4);
+    parts.snapshots.resume(Wal::default());
     parts.snapshots.keep(START, INFO);
+    parts.snapshots.want(4);
     for missing in [1, 0] {
-        measure(&mut parts, DISK.floor() + INFO.len - missing);
+        measure(&mut parts, DISK.floor() + transfer::room_for(INFO) - missing);
         assert_eq!(parts.snapshots.missing_for_file(), missing);
         assert_eq!(saves(&mut parts, START), missing == 0);
     }
+}
+
+#[test]
+fn the_size_of_an_old_snapshot_never_keeps_the_wal_from_being_freed() {
+    let mut parts = executed(4);
+    parts.snapshots.keep(START, INFO);
+    measure(&mut parts, DISK.floor() + INFO.len / 2);
+    assert!(saves(&mut parts, START));
 }
 
 #[test]

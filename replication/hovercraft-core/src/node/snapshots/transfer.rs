@@ -524,7 +524,7 @@ impl Transfer {
 }
 
 /// Estimated disk space for a snapshot in bytes, including its index and checksums.
-fn room_for(info: SnapshotInfo) -> u64 {
+pub(super) fn room_for(info: SnapshotInfo) -> u64 {
     info.len.saturating_add(info.len / 8)
 }
 
