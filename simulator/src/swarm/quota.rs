@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hovercraft_core::Mode;
 use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -10,8 +11,8 @@ use super::options::Options;
 use crate::World;
 use crate::streams::stream;
 
-/// Share of the runs with tables that have this operator.
-const SHARE: f64 = 0.3;
+/// Share of the suitable runs with tables that have this operator.
+const SHARE: f64 = 0.5;
 
 pub(super) struct QuotaOperator {
     rng: SmallRng,
@@ -22,7 +23,9 @@ impl QuotaOperator {
     /// Returns the operator, if the run has one.
     pub(super) fn start(options: &Options) -> Option<Self> {
         let mut rng = stream(options.seed, "quota", 0);
-        let is_present = options.tables.is_some() && rng.random_bool(SHARE);
+        // A sessionless client is not told of a refusal, which would look like a lost request.
+        let is_checkable = options.mode != Mode::Unreplicated && options.without_sessions() == 0;
+        let is_present = options.tables.is_some() && is_checkable && rng.random_bool(SHARE);
         is_present.then_some(Self { rng, next: Instant::ZERO })
     }
 
@@ -30,15 +33,11 @@ impl QuotaOperator {
         if world.now() < self.next {
             return;
         }
-        self.next = world.now() + Duration::from_millis(self.rng.random_range(10..200));
-
-        let leader = world.leader().and_then(|id| world.node(id));
-        let used = leader.and_then(|node| node.status(world.now()).quota).map_or(0, |quota| quota.used);
-        if used == 0 {
-            return;
+        // The small quota is a few rows, so that deletes can get below it again.
+        let bytes = [None, Some(0), Some(self.rng.random_range(0..400))][self.rng.random_range(0..3)];
+        // There may be no leader, or it may be busy with another change.
+        if world.command(|node, now| node.set_quota(now, bytes)).is_ok() {
+            self.next = world.now() + Duration::from_millis(self.rng.random_range(10..200));
         }
-        let bytes = if self.rng.random_bool(0.3) { None } else { Some(self.rng.random_range(used / 2..used * 2)) };
-        // The leader may refuse, for example during a leader transfer.
-        _ = world.command(|node, now| node.set_quota(now, bytes));
     }
 }

@@ -71,6 +71,7 @@ pub(super) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applie
     let applier = applier.counters();
     let more = [
         ("writes_applied", applier.writes_applied),
+        ("writes_over_quota", applier.writes_over_quota),
         ("requests_on_workers", twin.map_or(0, |twin| twin.applier().counters().requests_on_workers)),
         ("queries", applier.reads_executed),
         ("duplicates_at_apply", applier.duplicate_writes),
