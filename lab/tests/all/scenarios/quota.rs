@@ -58,11 +58,7 @@ fn call_together(s: &mut Scenario, requests: &[Request]) -> Vec<Option<u64>> {
 
 #[test]
 fn writes_resume_when_space_is_freed() {
-    let clusters = [
-        cluster(1, |_| {}),
-        cluster(3, |config| config.node.mode = Mode::Raft),
-        cluster(3, |config| config.client.sessions = false),
-    ];
+    let clusters = [cluster(1, |_| {}), cluster(3, |config| config.node.mode = Mode::Raft), cluster(3, |_| {})];
     for mut s in clusters {
         // Exactly the usage of one row.
         call(&mut s, encode(&put(1)));
@@ -73,6 +69,16 @@ fn writes_resume_when_space_is_freed() {
             [put(2), put(3), Count, Delete(1), put(3), put(4), Clear, put(4)].map(|it| call(&mut s, encode(&it)));
         assert_eq!(replies, [Some(2), None, Some(2), Some(1), Some(2), None, Some(0), Some(1)]);
     }
+}
+
+#[test]
+fn a_sessionless_write_gets_no_reply_and_has_no_effect() {
+    let mut s = cluster(3, |config| config.client.sessions = false);
+    call(&mut s, encode(&put(1)));
+    set_quota(&mut s, Some(0));
+
+    assert_eq!(s.client(0).call((Kind::Write, encode(&put(2)))), Outcome::Unknown);
+    assert_eq!(call(&mut s, encode(&Delete(1))), Some(0));
 }
 
 #[test]

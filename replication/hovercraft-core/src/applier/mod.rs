@@ -265,6 +265,10 @@ impl Applier {
                 self.reply_writer.set_forwarders(forwarders);
                 Effect::Settings
             }
+            Work::Quota(quota) => {
+                self.replicated.set_quota(quota);
+                Effect::Settings
+            }
             Work::Epoch(epoch) => {
                 self.reply_writer.raise_epoch(epoch);
                 Effect::Membership

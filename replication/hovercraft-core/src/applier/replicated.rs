@@ -16,6 +16,7 @@ use super::{ApplierCounters, Committed, Part};
 use crate::Format;
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
+use crate::log::quota::Quota;
 use crate::log::settings::Settings;
 use crate::log::tick_entry::SessionUpdate;
 use crate::mixing::{mix, mix_bytes};
@@ -408,6 +409,11 @@ impl Replicated {
         self.numbering.follow(self.applied, self.settings.timeline, settings.timeline);
         self.adopt(settings);
         Ok(())
+    }
+
+    pub(super) fn set_quota(&mut self, quota: Quota) {
+        verify!(!self.has_log(), "only an entry changes the settings of a group");
+        self.settings.quota = quota;
     }
 
     /// Checks that this program supports the service version and the data format that a snapshot

@@ -9,6 +9,7 @@ use r2p2::wire::{Items, Mark, Pull, Sack, Timing};
 
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
+use crate::log::quota::Quota;
 use crate::log::settings::Skip;
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
@@ -213,6 +214,8 @@ pub enum Work {
     /// later one. The node issues this work after installing a snapshot, because the applier does
     /// not read the membership from the snapshot.
     Epoch(u64),
+    /// Use this quota. Only for mode `unreplicated`, which has no log to carry settings.
+    Quota(Quota),
     /// Send the reply for the entry with this index to this address, because a NAT has changed the
     /// client address that the entry contains (protocol.md §7.16).
     ReplyAt(LogIndex, Address),

@@ -32,6 +32,7 @@ use crate::consensus::Consensus;
 use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind};
+use crate::log::quota::Quota;
 use crate::log::settings::{SettingError, Settings, Skip};
 use crate::membership::{ChangeError, MemberRole, Membership, UNCLAIMED};
 use crate::message::AppendEntry;
@@ -129,6 +130,8 @@ pub(super) enum Change {
     /// The node accepts the leader's state as correct, which resolves a divergence between the
     /// replicas.
     AcceptState,
+    /// An unreplicated node, which has no log, uses this quota.
+    LocalQuota(Quota),
     /// The node takes a snapshot, unless its last snapshot already covers the current state or
     /// reaches this log index.
     Snapshot(LogIndex),
@@ -513,6 +516,9 @@ impl Changes<'_> {
 
     /// Returns the change that sets the quota to `bytes`, or back to its default.
     pub(super) fn set_quota(&self, bytes: Option<u64>) -> Result<Change, CommandError> {
+        if self.config.mode == Mode::Unreplicated {
+            return Ok(Change::LocalQuota(Quota { explicit: bytes, derived: None }));
+        }
         self.must_lead()?;
         let mut next = self.raft().settings().clone();
         next.quota.explicit = bytes;

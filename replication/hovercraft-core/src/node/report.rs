@@ -59,6 +59,7 @@ impl Report<'_> {
         let settings = log.settings_at(raft.commit());
         let values = settings.values().map(|(name, value)| CounterValue { name: name.to_owned(), value });
         let (own, is_alone) = (self.config.service.own(), self.config.mode == Mode::Unreplicated);
+        let quota = if is_alone { self.intake.quota().setting() } else { settings.quota };
         let restarts_from = if self.config.durable { self.snapshot } else { self.execution.applied() };
         let upgrade = self.leader.and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
         StatusReport {
@@ -82,9 +83,9 @@ impl Report<'_> {
             skipped: settings.skipped.keys().copied().collect(),
             revoked: settings.revoked.clone(),
             quota: Some(QuotaStatus {
-                bytes: settings.quota.bytes(),
+                bytes: quota.bytes(),
                 used: self.intake.quota().used(),
-                is_explicit: settings.quota.explicit.is_some(),
+                is_explicit: quota.explicit.is_some(),
             }),
             halted: self.execution.halted(),
             halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),

@@ -643,7 +643,10 @@ impl<T: Transport> Operator<T> {
             (Goal::Members(done), _) => Ok(done(report)),
             (Goal::Leader(_), None) => Ok(false),
             (Goal::Leader(done), Some((_, leader))) => match self.status(leader.addresses.requests, TIMEOUT).await {
-                Ok(status) => Ok(status.role == "leader" && !status.is_changing && done(&status)),
+                Ok(status) => {
+                    let leads = matches!(status.role.as_str(), "leader" | "unreplicated");
+                    Ok(leads && !status.is_changing && done(&status))
+                }
                 Err(OperatorError::NoReply { .. }) => Ok(false),
                 Err(error) => Err(error),
             },

@@ -2,6 +2,7 @@
 //! or the leader begins them itself. [`Changes`] decides on them.
 
 use super::elections::hand_over;
+use crate::applier::Work;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::LogRecord;
@@ -43,6 +44,10 @@ pub(crate) fn carry_out(parts: &mut Parts, change: Change) -> Result<Option<Memb
         Change::AcceptTime => {
             parts.time.accept_time(parts.now);
             parts.unsettle();
+        }
+        Change::LocalQuota(quota) => {
+            parts.intake.quota_mut().set_setting(quota);
+            parts.out.apply(Work::Quota(quota));
         }
         Change::AcceptState => parts.execution.defer_to_leader(),
         Change::Snapshot(enough) => _ = want_snapshot(parts, enough),

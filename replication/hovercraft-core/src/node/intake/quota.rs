@@ -13,7 +13,11 @@ pub(crate) struct QuotaGate {
 }
 
 impl QuotaGate {
-    pub(super) fn set_setting(&mut self, setting: Quota) {
+    pub(crate) fn setting(&self) -> Quota {
+        self.setting
+    }
+
+    pub(crate) fn set_setting(&mut self, setting: Quota) {
         self.setting = setting;
     }
 
