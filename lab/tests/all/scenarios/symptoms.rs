@@ -248,9 +248,10 @@ fn an_unreplicated_node_serves_until_its_service_hangs() {
     let mut s = alone().registers();
     assert_eq!(s.add(1, 1), 1);
     s.run_for(2 * STALL_MAX);
-    assert_eq!(serving(&s), [true]);
     s.host_mut(1).settings_mut().service_time = 2 * STALL_MAX;
     s.client(0).begin(Add(1, 1));
-    s.run_for(STALL_MAX + 500 * MS);
+    s.run_for(500 * MS);
+    assert_eq!(serving(&s), [true], "idle time is no stall");
+    s.run_for(STALL_MAX);
     assert_eq!(serving(&s), [false]);
 }

@@ -79,9 +79,7 @@ pub(super) struct Load {
     /// When this node last read a datagram and added its waiting time in the socket to the moving
     /// average `marks`.
     read_at: Instant,
-    /// The applied index after the last batch of inputs.
-    applied: LogIndex,
-    /// Since when work has been waiting while `applied` has not moved.
+    /// Since when work has been waiting without any being executed.
     stalled_since: Option<Instant>,
     /// The waits of the last period.
     waits: Waits,
@@ -158,7 +156,6 @@ impl Load {
             service_wait: Duration::ZERO,
             marks: 0,
             read_at: Instant::FAR_FUTURE,
-            applied: 0,
             stalled_since: None,
             waits: Waits::default(),
             past: VecDeque::new(),
@@ -189,6 +186,7 @@ impl Load {
     /// Records that the applier finished the entries up to `index` at the time `at`.
     pub(super) fn note_applied(&mut self, at: Instant, index: LogIndex) {
         self.service.leave(at, index);
+        self.stalled_since = None;
     }
 
     /// Mean time for which entries have waited for the applier, in the last period that had any.
@@ -212,10 +210,9 @@ impl Load {
         let has_work = at.last > at.applied || at.pending > Some(0);
         if !has_work {
             self.stalled_since = None;
-        } else if at.applied != self.applied || self.stalled_since.is_none() {
+        } else if self.stalled_since.is_none() {
             self.stalled_since = Some(now);
         }
-        self.applied = at.applied;
 
         if now >= self.period.end {
             self.end_period(now, at, Counts::of(counters));
@@ -438,15 +435,16 @@ mod tests {
     fn a_stall_lasts_from_the_arrival_of_work_until_any_progress() {
         let (parts, _) = Parts::leading(|_| {});
         let mut load = Load::new(START);
-        let mut stalled_ms = |millis, last, applied, pending| {
+        let stalled_ms = |load: &mut Load, millis, last, applied, pending| {
             let progress = Progress { last, dispatched: applied, applied, pending: Some(pending) };
             load.observe(at(millis), progress, parts.replica.raft(), &Counters::default());
             load.stalled_for(at(millis)).as_millis()
         };
-        assert_eq!(stalled_ms(1000, 5, 5, 0), 0);
-        assert_eq!(stalled_ms(9000, 5, 5, 1), 0, "idle time is no stall");
-        assert_eq!(stalled_ms(9400, 9, 5, 0), 400);
-        assert_eq!(stalled_ms(9500, 9, 6, 0), 0);
-        assert_eq!(stalled_ms(9700, 9, 6, 0), 200);
+        assert_eq!(stalled_ms(&mut load, 1000, 5, 5, 0), 0);
+        assert_eq!(stalled_ms(&mut load, 9000, 5, 5, 1), 0, "idle time is no stall");
+        assert_eq!(stalled_ms(&mut load, 9400, 9, 5, 0), 400);
+        load.note_applied(at(9500), 6);
+        assert_eq!(stalled_ms(&mut load, 9500, 9, 6, 0), 0);
+        assert_eq!(stalled_ms(&mut load, 9700, 9, 6, 0), 200);
     }
 }
