@@ -16,6 +16,10 @@ use crate::storage::{Activity, files};
 
 /// Interval between two measurements of the free disk space.
 const INTERVAL: Duration = Duration::from_millis(100);
+/// The interval within `NEAR_FLOOR_BYTES` of the floor. Otherwise the WAL that a node holds for others
+/// could cross the whole reserve of a small disk between two measurements.
+const INTERVAL_NEAR_FLOOR: Duration = Duration::from_millis(10);
+const NEAR_FLOOR_BYTES: u64 = 128 << 20;
 
 /// Measures processor time, memory and free disk space for status reports. A separate thread asks
 /// for the free space, because a failing disk may block that call.
@@ -51,8 +55,9 @@ impl Vitals {
         };
         let raw = measure();
         thread::Builder::new().name("disk-space".to_owned()).spawn(move || {
-            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                measure();
+            let mut last = raw;
+            while stopped.recv_timeout(interval_after(last)) == Err(RecvTimeoutError::Timeout) {
+                last = measure();
             }
         })?;
         Ok(Self { raw, ..vitals })
@@ -76,4 +81,8 @@ impl Vitals {
         let space = of_part("disk", space.into_iter().flat_map(|space| space.iter()));
         of_part("process", counters.iter().chain(gauges.iter())).chain(space)
     }
+}
+
+fn interval_after(last: Option<DiskSpace>) -> Duration {
+    if last.is_some_and(|space| space.missing_for(NEAR_FLOOR_BYTES) > 0) { INTERVAL_NEAR_FLOOR } else { INTERVAL }
 }
