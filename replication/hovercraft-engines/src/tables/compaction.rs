@@ -46,26 +46,39 @@ fn amplification(runs: &Runs) -> u64 {
     runs.live.as_ref().filter(|_| runs.runs.len() > 1).map_or(0, |live| all * 100 / live.weight.max(1))
 }
 
-/// Returns how much garbage the disk tolerates: a third of the free space above the floor. The rest
+/// Returns how much garbage the disk tolerates: a third of the free space above the reserve. The rest
 /// is for the commits and the WAL that are written until a merge has freed it.
 fn garbage_max(space: DiskSpace) -> u64 {
-    space.available.saturating_sub(space.floor()) / 3
+    let above_reserve = space.available.saturating_sub(space.reserve());
+    // Without a little of this, every checkpoint below the reserve would rewrite all data.
+    let within_reserve = space.available.min(space.reserve()).saturating_sub(space.floor());
+    above_reserve / 3 + within_reserve / 8
+}
+
+fn garbage(runs: &Runs) -> u64 {
+    runs.weight().saturating_sub(runs.live_weight())
 }
 
 /// Whether all runs must be merged because the disk needs the space of their garbage.
 pub(super) fn crowds_disk(runs: &Runs, space: DiskSpace) -> bool {
-    runs.runs.len() > 1 && runs.weight().saturating_sub(runs.live_weight()) > garbage_max(space)
+    runs.runs.len() > 1 && garbage(runs) > garbage_max(space)
 }
 
 /// Returns the number of compaction steps for which a commit of about `commit_bytes` must wait. The
 /// number rises with the backlog of the compaction, so writes slow down gradually.
 pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
-    if commit_bytes >= garbage_max(space) {
+    if space.available < space.reserve() {
         return u64::MAX;
     }
-    // At this pace, all files are merged before the commits have added `garbage_max` again.
-    let by_space =
-        if crowds_disk(runs, space) { runs.files().count() as u64 * commit_bytes / garbage_max(space) } else { 0 };
+
+    let mut by_space = 0;
+    if crowds_disk(runs, space) {
+        // At this pace, all files are merged before the commits have added `tolerated` again. Narrowed
+        // merges need several passes, so the pace also drops as the garbage grows.
+        let tolerated = garbage_max(space) as f64;
+        let pace = runs.files().count() as f64 * commit_bytes as f64 / tolerated;
+        by_space = (pace * garbage(runs) as f64 / tolerated) as u64;
+    }
     let by_garbage = amplification(runs).saturating_sub(DELAYED_AT).div_ceil(4).min(8);
     let by_runs = runs.runs.len().saturating_sub(RUNS_MAX) as u64;
     by_space.max(by_garbage).max(by_runs)

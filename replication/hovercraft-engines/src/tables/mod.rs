@@ -13,7 +13,7 @@
 //! # Working space
 //! A checkpoint and the merges that follow it may use the disk's floor. The bytes that they have
 //! added are reported to [`Activity`] until the compaction has nothing left to do, so that they do
-//! not make the node exit. Near the floor the next checkpoint waits for that moment.
+//! not make the node exit. Below the reserve the next checkpoint waits for that moment.
 
 mod compaction;
 mod compactor;
@@ -52,9 +52,10 @@ pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=32 << 20;
 /// Ratio of the size of all live data to the target size of one file of the LSM tree. A merge needs
 /// free disk space of one file for each of its sorted runs.
 const FILES_PER_DATA: u64 = 256;
-/// Minimum ratio of the disk's floor to the size of a file, so that a merge of two runs always fits
-/// into half of the floor.
-const FILES_PER_FLOOR: u64 = 8;
+/// Ratio of the disk's floor to the largest file, so that two runs can always be merged in half of it.
+const LARGE_FILES_PER_FLOOR: u64 = 8;
+/// The same for the files of a small tree, so that a small disk usually merges all runs in one pass.
+const SMALL_FILES_PER_FLOOR: u64 = 32;
 
 /// Pause of the compaction when it has no work, no disk space or no write budget (credit). Work can
 /// arise without a commit, because other processes take space too.
@@ -174,13 +175,10 @@ impl Engine for Lsm {
         tree.await_compaction(|steps| steps >= compaction::debt(&tree.newest(), tree.directory.space(), commit_bytes));
         tree.check()?;
 
-        let space = tree.directory.space();
         tree.note(|progress| {
             progress.is_committing = true;
             // Under constant load the compaction is never idle, and new data must not pass as working space.
-            if !progress.is_compacting || space.available >= space.reserve() {
-                tree.directory.reset_working_space();
-            }
+            tree.directory.reset_working_space();
         });
         let written = tree.add_run(write);
         tree.note(|progress| {
@@ -264,9 +262,10 @@ impl Tree {
 
     /// Returns the total size of entries, in bytes, at which a new file is full.
     fn file_bytes(&self) -> u64 {
-        let by_data =
-            (self.newest().live_weight() / FILES_PER_DATA).clamp(*self.file_bytes.start(), *self.file_bytes.end());
-        by_data.min(self.directory.space().floor() / FILES_PER_FLOOR)
+        let floor = self.directory.space().floor();
+        let smallest = (floor / SMALL_FILES_PER_FLOOR).min(*self.file_bytes.start());
+        let largest = (floor / LARGE_FILES_PER_FLOOR).min(*self.file_bytes.end());
+        (self.newest().live_weight() / FILES_PER_DATA).clamp(smallest, largest)
     }
 
     /// Writes the changes of a commit as a new run, and returns its size in bytes.

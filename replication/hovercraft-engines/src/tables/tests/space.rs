@@ -119,6 +119,18 @@ fn overwriting_data_that_takes_most_of_the_disk_keeps_the_reserve() {
     }
 }
 
+/// If commits outran the merges that are narrowed to fit, none would ever reach the oldest run.
+#[test]
+fn overwriting_many_runs_keeps_the_reserve() {
+    let mut table = Table::with_data(0, 15_000);
+    table.rows = DISK.size * 65 / 100 / 15_000;
+    table.leave(DISK.size - DISK.floor() * 3 / 2);
+    while table.changes < table.rows * 3 / 2 {
+        table.checkpoint(DISK.checkpoint_bytes_max() / 15_000, Some(table.value.clone()));
+    }
+    assert!(table.lowest() >= DISK.reserve(), "{} bytes", table.lowest());
+}
+
 #[test]
 fn overwrites_and_deletes_need_no_more_than_the_floor() {
     for value_len in [60_000, 100] {
