@@ -174,7 +174,7 @@ fn a_committed_entry_that_is_intact_nowhere_stops_the_cluster() {
     world.run_for(5 * SECOND);
     assert_eq!(world.leader(), None);
     let not_ready = world.node(other).unwrap().status(world.now()).not_ready.unwrap();
-    assert!(not_ready.contains(&format!("damaged at entry {index}")), "{not_ready}");
+    assert!(not_ready.contains(&format!("cannot read its data at entry {index}")), "{not_ready}");
     // The operator gives the entry up.
     [leader, behind].into_iter().for_each(|id| world.kill(id));
     assert_eq!(world.recover(other), Ok(()));

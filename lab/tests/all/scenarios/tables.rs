@@ -122,6 +122,9 @@ fn without_recent_tables_there_are_no_elections_until_the_operator_recovers_the_
     assert_eq!(terms(&world), before);
 
     assert!(world.recover(1).is_err(), "a node without tables has no state to continue from");
+    world.kill(1);
+    world.kill(2);
+    world.begin_recovery(3);
     world.recover(3).unwrap();
     assert!(world.run_until(5 * SECOND, |world| world.leader() == Some(3)));
     world.run_for(SECOND);
