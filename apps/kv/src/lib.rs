@@ -35,13 +35,13 @@ const EXPIRED_PER_TIMER_MAX: usize = 256;
 
 /// One partition of the store. A key's hash decides to which partition it belongs. Each partition
 /// knows all watches.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Partition {
     pairs: ByteTable,
     expiries: Expiries,
     watches: Watches,
     /// Has no effect. Earlier builds kept a quota here, which the layout and the state hash of
-    /// their backups include.
+    /// their logs and backups include.
     reserved: u64,
 }
 
@@ -49,6 +49,17 @@ pub struct Partition {
 const SNAPSHOT_MAGIC: &[u8; 8] = b"hcraftkv";
 /// Version of the snapshot format.
 const SNAPSHOT_VERSION: u32 = 3;
+
+impl Default for Partition {
+    fn default() -> Self {
+        Self {
+            pairs: ByteTable::default(),
+            expiries: Expiries::default(),
+            watches: Watches::default(),
+            reserved: 8 << 30,
+        }
+    }
+}
 
 impl Partition {
     /// Executes a write. On an error, the write has changed nothing and the message gives the
