@@ -41,6 +41,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftNotServing"}', value: 1}
 
+  - name: NotServing in a crash loop
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_is_serving{job="hovercraft", node="1"}'
+        values: 1x27 0 1 0 1 0 1 0 1 0 1 0 1 0
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNotServing"}', value: 1}
+
   - name: NotServing with all nodes down
     interval: 1m
     input_series:

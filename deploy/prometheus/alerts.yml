@@ -19,8 +19,9 @@ groups:
           or max by (job) (up{job=~"hovercraft.*"}) == 0
           or max by (job) (max_over_time(hovercraft_node_is_serving[1h])) * 0
 
+      # In a crash loop, every short recovery would restart the 30 s.
       - alert: HovercraftNotServing
-        expr: hovercraft:serving == 0
+        expr: hovercraft:serving == 0 or changes(hovercraft:serving[10m]) >= 8 and avg_over_time(hovercraft:serving[10m]) < 0.75
         for: 30s
         labels: {severity: critical}
         annotations:
