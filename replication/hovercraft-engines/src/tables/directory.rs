@@ -30,8 +30,9 @@ const OPEN_FILES_MAX: usize = 400;
 const LOCK_ATTEMPTS_MAX: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// The tables leave this fraction of the floor to the WAL, which must write in order to free space.
-const FLOOR_PER_WAL_MARGIN: u64 = 16;
+/// Bytes that the tables leave to the WAL, which must write in order to free space. It is less than
+/// the ballast, so that a start on a full disk can merge.
+const WAL_MARGIN_MAX: u64 = 1 << 20;
 
 /// Why a file is written, which decides whether it may use the [floor](DiskSpace::floor).
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -141,7 +142,7 @@ impl Directory {
     pub(super) fn usable(&self, purpose: Purpose) -> u64 {
         let space = self.space();
         let kept = match purpose {
-            Purpose::Working => space.floor() / FLOOR_PER_WAL_MARGIN,
+            Purpose::Working => WAL_MARGIN_MAX.min(space.floor() / 16),
             Purpose::Import => space.floor(),
         };
         space.available.saturating_sub(kept)

@@ -68,7 +68,12 @@ pub(super) fn load(
     let mut stored = with_snapshot(stored, &mut snapshot_store, &tables)?;
     free_at_start(&mut journal, &mut snapshot_store, tables.store(), &mut stored)?;
     // The core would stop too, but only after the service has loaded its state and the WAL has grown.
-    if journal.space().is_some_and(|space| tables.activity().with_working_space(space).missing_for(0) > 0) {
+    // It does run if a received snapshot replaces the log, because its first batch then frees the WAL.
+    let frees_wal =
+        stored.snapshot.as_ref().is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term)));
+    if !frees_wal && journal.space().is_some_and(|space| space.missing_for(0) > 0) {
+        // Reports any damage that has kept the merge from freeing space.
+        tables.store().scrub()?;
         return Err(StorageError::Full("the free space is below the floor".to_owned()).into());
     }
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
