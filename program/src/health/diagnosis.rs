@@ -53,7 +53,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
             [diverged, halted, slow_disk, full_disk, damaged_disk, failed_snapshot, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
         findings.extend(missing_room(&node.now));
-        findings.extend(quota_exceeds_disk(node));
+        findings.extend(quota_too_large(node));
         findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|leader| outdated(leader, node).or_else(|| behind(node))));
     }
@@ -220,7 +220,7 @@ fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
 }
 
 /// Reports a node that would run out of disk space before the tables reach the quota.
-fn quota_exceeds_disk(node: &Activity) -> Option<Finding> {
+fn quota_too_large(node: &Activity) -> Option<Finding> {
     let quota = node.now.quota?;
     let disk = DiskSpace { available: node.value("disk.available_bytes"), size: node.value("disk.size_bytes") };
     // Tables take up to twice their logical size.
@@ -243,7 +243,7 @@ fn quota_exceeds_disk(node: &Activity) -> Option<Finding> {
         short_bytes(quota.bytes)
     );
     let todo = "Free space on this disk, enlarge it, or lower the quota with `hovercraft cluster quota SIZE`.";
-    Some(Warning.of("QuotaExceedsDisk", what).todo(todo))
+    Some(Warning.of("QuotaTooLarge", what).todo(todo))
 }
 
 fn damaged_disk(node: &Activity) -> Option<Finding> {
@@ -467,9 +467,9 @@ mod tests {
         assert_eq!(with(used(79), 140, 301), [""; 0]);
         assert_eq!(with(used(80), 140, 301), ["QuotaNearlyFull"]);
         assert_eq!(with(used(1), 100, 301), [""; 0], "little data on a shared disk");
-        assert_eq!(with(used(10), 100, 301), ["QuotaExceedsDisk"]);
-        assert_eq!(with(used(1), 48, 50), ["QuotaExceedsDisk"], "a smaller disk than those of the majority");
-        assert_eq!(with(QuotaStatus { is_explicit: true, ..used(0) }, 100, 301), ["QuotaExceedsDisk"]);
+        assert_eq!(with(used(10), 100, 301), ["QuotaTooLarge"]);
+        assert_eq!(with(used(1), 48, 50), ["QuotaTooLarge"], "a smaller disk than those of the majority");
+        assert_eq!(with(QuotaStatus { is_explicit: true, ..used(0) }, 100, 301), ["QuotaTooLarge"]);
     }
 
     #[test]

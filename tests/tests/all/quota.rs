@@ -65,7 +65,7 @@ fn a_full_cluster_reads_backs_up_deletes_and_writes_again() {
     let rows = fill(&nodes);
     assert!((DISK.quota()..DISK.quota() + (2 << 20)).contains(&used()), "{} bytes", used());
     let doctor = run(["doctor".as_ref(), "--config".as_ref(), nodes.path().as_os_str()]).stdout;
-    assert!(doctor.contains("QuotaNearlyFull") && !doctor.contains("QuotaExceedsDisk"), "{doctor}");
+    assert!(doctor.contains("QuotaNearlyFull") && !doctor.contains("QuotaTooLarge"), "{doctor}");
 
     let mut client = Client::<Blobs>::connect(&nodes.config.client_options()).unwrap();
     assert_eq!(client.read(&Request::Count), Outcome::Ok(rows));
