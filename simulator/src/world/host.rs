@@ -759,10 +759,13 @@ impl Host {
         for output in sends {
             let Output::Peers { to, packet } = output else { continue };
             let what = internal(packet);
-            if Checkers::inspects(what)
-                && what != "arm"
-                && let Some((envelope, message)) = message(packet)
-            {
+            if !Checkers::inspects(what) || what == "arm" {
+                continue;
+            }
+            let parsed = message(packet);
+            // Other messages may be fragmented. A malformed acknowledgement would pass for packet loss.
+            assert!(parsed.is_some() || what != "append_ack", "n{} sends a malformed acknowledgement", self.id);
+            if let Some((envelope, message)) = parsed {
                 checkers.sent(node, *to, &envelope, &message)?;
                 self.volume.check_promise(node, *to, &envelope, &message)?;
             }

@@ -667,7 +667,14 @@ impl Follower {
             cx.send(leader.node(), &Message::AppendAck(ack));
         }
         for gap in gaps {
-            let ack = AppendAck { heartbeat: false, of_copy: false, read_question: 0, reject: Some(gap), ..ack };
+            let ack = AppendAck {
+                heartbeat: false,
+                of_copy: false,
+                disk_size: None,
+                read_question: 0,
+                reject: Some(gap),
+                ..ack
+            };
             cx.counters().acks_sent += 1;
             cx.send(leader.node(), &Message::AppendAck(ack));
         }
@@ -771,6 +778,7 @@ impl Follower {
             of_copy: false,
             arrived: 0,
             read_question: 0,
+            disk_size: None,
             ..*ack
         };
         cx.counters().acks_sent_to_aggregator += 1;
