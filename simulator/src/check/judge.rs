@@ -18,7 +18,7 @@ use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use history::linearizability::BUDGET_DEFAULT;
-use hovercraft_core::applier::OVER_QUOTA;
+use hovercraft_core::applier::{OVER_QUOTA, REASON_EVICTED};
 use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::{NotExecuted, Outcome};
 
@@ -30,6 +30,7 @@ use super::replay::replay;
 use crate::checkers::Violation;
 use crate::streams::stream;
 use crate::swarm::options::Options;
+use crate::swarm::quota::QuotaOperator;
 use crate::swarm::verdict::Verdict;
 
 /// Returns the first bug of the service that has been recorded in one of the logs, with its
@@ -72,7 +73,7 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     if let Some(what) = checked.find_map(|operation| wrong_reply(plan, &logs, operation)) {
         return Verdict::Safety(Violation::InvalidReply { what });
     }
-    if let Some(what) = wrong_refusal(plan, &logs, operations) {
+    if let Some(what) = wrong_refusal(options, plan, &logs, operations) {
         return Verdict::Safety(Violation::InvalidReply { what });
     }
     if let Some(what) = logs.iter().find_map(|log| (plan.audit)(log)) {
@@ -147,7 +148,12 @@ fn text(plan: &Plan, operation: &Operation) -> String {
 
 /// Returns an error message if an operation was refused without a valid reason, or was executed by
 /// a service version whose interface differs from the client's.
-fn wrong_refusal(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operations: &[Operation]) -> Option<String> {
+fn wrong_refusal(
+    options: &Options,
+    plan: &Plan,
+    logs: &[MutexGuard<'_, Executed>],
+    operations: &[Operation],
+) -> Option<String> {
     let (changes_interface, new) = (plan.changes_interface(), plan.new.version());
     let may_be_foreign = |operation: &Operation| {
         // The operations of a client wait for the same opening of a session, and share its refusal.
@@ -159,6 +165,7 @@ fn wrong_refusal(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operations: &[O
         if let Some((_, Outcome::NotExecuted(NotExecuted::Refused(reason)))) = &operation.end {
             // `checkers::quota` has checked the refusals for the quota.
             let is_right = reason.starts_with(OVER_QUOTA)
+                || reason.starts_with(REASON_EVICTED) && QuotaOperator::start(options).is_some()
                 || logs.iter().any(|log| log.has_refused(request))
                 || changes_interface && may_be_foreign(operation);
             return (!is_right).then(|| {

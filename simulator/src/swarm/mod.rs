@@ -31,7 +31,7 @@ pub mod overrides;
 mod partitions;
 mod paths;
 pub(crate) mod phases;
-mod quota;
+pub(crate) mod quota;
 pub mod random;
 mod recipes;
 pub mod recovery;

@@ -14,14 +14,14 @@ use crate::streams::stream;
 /// Share of the suitable runs with tables that have this operator.
 const SHARE: f64 = 0.5;
 
-pub(super) struct QuotaOperator {
+pub(crate) struct QuotaOperator {
     rng: SmallRng,
     next: Instant,
 }
 
 impl QuotaOperator {
     /// Returns the operator, if the run has one.
-    pub(super) fn start(options: &Options) -> Option<Self> {
+    pub(crate) fn start(options: &Options) -> Option<Self> {
         let mut rng = stream(options.seed, "quota", 0);
         // A sessionless client is not told of a refusal, which would look like a lost request.
         let is_checkable = options.mode != Mode::Unreplicated && options.without_sessions() == 0;

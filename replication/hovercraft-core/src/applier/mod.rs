@@ -63,7 +63,7 @@ use frozen::Head;
 use health::Health;
 use pipeline::Pipeline;
 pub use r2p2::wire::MESSAGE_COST;
-pub use refusal::{ONLY_READS, OVER_QUOTA};
+pub use refusal::{ONLY_READS, OVER_QUOTA, REASON_EVICTED};
 pub use replicated::ApplyReport;
 use replicated::{Replicated, Turn};
 use reply_writer::{ReplyWriter, Response};

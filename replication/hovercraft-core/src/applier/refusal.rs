@@ -14,6 +14,9 @@ pub const ONLY_READS: &str = "the key of this client permits only reads";
 /// Start of the reason for a write that is refused because the tables exceed the cluster's quota.
 pub const OVER_QUOTA: &str = "the cluster's data exceeds its quota";
 
+/// Replaces the reason for a refusal once it has left the reply cache.
+pub const REASON_EVICTED: &str = "the nodes no longer know the reason";
+
 /// Error text for a request that made the service panic on the leader, while it was decoded or
 /// classified as a read or write.
 pub(super) const OF_PANIC: &str =

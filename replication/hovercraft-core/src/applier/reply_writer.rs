@@ -113,7 +113,7 @@ impl<'a> Response<'a> {
                 Self { index: Some(*index), status: *status, body }
             }
             Remembered::Refused => {
-                Self { index: None, status: Some(ReplyStatus::Refused), body: b"the nodes no longer know the reason" }
+                Self { index: None, status: Some(ReplyStatus::Refused), body: super::REASON_EVICTED.as_bytes() }
             }
             Remembered::Gone => {
                 counters.replies_gone += 1;
