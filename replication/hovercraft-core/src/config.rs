@@ -270,6 +270,9 @@ pub struct SnapshotLimits {
     /// Upper bound, in bytes, on the amount of unsaved table changes that triggers a checkpoint (an
     /// incremental save to disk). Up to four times this amount may be in memory.
     pub checkpoint_bytes_max: usize,
+    /// Bytes of WAL without a saved state at which execution waits for a running snapshot. It waits
+    /// for a checkpoint at an eighth of this, because the tables need the rest of the disk.
+    pub unsaved_wal_max: u64,
     /// Minimum number of bytes of WAL that a node retains for followers after a checkpoint has
     /// covered them.
     pub journal_kept_min: usize,
@@ -306,6 +309,7 @@ impl SnapshotLimits {
         Self {
             after_bytes: (self.after_bytes / bytes).clamp(1, self.checkpoint_bytes_max),
             after_entries: (self.after_entries / entries).max(1),
+            unsaved_wal_max: self.unsaved_wal_max / 8,
             ..self
         }
     }
@@ -316,6 +320,7 @@ impl SnapshotLimits {
         Self {
             after_bytes: at_most(self.after_bytes, disk.snapshot_bytes_max()),
             checkpoint_bytes_max: at_most(self.checkpoint_bytes_max, disk.checkpoint_bytes_max().max(1)),
+            unsaved_wal_max: self.unsaved_wal_max.min(2 * disk.snapshot_bytes_max()),
             journal_kept_min: at_most(self.journal_kept_min, disk.retained_max()),
             ..self
         }
@@ -336,6 +341,7 @@ impl Default for SnapshotLimits {
             after_bytes: 512 << 20,
             after_entries: 8_000_000,
             checkpoint_bytes_max: usize::MAX,
+            unsaved_wal_max: u64::MAX,
             journal_kept_min: 0,
             chunks_in_flight_max: 1024,
             reads_in_flight_max: 2048,

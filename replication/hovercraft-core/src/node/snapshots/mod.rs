@@ -392,7 +392,10 @@ impl Snapshots {
         // A service that has panicked restarts from the newest state, which a running save replaces.
         let is_paused = match self.state {
             State::Idle | State::Suspended => false,
-            State::Saving { .. } => execution.halted().is_some() || self.pacer.is_at_limit(),
+            State::Saving { .. } => {
+                let limits = if self.has_tables() { &self.checkpoint_limits } else { &self.config.limits.snapshots };
+                execution.halted().is_some() || self.pacer.is_at_limit() || self.wal.is_at_limit(limits)
+            }
             State::Backoff { .. } => execution.halted().is_none() && self.pacer.is_at_limit(),
         };
         if is_paused && !self.is_execution_paused {

@@ -158,6 +158,22 @@ fn a_checkpoint_starts_at_the_floor_and_the_node_stops_below_it() {
 }
 
 #[test]
+fn execution_waits_for_a_running_save_at_the_limit_of_the_wal() {
+    for (entries, is_permitted) in [(3, true), (4, false)] {
+        let mut parts = Parts::following(|config| {
+            config.durable = true;
+            config.limits.snapshots.after_entries = 3;
+            config.limits.snapshots.unsaved_wal_max = 4 * crate::log::entry::ENTRY_LEN as u64;
+        });
+        parts.extend(blanks(entries));
+        parts.persist();
+        parts.commit();
+        assert!(saves(&mut parts, START));
+        assert_eq!(parts.snapshots.permits_execution(&parts.execution, &mut parts.out), is_permitted);
+    }
+}
+
+#[test]
 fn chunks_that_are_read_at_the_limit_and_one_past_it() {
     for (count, refused) in [(2, 0), (3, 1)] {
         let mut parts = executed(3);

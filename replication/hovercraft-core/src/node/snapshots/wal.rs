@@ -100,6 +100,12 @@ impl Wal {
         self.unsaved
     }
 
+    /// Whether execution must wait for a running save. Overwrites of the same rows add no changes in
+    /// memory, so nothing else would stop the WAL from filling the disk.
+    pub(super) fn is_at_limit(&self, limits: &SnapshotLimits) -> bool {
+        self.unsaved.bytes >= limits.unsaved_wal_max
+    }
+
     pub(super) fn compacted(&self) -> LogIndex {
         self.compacted
     }
