@@ -220,14 +220,7 @@ fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
         });
     }
 
-    // Together these exceed the space above the floor. Each waits for a checkpoint, because only the
-    // whole reserve has space for the largest backlog of the WAL.
-    for _ in 0..8 {
-        let saved = |id| cluster.nodes.counter(id, "node.checkpoints_saved");
-        let before = [1, 2, 3].map(saved);
-        cluster.write_rows(40);
-        until("all nodes have a new checkpoint", || (1..=3).zip(before).all(|(id, before)| saved(id) > before));
-    }
+    cluster.write_rows(400);
     assert!((1..=3).all(|id| cluster.nodes.is_running(id)));
     cluster.disks.make_room(&cluster.disk(1));
     until("the report ends", || !cluster.misses_space(1));

@@ -181,6 +181,11 @@ impl Store {
         kept.for_each(|table| table.write().pin());
         drop(state);
 
+        // The commit may wait for a merge, which frees nothing while these copies pin its input.
+        for (image, ..) in places.iter().filter(|(_, _, is_new)| !is_new) {
+            image.copy.write().drop_base();
+        }
+
         let totals = places.iter().map(|(image, id, _)| (*id, image.copy.read().totals())).collect();
         let (record, pieces) = Record::new((self.owner, wanted), (totals, file.last_id()), rest);
         places.sort_by_key(|(_, id, _)| *id);

@@ -26,8 +26,9 @@ pub(super) struct Compactor {
 }
 
 impl Compactor {
-    pub(super) fn has_merges(&self) -> bool {
-        !self.merges.is_empty()
+    /// Whether there may be more to merge once a pin ends.
+    pub(super) fn is_paused(&self) -> bool {
+        !self.merges.is_empty() || !self.views.is_empty()
     }
 
     /// Starts a merge if one is due, and runs one step of the next merge. Returns `false` if none

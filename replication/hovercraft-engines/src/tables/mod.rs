@@ -198,7 +198,6 @@ impl Engine for Lsm {
     }
 
     fn reclaim(&self) {
-        self.tree.note(Progress::request_compaction);
         // Merging a large tree takes long, so the node starts as soon as its WAL has space to grow.
         self.tree.await_compaction(|_| {
             let space = self.tree.directory.space();
@@ -342,6 +341,8 @@ impl Tree {
     /// compaction makes progress.
     fn await_compaction(&self, is_enough: impl Fn(u64) -> bool) {
         let mut progress = self.progress();
+        // A pin or a lack of space that has paused the compaction may be gone by now.
+        progress.request_compaction();
         let first = progress.steps;
         progress.is_awaited = true;
         self.changed.notify_all();
@@ -371,7 +372,7 @@ impl Tree {
 
             self.note(|progress| {
                 progress.is_compacting = progress.has_news;
-                if !progress.has_news && !progress.is_committing && !compactor.has_merges() {
+                if !progress.has_news && !progress.is_committing && !compactor.is_paused() {
                     self.directory.reset_working_space();
                 }
             });

@@ -259,6 +259,11 @@ impl Layers {
         self.base = self.base.as_ref().map(Base::pin);
     }
 
+    /// Releases the version of the file that this copy pins. Only its changes and totals stay valid.
+    pub(crate) fn drop_base(&mut self) {
+        self.base = None;
+    }
+
     /// Returns the newest in-memory change of each key of the table, in key order. `None` stands
     /// for a deletion.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
