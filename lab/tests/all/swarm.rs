@@ -173,6 +173,8 @@ fn recent_seeds_are_clean() {
         705_352_948_293,
         // A backup from a halted leader lacked the writes that a follower had answered after the skip.
         44_079_103_669,
+        // An acknowledgement of a gap also carried the disk's size, and the leader rejected it as malformed.
+        653_574_421_349,
         // False alarm: a router knew the worker only by a late registration of its predecessor.
         835_422_442_998,
         // False alarm: a removed node had stopped, and counted no ignored message.

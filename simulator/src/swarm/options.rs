@@ -522,9 +522,6 @@ impl Options {
         node.limits.retention.entries_max = self.log_entries_max();
         node.limits.snapshots.after_entries = self.snapshot_after;
         self.tables.iter().for_each(|tables| tables.configure(&mut node.limits.snapshots));
-        if self.storage.is_small {
-            node.limits.snapshots = node.limits.snapshots.within_disk(crate::world::SMALL_DISK);
-        }
         node.limits.snapshots.chunks_in_flight_max = self.chunks_max;
         node.limits.snapshots.hold_entries_max = self.held_entries_max;
         node.limits.snapshots.keep_after_use = Duration::from_millis(500);
@@ -537,6 +534,9 @@ impl Options {
             node.limits.window_bytes_max = self.request_max;
             (node.limits.catch_up_entries_max, node.limits.in_step_entries_max) = (7, 20);
             (node.limits.held.count_max, node.limits.fetch.wanted_max) = (3, 16);
+        }
+        if self.storage.is_small {
+            node.limits = node.limits.within_disk(crate::world::SMALL_DISK);
         }
         if let Some(turn) = self.turn {
             (config.network.processing, config.read_at_once) = (turn, 64);

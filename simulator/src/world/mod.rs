@@ -145,7 +145,9 @@ const START_COUNTERS: [&str; 6] = [
 ];
 
 /// Names of the counters of rare faults, and of the situations that they cause.
-const RARE_COUNTERS: [&str; 7] = [
+const RARE_COUNTERS: [&str; 9] = [
+    "restarts_for_space",
+    "disks_freed_by_operator",
     "outages",
     "slow_starts",
     "power_losses",
