@@ -145,7 +145,8 @@ fn not_started(config: &ClusterConfig, id: u16, error: StartError) -> Failure {
 
 fn disk_full(config: &ClusterConfig, id: u16, what: String) -> Failure {
     let disk = config.node_dir(NodeId(id)).map(|directory| describe_full_disk(&directory));
-    Failure::disk_full(what)
-        .means(disk.unwrap_or_default())
-        .todo("Enlarge the disk or delete other files on it. Delete no other files in the data directory.")
+    Failure::disk_full(what).means(disk.unwrap_or_default()).todo(
+        "Enlarge the disk or delete other files on it. Delete no other files in the data directory. After the restart, \
+         `hovercraft doctor` checks whether the quota fits the disk.",
+    )
 }

@@ -9,12 +9,14 @@ use hovercraft_runtime::client::Operator;
 use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, no_leader};
-use crate::output::{Failure, short_bytes};
+use crate::health::{Activity, Observer, quota_too_large};
+use crate::output::{Failure, short_bytes, tell};
 
 /// Show how much of the quota the tables use; with an argument, set the quota first.
 ///
 /// Above the quota, writes are refused unless the service allows them, as it should for deletes.
-/// The default is what the disks of a majority can hold, or 8 GiB without disks.
+/// The default is what the disks of a majority can hold, or 8 GiB without disks. State outside
+/// tables does not count, so the quota never limits a service without them.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if no leader completes the command within the timeout.\n\n\
     Examples:\n  \
@@ -36,7 +38,7 @@ enum NewQuota {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let Contact { mut operator, timeout, .. } = Contact::new(&args.options)?;
+    let Contact { mut operator, timeout, config, .. } = Contact::new(&args.options)?;
     let quota = match args.quota {
         Some(NewQuota::Default) => set(&mut operator, None, timeout)?,
         Some(NewQuota::Bytes(bytes)) => set(&mut operator, Some(bytes), timeout)?,
@@ -47,7 +49,19 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     };
     args.options.print(to_json(quota), describe(quota));
+
+    // The quota is already set, so a failed check is no failure of the command.
+    if args.quota.is_some()
+        && let Ok(interval) = Observer::new(&config).and_then(|mut observer| observer.observe())
+        && let Some(finding) = interval.nodes.iter().filter(|node| has_applied(node, quota)).find_map(quota_too_large)
+    {
+        tell(format_args!("warning: {}\n{}", finding.what, finding.todo));
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+fn has_applied(node: &Activity, quota: QuotaStatus) -> bool {
+    node.now.quota.is_some_and(|own| own.bytes == quota.bytes)
 }
 
 /// Sets the quota, or with `None` returns to the default, and waits until that is committed.

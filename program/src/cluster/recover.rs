@@ -65,5 +65,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     };
     args.options
         .print(members::to_json(&report), format_args!("{node} continues alone: {}", members::heading(&report)));
+    tell(
+        "Stop the other nodes, and move their data directories aside. Then start them again, and add each with \
+         `hovercraft cluster add`.",
+    );
     Ok(ExitCode::SUCCESS)
 }

@@ -25,10 +25,12 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
     };
     // A node creates missing directories.
     let directory = data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-    let failed = |error| {
-        Critical
-            .of("disk", format!("cannot write to {}: {error}", directory.display()))
-            .todo(format!("Give the user of the nodes the directory {}, with free space.", data.display()))
+    let failed = |error: io::Error| {
+        let todo = match error.kind() {
+            io::ErrorKind::StorageFull => "Enlarge the disk, or delete other files on it.".to_owned(),
+            _ => format!("Give the user of the nodes the directory {}, with free space.", data.display()),
+        };
+        Critical.of("disk", format!("cannot write to {}: {error}", directory.display())).todo(todo)
     };
     [space(directory), speed(config, directory)].map(|found| found.unwrap_or_else(failed)).into()
 }

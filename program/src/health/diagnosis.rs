@@ -220,7 +220,7 @@ fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
 }
 
 /// Reports a node that would run out of disk space before the tables reach the quota.
-fn quota_too_large(node: &Activity) -> Option<Finding> {
+pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
     let quota = node.now.quota?;
     let disk = DiskSpace { available: node.value("disk.available_bytes"), size: node.value("disk.size_bytes") };
     // Tables take up to twice their logical size.

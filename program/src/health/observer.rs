@@ -9,6 +9,7 @@ use hovercraft_runtime::config::ClusterConfig;
 use r2p2::Address;
 use r2p2_udp::wall_time;
 
+use super::diagnosis::two_clusters;
 use super::interval::{Activity, Interval};
 use crate::output::Failure;
 use crate::status::{counter, roles};
@@ -64,6 +65,10 @@ impl Observer {
     /// Asks for the membership if the reports suggest that members have changed or moved. Returns
     /// whether the observer now has other members or addresses.
     fn learn_members(&mut self, interval: &Interval) -> bool {
+        // The membership of one cluster would hide the nodes of the other.
+        if two_clusters(interval.nodes.iter().map(|node| &node.now)).is_some() {
+            return false;
+        }
         let Some(leader) = interval.leader().filter(|leader| !leader.voters.is_empty()) else { return false };
         let is_reached_by_leader = |id: &u32| leader.peers.iter().any(|peer| peer.node == *id && peer.in_step);
         if leader.epoch == self.epoch && !interval.silent.iter().any(is_reached_by_leader) {
