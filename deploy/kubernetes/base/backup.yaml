@@ -52,9 +52,9 @@ spec:
             - name: drill
               image: hovercraft
               args: [cluster, restore, /work/backup, --config=/etc/hovercraft/cluster.toml, --id=1]
-              # It needs as much memory as a node.
+              # It needs as much memory as a node, and disk space for the backup and the restored data.
               resources:
-                requests: {cpu: 100m, memory: 2Gi}
+                requests: {cpu: 100m, memory: 2Gi, ephemeral-storage: 7Gi}
                 limits: {memory: 2Gi}
               securityContext: *confined
               volumeMounts:
