@@ -197,7 +197,7 @@ impl ParallelMachine for Partition {
                 scan::scan(ranges, end.as_ref(), limit, reply.remaining())
             }
             Ok(Request::Quota { bytes: None }) => {
-                Response::Usage { used: parts.iter().map(Partition::usage).sum(), quota: context.quota() }
+                Response::Usage { used: parts.iter().map(Self::usage).sum(), quota: context.quota() }
             }
             _ => return parts[0].query(context, request, reply),
         };

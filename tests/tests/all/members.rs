@@ -2,9 +2,10 @@
 
 use std::ffi::OsStr;
 
-use hovercraft_runtime::config::FanOut;
+use hovercraft_runtime::config::{Durability, FanOut};
 use serde_json::Value;
-use system_tests::{Process, Up, fresh_directory, items, local_config, run, until};
+use system_tests::nodes::Nodes;
+use system_tests::{Process, Up, fresh_directory, items, local_config, run, unicast_config, until};
 
 fn nodes(members: &Value) -> Vec<u64> {
     let members = items(&members["members"]);
@@ -147,6 +148,23 @@ fn one_node_recovers_the_group_after_the_loss_of_a_majority() {
         drop(up);
         _ = std::fs::remove_dir_all(&directory);
     }
+}
+
+#[test]
+fn doctor_reports_a_node_that_a_recovery_has_left_behind() {
+    let mut config = unicast_config(3);
+    config.durability = Some(Durability::Sync);
+    let mut nodes = Nodes::new(config);
+    nodes.start_each(1..=3);
+    nodes.cluster(&["wait", "--timeout", "60"]).good();
+    nodes.kill_all();
+
+    nodes.start(3);
+    until("n3 continues alone", || nodes.cluster(&["recover", "3", "--lose-what-others-acknowledged"]).code == Some(0));
+    nodes.start(1);
+    until("doctor reports both clusters", || {
+        run(["doctor".as_ref(), "--config".as_ref(), nodes.path().as_os_str()]).stdout.contains("TwoClusters")
+    });
 }
 
 /// Two nodes are added. One is announced before it starts and becomes a voter; the other one stays

@@ -80,4 +80,7 @@ fn a_full_cluster_reads_backs_up_deletes_and_writes_again() {
     for id in 1..=3 {
         assert!(nodes.is_running(id), "{}", nodes.log(id));
     }
+
+    let too_large = nodes.cluster(&["quota", "10GiB"]);
+    assert!(too_large.stderr.contains("to reach the quota of 10"), "{too_large:?}");
 }

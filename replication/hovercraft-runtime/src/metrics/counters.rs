@@ -195,7 +195,7 @@ r2p2::counters! {
     quota_used_bytes,
     /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
     diverged,
-    /// Bytes of disk space that the node lacks to catch up, to accept log entries, or to serve a
+    /// Bytes of disk space that the node lacks to catch up, to take a snapshot, or to serve a
     /// backup.
     missing_room_bytes,
     /// 1 while this node's system clock has jumped and the node does not trust the new time;
