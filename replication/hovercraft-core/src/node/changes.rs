@@ -210,7 +210,8 @@ impl Changes<'_> {
                 return refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
             }
             AdminCommand::Snapshot { .. } if self.snapshots.missing_to_serve() > 0 => {
-                let (node, bytes) = (self.config.me.node(), self.snapshots.missing_to_serve());
+                let node = self.config.me.node();
+                let bytes = self.snapshots.missing_to_serve();
                 let why = format!(
                     "the disk of {node} lacks at least {bytes} bytes of room for a snapshot; make room there, or choose \
                      another node"

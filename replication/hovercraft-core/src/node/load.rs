@@ -138,7 +138,7 @@ impl Counts {
     }
 }
 
-/// What one period contributes to the detection of overload.
+/// The contribution of one period to the detection of overload.
 #[derive(Clone, Copy, Debug)]
 struct Evidence {
     weight: u32,

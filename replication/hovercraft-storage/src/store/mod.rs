@@ -662,7 +662,9 @@ impl DiskStorage {
     /// record restates the log position or the store's whole state, in case an earlier record gets
     /// damaged; see [`Self::mark`].
     fn put_mark(&mut self) -> Result<(), StorageError> {
-        let (mark, number, safe) = (self.mark(), self.next, self.safe);
+        let mark = self.mark();
+        let number = self.next;
+        let safe = self.safe;
         let (at, enough) = (self.current_mut().len(), self.revised_at + SUMMARY_DISTANCE);
         self.current_mut().put(number, safe, &mark)?;
         (self.next, self.known_safe) = (number + 1, safe);
@@ -677,7 +679,8 @@ impl DiskStorage {
         if self.safe != self.next || self.known_safe == self.safe {
             return Ok(());
         }
-        let (safe, marker) = (self.safe, self.mark());
+        let safe = self.safe;
+        let marker = self.mark();
         self.known_safe = safe;
         self.current_mut().mark(safe, &marker)
     }

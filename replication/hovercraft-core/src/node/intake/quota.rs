@@ -3,7 +3,7 @@
 use crate::log::quota::Quota;
 use crate::storage::DiskSpace;
 
-/// What a node needs to know to enforce the quota when it leads.
+/// The state with which a node enforces the quota when it leads.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaGate {
     /// The latest setting in the log, which applies to the next entry.

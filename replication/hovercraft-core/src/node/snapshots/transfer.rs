@@ -313,7 +313,8 @@ impl Transfer {
 
     fn wait_for_room(&mut self, now: Instant, info: SnapshotInfo, disk: &Disk, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else { return };
-        let (index, len, missing_bytes) = (info.index, info.len, disk.missing_above_floor(room_for(info)));
+        let SnapshotInfo { index, len, .. } = info;
+        let missing_bytes = disk.missing_above_floor(room_for(info));
         tracing::warn!(
             node = %self.config.me.node(), index, len, missing_bytes,
             "not enough disk space for a snapshot that this node needs, so it waits. Free some space or enlarge the \
