@@ -83,7 +83,7 @@ fn a_node_whose_file_was_deleted_fetches_the_tables_under_load() {
     files(&cluster, 1, "tables").iter().for_each(|path| fs::remove_dir_all(path).expect("it exists"));
     let config = cluster.path().to_string_lossy().into_owned();
     let findings = run(["doctor", "--before-start", "--id", "1", "--config", &config]).stdout;
-    assert!(findings.contains("n1 cannot read the file of tables"), "{findings}");
+    assert!(findings.contains("n1 cannot read the snapshot or file of tables"), "{findings}");
     cluster.start(1);
     until("node 1 has new tables", || cluster.counter(1, "node.checkpoints_saved") > 0);
     assert!(cluster.counter(1, "node.snapshots_received") > 0);
