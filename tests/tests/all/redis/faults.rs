@@ -186,7 +186,8 @@ fn a_replica_from_a_snapshot_stays_equal_to_the_others() {
     assert_eq!(cluster.count("node.states_diverged"), 0);
 
     // All nodes take a cursor to mean the same.
-    let pages = nodes.map(|node| ask_server(node, "hc.enter 1 0 0\nSSCAN big 0 COUNT 50"));
+    // A page ends after ten buckets per COUNT, and SPOP has emptied runs of several hundred.
+    let pages = nodes.map(|node| ask_server(node, "hc.enter 1 0 0\nSSCAN big 0 COUNT 150"));
     let first = pages[1].split([' ', '[']).find(|word| word.starts_with('m')).unwrap();
     assert!(pages.iter().all(|page| page.split([' ', '[', ']']).any(|word| word == first)), "{pages:?}");
 }
