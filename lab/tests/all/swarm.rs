@@ -175,6 +175,9 @@ fn recent_seeds_are_clean() {
         44_079_103_669,
         // An acknowledgement of a gap also carried the disk's size, and the leader rejected it as malformed.
         653_574_421_349,
+        // False alarms: nodes without disks had the limits of a small disk, and could not skip an entry.
+        1_026_056_375_982,
+        377_803_581_943,
         // False alarm: a router knew the worker only by a late registration of its predecessor.
         835_422_442_998,
         // False alarm: a removed node had stopped, and counted no ignored message.

@@ -535,7 +535,7 @@ impl Options {
             (node.limits.catch_up_entries_max, node.limits.in_step_entries_max) = (7, 20);
             (node.limits.held.count_max, node.limits.fetch.wanted_max) = (3, 16);
         }
-        if self.storage.is_small {
+        if self.storage.is_small && self.disk.is_some() {
             node.limits = node.limits.within_disk(crate::world::SMALL_DISK);
         }
         if let Some(turn) = self.turn {
