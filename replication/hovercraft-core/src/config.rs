@@ -370,6 +370,10 @@ pub struct Limits {
     /// Maximum total size in bytes of the bodies of the entries that are ordered but not applied
     /// yet.
     pub window_bytes_max: usize,
+    /// Bytes of unexecuted entries at which a follower accepts no more requests, if that is less than
+    /// it may keep in memory. It must exceed the leader's window, or a decision to skip an entry could
+    /// not reach a follower whose service has panicked (protocol.md §7.9).
+    pub backlog_bytes_max: usize,
     /// The parameter W: maximum number of entries by which a follower may lag the leader's last
     /// index and still count as in step (receiving the shared Append).
     pub in_step_entries_max: u64,
@@ -416,6 +420,7 @@ impl Default for Limits {
             replier_queue_max: 1024,
             window_entries_max: 4096,
             window_bytes_max: 32 << 20,
+            backlog_bytes_max: usize::MAX,
             in_step_entries_max: 4096,
             batch_entries_max: 512,
             catch_up_entries_max: 16_384,
@@ -459,8 +464,8 @@ impl Limits {
     pub fn within_disk(mut self, disk: DiskSpace) -> Self {
         // While execution waits for a checkpoint, these two stop the WAL of a leader and of a follower.
         let backlog_max = disk.backlog_max().max(self.queue_bytes_min() as u64);
-        self.window_bytes_max = at_most(self.window_bytes_max, backlog_max);
-        self.retention.bytes_max = at_most(self.retention.bytes_max, backlog_max);
+        self.window_bytes_max = at_most(self.window_bytes_max, backlog_max / 2);
+        self.backlog_bytes_max = at_most(self.backlog_bytes_max, backlog_max);
         self.snapshots = self.snapshots.within_disk(disk);
         self
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::BoxError;
+use hovercraft_core::storage::DiskSpace;
 use hovercraft_core::{Class, Context, Node, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Rule;
@@ -272,4 +273,33 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
     }
     s.converge();
     assert!((1..=3).all(|id| s.applier(id).unwrap().halt().is_none()));
+}
+
+/// §7.9: the leader fills its window behind the entry. The followers have to take all of that, because
+/// the decision comes after it. All nodes then still need their first entries.
+#[test]
+fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
+    let mut s = bundling(|config| {
+        config.may_halt = true;
+        config.node.durable = true;
+        config.node.limits = config.node.limits.within_disk(DiskSpace { available: 0, size: 4 << 20 });
+    });
+    let write_large = |s: &mut Scenario| {
+        let mut request = Add(1, 1).encode().to_vec();
+        request.resize(8_000, 0);
+        (0..40).for_each(|_| _ = s.submit(0, Kind::Write, request.clone()));
+    };
+    write_large(&mut s);
+    s.client(0).values(40);
+
+    let [leader, _, _] = s.cast();
+    let index = s.last(leader) + 1;
+    s.client(0).begin(Add(FATAL, 1));
+    s.run_for(10 * MS);
+    write_large(&mut s);
+    s.run_for(200 * MS);
+    s.repeat("the skip is accepted", |world| world.command(|node, now| node.skip_entry(now, index, 0)).map(Some));
+
+    s.client(0).end(41);
+    assert_eq!((s.get(1), s.hosts_stopped()), (80, vec![]));
 }

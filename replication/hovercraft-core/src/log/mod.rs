@@ -99,7 +99,10 @@ pub struct Log {
     read_cache: ReadCache,
     /// Log time (the leader's timestamp) of the last entry before `records`.
     compacted_time: Instant,
-    bytes: usize,
+    /// For each of `records`, the value of `appended_bytes` before it was appended.
+    offsets: VecDeque<u64>,
+    /// Size of all entries so far, except for truncated ones.
+    appended_bytes: u64,
     /// Highest number of `records` so far.
     len_peak: usize,
     request_index: RequestIndex,
@@ -124,7 +127,8 @@ impl Log {
             journal_base: LogIndex::MAX,
             read_cache: ReadCache::default(),
             compacted_time: Instant::ZERO,
-            bytes: 0,
+            offsets: VecDeque::new(),
+            appended_bytes: 0,
             len_peak: 0,
             request_index: RequestIndex::default(),
             memberships: ConfigHistory::new(base),
@@ -322,7 +326,13 @@ impl Log {
 
     /// Size of the entries and bodies in memory, in bytes.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes_after(0)
+    }
+
+    /// Size in bytes of the entries and bodies after `index` that are in memory.
+    pub fn bytes_after(&self, index: LogIndex) -> usize {
+        let skipped = index.saturating_sub(self.first() - 1) as usize;
+        self.offsets.get(skipped).map_or(0, |offset| (self.appended_bytes - offset) as usize)
     }
 
     /// Appends an entry at index `last() + 1`.
@@ -341,7 +351,8 @@ impl Log {
                 Settings::parse(&record.body).expect("the body of a settings entry was parsed when the entry arrived");
             self.settings.change(index, settings);
         }
-        self.bytes += record.bytes();
+        self.offsets.push_back(self.appended_bytes);
+        self.appended_bytes += record.bytes() as u64;
         self.records.push_back(record);
         self.len_peak = self.len_peak.max(self.records.len());
     }
@@ -356,7 +367,8 @@ impl Log {
             let Some(record) = self.records.pop_back() else { break };
             self.memberships.take_back(index);
             self.settings.take_back(index);
-            self.bytes -= record.bytes();
+            self.offsets.pop_back();
+            self.appended_bytes -= record.bytes() as u64;
             removed.push(record);
         }
         verify!(self.last() < from, "no replaced entry stays in the log");
@@ -378,7 +390,7 @@ impl Log {
         self.request_index.forget_old(retention.requests_min);
         let mut forgotten = 0;
         while self.first() <= applied
-            && (self.records.len() > retention.entries_max || self.bytes > retention.bytes_max)
+            && (self.records.len() > retention.entries_max || self.bytes() > retention.bytes_max)
         {
             let index = self.first();
             let Some(record) = self.records.pop_front() else { break };
@@ -388,7 +400,7 @@ impl Log {
                 self.forget_up_to((index, record.term));
             }
             self.compacted_time = self.compacted_time.max(record.entry.time);
-            self.bytes -= record.bytes();
+            self.offsets.pop_front();
             forgotten += 1;
         }
         verify!(forgotten == 0 || self.first() - 1 <= applied, "only applied entries leave the memory");
@@ -409,7 +421,7 @@ impl Log {
                 _ => {}
             }
         }
-        invariant!(bytes == self.bytes, "the size of the log is that of its entries");
+        invariant!(bytes == self.bytes(), "the size of the log is that of its entries");
         let are_followed = self.memberships.indices().filter(|index| *index >= first).eq(memberships)
             && self.settings.indices().filter(|index| *index >= first).eq(settings);
         invariant!(are_followed, "exactly the entries of the log set its memberships and settings");

@@ -421,8 +421,8 @@ impl Follower {
         let covered = execution.installing().unwrap_or(0);
         let behind = raft.commit() - execution.applied().max(covered);
         let entries_max = limits.retention.entries_max.max(limits.window_entries_max) as u64;
-        let bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max);
-        behind >= entries_max || behind > 0 && log.bytes() >= bytes_max && log.first() > execution.applied()
+        let bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max).min(limits.backlog_bytes_max);
+        behind >= entries_max || behind > 0 && log.bytes_after(execution.applied()) >= bytes_max
     }
 
     /// Buffers a received Append that cannot be accepted yet, because an earlier Append or a
@@ -1067,6 +1067,18 @@ mod tests {
             let (mut parts, mut follower) =
                 following(|config| (config.limits.retention.entries_max, config.limits.window_entries_max) = (3, 3));
             take(&mut parts, &mut follower, Append { commit, ..append(0, blanks(3)) });
+            assert_eq!(take(&mut parts, &mut follower, append(3, blanks(1))), acknowledged);
+        }
+    }
+
+    #[test]
+    fn only_unexecuted_entries_count_against_the_backlog() {
+        for (applied, acknowledged) in [(0, 3), (1, 4)] {
+            let (mut parts, mut follower) =
+                following(|config| config.limits.backlog_bytes_max = 3 * crate::log::entry::ENTRY_LEN);
+            take(&mut parts, &mut follower, Append { commit: 3, ..append(0, blanks(3)) });
+            parts.commit();
+            parts.execution.handle_applied(START, applied);
             assert_eq!(take(&mut parts, &mut follower, append(3, blanks(1))), acknowledged);
         }
     }
