@@ -81,6 +81,9 @@ pub(super) struct Search {
     turn: usize,
     /// When a node of the client's own cluster last answered a membership query.
     own_heard: Instant,
+    /// When the first silence since the latest reply began. The silence of a single request ends when
+    /// it times out, which may be sooner than [`SILENCES_WITHOUT_LEADER`].
+    unserved_since: Option<Instant>,
     counters: SearchCounters,
 }
 
@@ -97,6 +100,7 @@ impl Search {
             pause: PAUSE_MIN,
             turn: 0,
             own_heard: Instant::ZERO,
+            unserved_since: None,
             counters: SearchCounters::default(),
         }
     }
@@ -249,8 +253,11 @@ impl Search {
         if ours != 0 {
             let Some(since) = core.silent_since() else { return false };
             let (silence, silent_for) = (silence(core), now.since(since));
-            let is_gone = silent_for >= 2 * silence && self.own_heard <= since;
-            if !is_gone && silent_for < SILENCES_WITHOUT_LEADER * silence {
+            self.unserved_since.take_if(|unserved| *unserved < core.last_heard());
+            let unserved_for = now.since(*self.unserved_since.get_or_insert(since));
+            let is_gone = self.own_heard <= since;
+            let is_replaced = unserved_for >= SILENCES_WITHOUT_LEADER * silence;
+            if silent_for < 2 * silence || !(is_gone || is_replaced) {
                 return false;
             }
             tracing::warn!(cluster = %theirs, "another cluster has taken the place of the former one");

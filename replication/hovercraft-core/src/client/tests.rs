@@ -253,6 +253,33 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
 }
 
 #[test]
+fn a_client_with_a_short_timeout_leaves_a_cluster_that_stays_without_a_leader() {
+    let (own, other) = (ClusterId(1 << 32 | 1), ClusterId(2 << 32 | 2));
+    let config = ClientConfig { needs_cluster: true, give_up: 1000 * MS, ..ClientConfig::default() };
+    let mut world = World::with(config, &[1, 2], 1);
+    world.submit();
+    world.cluster = (own, Some(NodeId(1)));
+    world.report(1, 1, &[1, 2]);
+    world.open(1, 1);
+
+    let mut answers = [(1, (own, None)), (2, (other, Some(NodeId(2))))].into_iter().cycle();
+    let begun = world.now;
+    while world.endpoint.search_counters().clusters_replaced == 0 {
+        assert!(world.now.since(begun) < 10_000 * MS, "the client stays with its former cluster");
+        if world.endpoint.outstanding() == 0 {
+            world.submit();
+        }
+        assert!(world.step(Instant::FAR_FUTURE));
+        if !world.questions().is_empty() {
+            let (from, cluster) = answers.next().unwrap();
+            world.cluster = cluster;
+            world.report(from, 1, &[1, 2]);
+        }
+    }
+    assert!(world.now.since(begun) >= 3000 * MS);
+}
+
+#[test]
 fn a_new_client_asks_ever_more_rarely_and_takes_a_late_reply() {
     let config = ClientConfig { needs_cluster: true, ..ClientConfig::default() };
     let mut world = World::with(config, &[1], 1);

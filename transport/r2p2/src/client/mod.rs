@@ -207,10 +207,10 @@ pub struct Client {
     /// Whether new operations are held back, because the client is about to switch to another
     /// cryptographic key.
     is_changing_key: bool,
-    /// Start of the current silence. This is the time of the latest reply or DROP, or the time when
-    /// the client sent a request while none was in flight, whichever is later. Admin requests do
-    /// not count, and a new cluster id resets it.
+    /// Time of the latest reply or DROP. Admin requests do not count, and a new cluster id resets it.
     heard: Instant,
+    /// The last time that the client sent a request while none was in flight.
+    waits_since: Instant,
     /// Time of the latest reply to an operation that was sent in a session.
     answered: Option<Instant>,
     counters: ClientCounters,
@@ -263,6 +263,7 @@ impl Client {
             rejection: Bytes::new(),
             is_changing_key: false,
             heard: Instant::ZERO,
+            waits_since: Instant::ZERO,
             answered: None,
             counters: ClientCounters::default(),
             config,
@@ -644,7 +645,12 @@ impl Client {
     /// Returns since when the client has been waiting for any reply, or `None` if it waits for
     /// none. Admin requests do not count.
     pub fn silent_since(&self) -> Option<Instant> {
-        self.awaits_replies().then_some(self.heard)
+        self.awaits_replies().then_some(self.heard.max(self.waits_since))
+    }
+
+    /// Returns the time of the latest reply or DROP. Admin requests do not count.
+    pub const fn last_heard(&self) -> Instant {
+        self.heard
     }
 
     /// Returns the nodes that get a unicast copy of each request, because they have not answered a
@@ -853,7 +859,7 @@ impl Client {
     /// the first operation that the request will carry.
     fn start(&mut self, now: Instant, ticket: Ticket, role: Role, kind: Kind) -> RequestId {
         if !self.awaits_replies() {
-            self.heard = now;
+            self.waits_since = now;
         }
         let mut wait = (self.rtt.timeout() + self.congestion.spread()).min(self.config.retransmit_max);
         if role.is_update() {
