@@ -116,9 +116,9 @@ impl Problem {
     pub(super) fn of(outcome: Outcome, kind: Kind, last_error: impl FnOnce() -> LastError) -> Result<Bytes, Self> {
         let unknown = |status, title, cause: &str| {
             let remedy = match kind {
-                Kind::Read => "Then try again",
+                Kind::Read => "You can repeat the request",
                 Kind::Write => {
-                    "Then repeat the request with the same Idempotency-Key; without one, read the state first"
+                    "You can repeat the request with the same Idempotency-Key; without one, read the state first"
                 }
             };
             Self::new(status, title, format!("{cause}. {remedy}")).executed(Executed::without_reply(kind))
@@ -166,7 +166,7 @@ impl Problem {
             Outcome::ClusterReplaced => unknown(
                 StatusCode::GATEWAY_TIMEOUT,
                 "no reply",
-                "another cluster has taken the place of the former one",
+                "the cluster was replaced by a recovered or restored one while the request was in flight",
             ),
         })
     }
