@@ -169,7 +169,7 @@ impl Changes<'_> {
             AdminCommand::Remove { node, up_to } => {
                 let committed = raft.committed_membership();
                 let is_removed = committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
-                if is_removed { Ok(Change::None) } else { self.remove_up_to(node, up_to) }
+                if is_removed { Ok(Change::None) } else { self.remove(node, up_to) }
             }
             AdminCommand::Transfer { to } if to.is_some() && to == raft.leader().map(MemberId::node) => {
                 Ok(Change::None)
@@ -312,18 +312,14 @@ impl Changes<'_> {
         }
     }
 
-    /// Begins to remove a node, unless it has had a later incarnation than `up_to`.
-    fn remove_up_to(&self, node: NodeId, up_to: Option<Incarnation>) -> Result<Change, CommandError> {
+    /// Begins to remove a node, unless it has had a later incarnation than `up_to`. A leader that
+    /// would remove itself steps down instead.
+    pub(super) fn remove(&self, node: NodeId, up_to: Option<Incarnation>) -> Result<Change, CommandError> {
         self.may_change()?;
         if up_to.is_some() && self.raft().membership().last_incarnations().get(&node).copied() > up_to {
             return Err(ChangeError::Outdated(node).into());
         }
-        self.remove(node)
-    }
 
-    /// Begins to remove a node. A leader that would remove itself steps down instead.
-    pub(super) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
-        self.may_change()?;
         let next = self.raft().membership().without(node)?;
         if node == self.config.me.node() { Ok(Change::StepDown(self.successor())) } else { self.membership(&next) }
     }

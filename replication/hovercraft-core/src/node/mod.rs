@@ -627,7 +627,7 @@ impl Node {
     /// Removes a node from the group. A leader does not remove itself: it transfers leadership and
     /// returns [`CommandError::NotNow`]; the next leader must be told again.
     pub fn remove(&mut self, now: Instant, node: NodeId) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.remove(node))
+        self.change(now, |changes| changes.remove(node, None))
     }
 
     /// Makes this node the only member of the group, after a majority of the members has been lost

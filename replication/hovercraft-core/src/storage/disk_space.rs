@@ -42,6 +42,11 @@ impl DiskSpace {
         self.floor().saturating_add(bytes).saturating_sub(self.available)
     }
 
+    /// Returns how many bytes are missing to write `bytes` and stay above the reserve.
+    pub fn missing_above_reserve(self, bytes: u64) -> u64 {
+        self.reserve().saturating_add(bytes).saturating_sub(self.available)
+    }
+
     /// Maximum size of a WAL segment, which is the unit in which the WAL frees space.
     pub fn segment_max(self) -> u64 {
         SEGMENT_MIN.max(self.size / 64)

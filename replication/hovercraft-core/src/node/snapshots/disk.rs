@@ -45,7 +45,7 @@ impl Disk {
 
     /// Returns how many bytes are missing to write `bytes` and stay above the reserve.
     pub(super) fn missing_above_reserve(&self, bytes: u64) -> u64 {
-        self.space.map_or(0, |space| space.reserve().saturating_add(bytes).saturating_sub(space.available))
+        self.space.map_or(0, |space| space.missing_above_reserve(bytes))
     }
 
     /// Returns how many bytes are missing to keep anything for other members or backups.

@@ -1,7 +1,7 @@
 //! The lifecycle of a node's saved states: when one is saved, how long it stays, and who may read
 //! it (protocol.md §7.4, §7.18, §7.19). [`crate::snapshot`] describes their format and their store.
 //!
-//! The core asks the applier to freeze its state at one index, and nothing waits for the result. The
+//! The core asks the applier to freeze its state at one index, and execution continues while the
 //! store writes a snapshot file, or a [checkpoint](crate::table) if the service has tables. Others
 //! cannot read a checkpoint directly, so the node *exports* it as a view when they ask for it.
 //!
@@ -9,8 +9,8 @@
 //! |---|---|
 //! | [`Snapshots`] | when to save or export the state, and which chunks to serve |
 //! | [`Catalog`] | which saved states stay |
-//! | [`Wal`] | which entries the WAL may drop |
-//! | [`Pacer`] | when execution waits for a checkpoint |
+//! | [`Wal`] | which entries the WAL may drop, and when its size makes execution wait for a save |
+//! | [`Pacer`] | when the changes in memory make execution wait for a checkpoint |
 //! | [`Disk`] | what fits on the disk |
 //! | [`Transfer`] | how this node fetches a snapshot |
 
@@ -292,17 +292,23 @@ impl Snapshots {
             return true;
         }
 
-        let has_grown = if has_tables {
-            self.wal.unsaved().reaches(&self.checkpoint_limits, 1) || self.pacer.is_checkpoint_due(now)
-        } else {
-            self.wal.unsaved().reaches(&self.config.limits.snapshots, 1)
-        };
+        let has_grown = self.is_wal_due() || has_tables && self.pacer.is_checkpoint_due(now);
         // After an upgrade, a restart must not need the previous version.
         let is_upgraded = unsaved.contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
         // A received snapshot keeps the space of all its rows until a checkpoint replaces it.
         let is_received = unsaved.contains(&self.catalog.snapshot_index());
         let is_damaged = unsaved.contains(&self.wal.damaged_up_to());
         self.config.durable && (has_grown || is_upgraded || is_received || is_damaged)
+    }
+
+    /// Whether the WAL has grown enough for a save.
+    fn is_wal_due(&self) -> bool {
+        self.wal.unsaved().reaches(self.limits(), 1)
+    }
+
+    /// The limits for the kind of state that the store saves.
+    fn limits(&self) -> &SnapshotLimits {
+        if self.has_tables() { &self.checkpoint_limits } else { &self.config.limits.snapshots }
     }
 
     /// Asks the applier to freeze its state, if that state is sound and its file would fit.
@@ -317,8 +323,7 @@ impl Snapshots {
             self.protect_reserve(cx.now, self.file_len(), cx.out);
             // The state may have shrunk since the last snapshot, and nothing else can free the WAL. So
             // once that is due, the store has the last word on what fits.
-            let is_wal_due = self.wal.unsaved().reaches(&self.config.limits.snapshots, 1);
-            if self.catalog.is_full() || self.missing_for_file() > 0 && !is_wal_due {
+            if self.catalog.is_full() || self.missing_for_file() > 0 && !self.is_wal_due() {
                 return;
             }
         }
@@ -393,8 +398,7 @@ impl Snapshots {
         let is_paused = match self.state {
             State::Idle | State::Suspended => false,
             State::Saving { .. } => {
-                let limits = if self.has_tables() { &self.checkpoint_limits } else { &self.config.limits.snapshots };
-                execution.halted().is_some() || self.pacer.is_at_limit() || self.wal.is_at_limit(limits)
+                execution.halted().is_some() || self.pacer.is_at_limit() || self.wal.is_at_limit(self.limits())
             }
             State::Backoff { .. } => execution.halted().is_none() && self.pacer.is_at_limit(),
         };
