@@ -371,8 +371,7 @@ pub struct Limits {
     /// yet.
     pub window_bytes_max: usize,
     /// Bytes of unexecuted entries at which a follower accepts no more requests, if that is less than
-    /// it may keep in memory. It must exceed the leader's window, or a decision to skip an entry could
-    /// not reach a follower whose service has panicked (protocol.md §7.9).
+    /// it may keep in memory.
     pub backlog_bytes_max: usize,
     /// The parameter W: maximum number of entries by which a follower may lag the leader's last
     /// index and still count as in step (receiving the shared Append).
@@ -464,7 +463,7 @@ impl Limits {
     pub fn within_disk(mut self, disk: DiskSpace) -> Self {
         // While execution waits for a checkpoint, these two stop the WAL of a leader and of a follower.
         let backlog_max = disk.backlog_max().max(self.queue_bytes_min() as u64);
-        self.window_bytes_max = at_most(self.window_bytes_max, backlog_max / 2);
+        self.window_bytes_max = at_most(self.window_bytes_max, backlog_max);
         self.backlog_bytes_max = at_most(self.backlog_bytes_max, backlog_max);
         self.snapshots = self.snapshots.within_disk(disk);
         self

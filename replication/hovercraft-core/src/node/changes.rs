@@ -701,7 +701,7 @@ mod tests {
     fn a_follower_refuses_a_change_and_a_recovery_and_names_its_leader() {
         let (parts, leader) = (Parts::following(|_| {}), NodeId(2));
         assert_eq!(
-            changes(&parts, None, START).remove(NodeId(3)).err(),
+            changes(&parts, None, START).remove(NodeId(3), None).err(),
             Some(CommandError::NotLeader { leader: Some(leader) })
         );
         assert_eq!(changes(&parts, None, START).recover().err(), Some(CommandError::NotLost { leader }));
@@ -725,8 +725,8 @@ mod tests {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.acknowledge(at(101), &mut leader, 2);
         let changes = changes(&parts, Some(&leader), at(101));
-        assert!(matches!(changes.remove(NodeId(3)), Ok(Change::Propose(_))));
-        assert_eq!(changes.remove(NodeId(2)).err(), Some(ChangeError::NoQuorum(member(2), 1, 2).into()));
+        assert!(matches!(changes.remove(NodeId(3), None), Ok(Change::Propose(_))));
+        assert_eq!(changes.remove(NodeId(2), None).err(), Some(ChangeError::NoQuorum(member(2), 1, 2).into()));
     }
 
     #[test]
@@ -775,7 +775,7 @@ mod tests {
     #[test]
     fn a_leader_steps_down_instead_of_removing_itself() {
         let (parts, leader) = Parts::leading(|_| {});
-        assert!(matches!(changes(&parts, Some(&leader), START).remove(NodeId(1)), Ok(Change::StepDown(Some(_)))));
+        assert!(matches!(changes(&parts, Some(&leader), START).remove(NodeId(1), None), Ok(Change::StepDown(Some(_)))));
     }
 
     #[test]

@@ -421,7 +421,11 @@ impl Follower {
         let covered = execution.installing().unwrap_or(0);
         let behind = raft.commit() - execution.applied().max(covered);
         let entries_max = limits.retention.entries_max.max(limits.window_entries_max) as u64;
-        let bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max).min(limits.backlog_bytes_max);
+        let mut bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max);
+        // After a panic, the decision to skip the entry comes after the leader's whole window (§7.9).
+        if execution.halted().is_none() {
+            bytes_max = bytes_max.min(limits.backlog_bytes_max);
+        }
         behind >= entries_max || behind > 0 && log.bytes_after(execution.applied()) >= bytes_max
     }
 
