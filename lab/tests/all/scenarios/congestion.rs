@@ -192,6 +192,14 @@ fn a_client_does_not_take_its_own_copies_for_a_queue() {
     assert_link_is_used(&setup, 220.0);
 }
 
+/// §9: the leader is the last node to get each packet, and its requests follow those of two followers.
+#[test]
+fn a_client_does_not_take_the_copies_of_its_earlier_requests_for_a_queue() {
+    let mut setup = narrow_and_distant(1_040_287_813_045);
+    setup.world.unicast = true;
+    assert_link_is_used(&setup, 220.0);
+}
+
 /// §9 Without the rule: a node answers direct reads in bursts, and their client uses a third of a
 /// narrow link.
 #[test]

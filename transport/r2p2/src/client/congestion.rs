@@ -11,6 +11,7 @@
 //! long one that exceeds it. The packets of long replies, which the client requests (pulls), also
 //! have the whole window.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::Rng;
@@ -183,9 +184,8 @@ pub(super) struct Congestion {
     /// count only on network paths whose minimum delay is confirmed. Only the first request of a
     /// burst can set this field, but any request can clear it.
     waited: Option<Instant>,
-    /// Time until which further requests count as part of the latest burst of requests; see
-    /// [`BURST`].
-    burst_ends: Instant,
+    /// The time during which requests count as part of the latest [burst](BURST).
+    burst: Range<Instant>,
     operations: usize,
     /// Bytes in flight, counted separately for single-packet and multi-packet requests, and indexed
     /// by [`Length`].
@@ -228,7 +228,7 @@ impl Congestion {
             paths: Vec::new(),
             spread: Duration::ZERO,
             waited: None,
-            burst_ends: Instant::ZERO,
+            burst: Instant::ZERO..Instant::ZERO,
             operations: 0,
             bytes: [0; 2],
             resume: [Instant::ZERO; 2],
@@ -285,21 +285,31 @@ impl Congestion {
 
     /// Reserves room in the congestion windows for a request of `len` bytes that is sent now. If
     /// `length` says that it has several packets, also computes their pacing, given that the client
-    /// gives up at `deadline`. Returns `None` if congestion control is off.
+    /// gives up at `deadline`. Each packet may also be sent as `copies` unicast copies. Returns `None`
+    /// if congestion control is off.
     #[inline]
-    pub(super) fn claim(&mut self, now: Instant, length: Length, len: usize, deadline: Instant) -> Option<Claim> {
+    pub(super) fn claim(
+        &mut self,
+        now: Instant,
+        length: Length,
+        len: usize,
+        copies: usize,
+        deadline: Instant,
+    ) -> Option<Claim> {
         if !self.is_enabled {
             return None;
         }
-        let follows = now < self.burst_ends;
+        let follows = now < self.burst.end;
         if !follows {
-            // A long request occupies a narrow link for longer. Failure that this prevents: replies
-            // of a near and a distant node arrive in pairs. The second request of each pair waits
-            // behind the first, and the client uses a third of the link.
-            self.burst_ends = now + BYTE_TIME.saturating_mul(len as u32).clamp(BURST, BURST_MAX);
+            self.burst = now..now + BURST;
         }
         let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO, follows };
         if length == Length::Long {
+            // Each long request occupies a narrow link for longer. Replies of near and distant nodes
+            // arrive in groups, so the next requests wait behind each other, which is no congestion.
+            let starts = if follows { self.burst.end } else { now };
+            let ends = starts + BYTE_TIME.saturating_mul((len * (1 + copies)) as u32);
+            self.burst.end = ends.clamp(self.burst.end, self.burst.start + BURST_MAX);
             claim.paced = self.pacing(claim, deadline.since(now));
         }
         self.operations += 1;

@@ -806,7 +806,7 @@ impl Client {
         let len = operation.body.len();
         let length = Length::of(len, &self.config);
         self.congestion.note_wait(now, operation.submitted, self.config.give_up);
-        let claim = self.congestion.claim(now, length, len, operation.deadline);
+        let claim = self.congestion.claim(now, length, len, self.paths.copies(&self.config), operation.deadline);
         if self.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
             self.send_alone(now, role, kind, operation, claim);
             return;
