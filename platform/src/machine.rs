@@ -64,17 +64,17 @@ pub fn memory() -> Option<u64> {
     // SAFETY: the calls access no memory.
     let (pages, page) = unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
     let installed = u64::try_from(pages).ok().map(|pages| pages * page as u64);
-    installed.into_iter().chain(limit_of_cgroup("memory.max")).min()
+    installed.into_iter().chain(limit_of_cgroup("memory", "memory.limit_in_bytes", "memory.max")).min()
 }
 
 /// Returns whether a quota pauses this process when it has used its share of processor time.
 pub fn has_processor_quota() -> bool {
-    limit_of_cgroup("cpu.max").is_some()
+    limit_of_cgroup("cpu", "cpu.cfs_quota_us", "cpu.max").is_some()
 }
 
-fn limit_of_cgroup(file: &str) -> Option<u64> {
-    prefer_linux!(machine::limit_of_cgroup(file));
-    _ = file;
+fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) -> Option<u64> {
+    prefer_linux!(machine::limit_of_cgroup(controller, v1_file, v2_file));
+    _ = (controller, v1_file, v2_file);
     None
 }
 

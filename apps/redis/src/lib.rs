@@ -26,6 +26,8 @@ pub use service::Redis;
 
 /// Default of `limits.log_bytes_max`: four times the longest request.
 const LOG_BYTES_MAX: usize = 64 << 20;
+/// Default of `limits.reply_cache_bytes_max`: four times the longest reply.
+const REPLY_CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// Adapts `config` to the Redis service: where a setting still has the general default, applies
 /// this service's own default. Also clamps `limits.reply_max` to the range that the service needs.
@@ -33,6 +35,9 @@ pub fn configure(config: &mut ClusterConfig) {
     let (limits, default) = (&mut config.limits, LimitsSection::default());
     if limits.request_max == default.request_max {
         limits.request_max = request::LEN_MAX.min(limits.unordered_bytes_max);
+    }
+    if limits.reply_cache_bytes_max == default.reply_cache_bytes_max {
+        limits.reply_cache_bytes_max = REPLY_CACHE_BYTES_MAX;
     }
     let reply_max =
         if limits.reply_max == default.reply_max { limits.reply_cache_bytes_max / 2 } else { limits.reply_max };

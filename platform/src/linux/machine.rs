@@ -1,7 +1,7 @@
 //! A machine with Linux.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub(crate) fn uptime() -> Duration {
@@ -14,15 +14,45 @@ pub(crate) fn is_clock_synchronised() -> Option<bool> {
     (state != -1).then_some(state != libc::TIME_ERROR)
 }
 
-/// Returns the lowest value of the limit in `file` among this process's control group and its
-/// parents.
-pub(crate) fn limit_of_cgroup(file: &str) -> Option<u64> {
+/// Returns the lowest limit of `controller` among this process's control group and its parents.
+/// Its file has another name in each version of cgroups.
+pub(crate) fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let own = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
-    own.ancestors().filter_map(|group| super::number(Path::new("/sys/fs/cgroup").join(group).join(file), "")).min()
+    limit_files(&groups, controller, v1_file, v2_file).into_iter().filter_map(|file| super::number(file, "")).min()
+}
+
+/// Returns the files that may hold a limit, given the text of `/proc/self/cgroup`. A container sees
+/// its own group as the root of the hierarchy, which is the last parent.
+fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> Vec<PathBuf> {
+    let root = Path::new("/sys/fs/cgroup");
+    let mut files = Vec::new();
+    for line in groups.lines() {
+        let Some((controllers, own)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(":/")) else {
+            continue;
+        };
+        let groups = Path::new(own).ancestors();
+        if controllers.is_empty() {
+            files.extend(groups.map(|group| root.join(group).join(v2_file)));
+        } else if controllers.split(',').any(|name| name == controller) {
+            files.extend(groups.map(|group| root.join(controller).join(group).join(v1_file)));
+        }
+    }
+    files
 }
 
 pub(crate) fn processor() -> Option<String> {
     let text = fs::read_to_string("/proc/cpuinfo").ok()?;
     text.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1.trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_searched_in_all_parents_of_both_versions() {
+        let groups = "5:cpuset:/other\n4:cpu,cpuacct:/docker/1\n0::/slice\n";
+        let expected = ["cpu/docker/1/v1", "cpu/docker/v1", "cpu/v1", "slice/v2", "v2"];
+        assert_eq!(limit_files(groups, "cpu", "v1", "v2"), expected.map(|file| Path::new("/sys/fs/cgroup").join(file)));
+    }
 }

@@ -3,7 +3,7 @@
 use hovercraft_platform::machine;
 use hovercraft_platform::process::{self, Resource};
 use hovercraft_platform::thread::may_be_realtime;
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 
 use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};
@@ -35,10 +35,17 @@ pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
         }
     }
     let limits = &config.limits;
-    let queues = (limits.log_bytes_max + limits.unordered_bytes_max + limits.reply_cache_bytes_max) as u64;
-    if let Some(memory) = machine::memory().filter(|memory| *memory < queues) {
-        let what = format!("a node may use {} of memory, but its queues {}", short_bytes(memory), short_bytes(queues));
-        findings.push(Warning.of(CHECK, what).todo("Give it more memory, or lower `limits.log_bytes_max`."));
+    // Without `memory_bytes`, a durable node sizes its queues for the memory that it finds.
+    let (key, needed) = match config.durability() {
+        Durability::Memory => {
+            ("log_bytes_max", limits.log_bytes_max + limits.unordered_bytes_max + limits.reply_cache_bytes_max)
+        }
+        _ => ("memory_bytes", limits.memory_bytes.unwrap_or(0)),
+    };
+    if let Some(memory) = machine::memory().filter(|memory| *memory < needed as u64) {
+        let [memory, needed] = [memory, needed as u64].map(short_bytes);
+        let what = format!("a node may use {memory} of memory, but its limits add up to {needed}");
+        findings.push(Warning.of(CHECK, what).todo(format!("Give it more memory, or lower `limits.{key}`.")));
     }
     if machine::has_processor_quota() {
         let finding = Advice.of(CHECK, "a CPU quota can pause a node for long enough to cause an election");

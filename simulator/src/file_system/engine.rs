@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
+use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit};
 
 use hovercraft_storage::file_system::{Access, File, Files};
 use hovercraft_storage::space::check_growth;
@@ -165,12 +165,7 @@ impl Version for Contents {
         self.fault.check().and_then(|()| self.pairs.get(table, key))
     }
 
-    fn scan(
-        &self,
-        table: TableId,
-        scan: Scan<'_>,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StorageError> {
+    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Result<(), StorageError> {
         self.pairs.scan(table, scan, each)
     }
 }

@@ -153,7 +153,8 @@ pub const FEATURES: &[Feature] = &[
     feature("session-limits", |o| {
         let limits = hovercraft_core::session::SessionLimits::default();
         (o.session_expiry, o.sessions_max) = (limits.session_expiry, limits.sessions_max);
-        (o.reply_cache_bytes_max, o.seq_window) = (limits.cache_bytes_max, limits.seq_window);
+        o.reply_cache_bytes_max = super::workload::ENOUGH_FOR_ALL_REPLIES;
+        o.seq_window = limits.seq_window;
     }),
     feature("short-log", |o| o.retained_entries_max = hovercraft_core::Limits::default().retention.entries_max),
     feature("snapshots", |o| o.snapshot_after = hovercraft_core::Limits::default().snapshots.after_entries),

@@ -23,7 +23,7 @@ use crate::checkers::Violation;
 use crate::streams::stream;
 
 /// A cache of this size never evicts the replies of a run.
-const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
+pub(super) const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 
 /// Mean time after which a client cancels an operation, if it does.
 const TIMEOUT: Duration = Duration::from_millis(5);

@@ -1,6 +1,7 @@
 //! Configuration of an [`Applier`](super::Applier).
 
 use r2p2::Address;
+use r2p2::server::RESPONSE_BYTES_MAX;
 use r2p2::wire::{HEADER_LEN, PAYLOAD_MAX};
 
 use crate::Format;
@@ -19,6 +20,9 @@ pub struct ApplierConfig {
     pub me: NodeId,
     /// Maximum UDP payload to a client in bytes, including the header.
     pub packet_max: usize,
+    /// Memory in bytes for the replies of several packets, which are kept until their clients have
+    /// pulled them.
+    pub response_bytes_max: usize,
     /// Initial epoch (version number) of the membership. Responses report it to clients until the
     /// log or a [`Work::Epoch`](super::Work::Epoch) raises it.
     pub epoch: u64,
@@ -54,6 +58,7 @@ impl ApplierConfig {
         Self {
             me,
             packet_max: HEADER_LEN + PAYLOAD_MAX,
+            response_bytes_max: RESPONSE_BYTES_MAX,
             epoch: 1,
             settings: Settings::default(),
             format: Format::NEWEST,

@@ -21,7 +21,6 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 
-use bytes::{Buf, BufMut};
 use r2p2::Instant;
 
 use super::numbering::Numbering;
@@ -34,6 +33,7 @@ use crate::panics::catch;
 use crate::restore::{RestoreError, array, read_error, read_exactly};
 use crate::service::table::scope;
 use crate::service::{AgreedClock, Machine, SnapshotView, Timers, UnixTime};
+use crate::session::fields::{FieldReader, write_u64s};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 use crate::snapshot::{SnapshotStoreEvent, SnapshotWanted};
@@ -120,19 +120,11 @@ impl Frozen {
     /// is reported in the returned event and not as an error.
     pub fn save(self, store: &Store, wanted: &SnapshotWanted) -> Result<SnapshotStoreEvent, StorageError> {
         let (growth, generation) = self.origin();
-        let saved = self.into_parts().map_err(|error| StorageError::State(error.to_string()));
-        match saved.and_then(|(images, state)| store.commit(wanted, generation, &images, &state.into())) {
+        match store.commit(wanted, generation, |to| self.write_without_tables(to)) {
             Ok(Some(info)) => Ok(SnapshotStoreEvent::Saved { info, growth }),
             Ok(None) => Ok(SnapshotStoreEvent::NotSaved(None)),
             Err(error) => SnapshotStoreEvent::of_failed_save(error),
         }
-    }
-
-    /// Splits this copy of the replicated state into the service's key-value tables and the
-    /// serialized rest of the state.
-    pub(crate) fn into_parts(self) -> io::Result<(Vec<Image>, Vec<u8>)> {
-        let mut rest = Vec::new();
-        self.write_without_tables(&mut rest).map(|tables| (tables, rest))
     }
 
     /// Writes a snapshot without the service's key-value tables, and returns those tables. It
@@ -177,13 +169,13 @@ impl Head {
         to.write_all(&sections.applied.to_be_bytes())?;
         to.write_all(&[u8::from(hash.is_some())])?;
         to.write_all(&hash.unwrap_or(0).to_be_bytes())?;
-        write_section(to, SECTION_SETTINGS, &sections.settings.emit())?;
-        write_section(to, SECTION_SESSIONS, &sections.sessions.snapshot())?;
-        write_section(to, SECTION_PENDING, &sections.emit_pending())?;
+        write_section(to, SECTION_SETTINGS, |to| to.write_all(&sections.settings.emit()))?;
+        write_section(to, SECTION_SESSIONS, |to| sections.sessions.write(to))?;
+        write_section(to, SECTION_PENDING, |to| sections.write_pending(to))?;
         let hashes = [&sections.replies_hash.to_be_bytes()[..], &program.to_be_bytes(), &(!program).to_be_bytes()];
-        write_section(to, SECTION_HASHES, &hashes.concat())?;
+        write_section(to, SECTION_HASHES, |to| to.write_all(&hashes.concat()))?;
         if sections.numbering != Numbering::plain(sections.applied, sections.settings.timeline) {
-            write_section(to, SECTION_NUMBERING, sections.numbering.to_numbers().map(u64::to_be_bytes).as_flattened())?;
+            write_section(to, SECTION_NUMBERING, |to| write_u64s(to, sections.numbering.to_numbers()))?;
         }
         to.write_all(&SECTION_END.to_be_bytes())
     }
@@ -214,8 +206,8 @@ impl Head {
         let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?);
         let settings = settings.ok_or(Bad::Damaged("the settings cannot be read"))?;
         replicated.check_fit(&settings.service)?;
-        let sessions = SessionTable::restore(settings.sessions, &read_section(from, SECTION_SESSIONS)?)?;
-        let (clock, timers, unacknowledged) = parse_pending(&read_section(from, SECTION_PENDING)?)?;
+        let sessions = stream_section(from, SECTION_SESSIONS, |from| SessionTable::read(settings.sessions, from))?;
+        let (clock, timers, unacknowledged) = stream_section(from, SECTION_PENDING, read_pending)?;
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);
         let replies_hash = u64::from_be_bytes(array(&mut hashes)?);
         let [program, complement] = [array(&mut hashes)?, array(&mut hashes)?].map(u32::from_be_bytes);
@@ -251,18 +243,11 @@ impl Sections {
     }
 
     /// Encodes the agreed time of day, the timers and the unacknowledged messages.
-    fn emit_pending(&self) -> Vec<u8> {
+    fn write_pending(&self, to: &mut dyn Write) -> io::Result<()> {
         let Self { clock, timers, unacknowledged, .. } = self;
-        let mut to = Vec::new();
-        to.put_u64(clock.zero.as_nanos());
-        to.put_u64(clock.floor.as_nanos());
-        to.put_u64(timers.len() as u64);
-        for (at, id) in timers.iter() {
-            to.put_u64(at.as_nanos());
-            to.put_u64(id);
-        }
-        unacknowledged.emit(&mut to);
-        to
+        write_u64s(to, [clock.zero.as_nanos(), clock.floor.as_nanos(), timers.len() as u64])?;
+        write_u64s(to, timers.iter().flat_map(|(at, id)| [at.as_nanos(), id]))?;
+        unacknowledged.write(to)
     }
 }
 
@@ -298,31 +283,73 @@ pub(super) fn read_service(
     Ok(())
 }
 
-fn write_section(to: &mut dyn Write, kind: u16, bytes: &[u8]) -> io::Result<()> {
+/// Calls `write` twice: to measure the section, and to write it. Buffering it would take as much
+/// memory as the state that it contains.
+fn write_section(to: &mut dyn Write, kind: u16, write: impl Fn(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    let mut len = Length(0);
+    write(&mut len)?;
+
     to.write_all(&kind.to_be_bytes())?;
-    to.write_all(&(bytes.len() as u64).to_be_bytes())?;
-    to.write_all(bytes)
+    to.write_all(&len.0.to_be_bytes())?;
+    write(to)
 }
 
-fn parse_pending(mut from: &[u8]) -> Result<(AgreedClock, Timers, Unacknowledged), SnapshotError> {
-    let [zero, floor] = [from.try_get_u64()?, from.try_get_u64()?].map(UnixTime::from_nanos);
+/// Counts the bytes that are written to it.
+struct Length(u64);
+
+impl Write for Length {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn read_pending(from: &mut FieldReader<'_>) -> Result<(AgreedClock, Timers, Unacknowledged), SnapshotError> {
+    let zero = UnixTime::from_nanos(from.u64()?);
+    let floor = UnixTime::from_nanos(from.u64()?);
+
     let mut timers = Timers::default();
-    for _ in 0..from.try_get_u64()? {
-        let at = Instant::from_nanos(from.try_get_u64()?);
-        let id = from.try_get_u64()?;
+    for _ in 0..from.u64()? {
+        let at = Instant::from_nanos(from.u64()?);
+        let id = from.u64()?;
         timers.set(id, at).map_err(|_| SnapshotError::Damaged("there are too many timers"))?;
     }
-    let unacknowledged = Unacknowledged::parse(&mut from)?;
-    let is_complete = from.is_empty();
-    is_complete.then_some((AgreedClock { zero, floor }, timers, unacknowledged)).ok_or(SnapshotError::Truncated)
+
+    let unacknowledged = Unacknowledged::read(from)?;
+    if !from.is_at_end() {
+        return Err(SnapshotError::Truncated);
+    }
+    Ok((AgreedClock { zero, floor }, timers, unacknowledged))
 }
 
-/// Reads the next section of a snapshot, and returns its contents. Fails unless the section's type
-/// tag is `kind`.
+/// Returns the contents of the next section, which must be of this `kind`.
 fn read_section(from: &mut dyn Read, kind: u16) -> Result<Vec<u8>, RestoreError> {
+    let len = read_section_len(from, kind)?;
+    read_exactly(from, len)
+}
+
+/// Decodes the next section, which must be of this `kind`, without buffering it.
+fn stream_section<T>(
+    from: &mut dyn Read,
+    kind: u16,
+    read: impl FnOnce(&mut FieldReader<'_>) -> Result<T, SnapshotError>,
+) -> Result<T, RestoreError> {
+    let len = read_section_len(from, kind)?;
+    let mut fields = FieldReader::new(from, len);
+    let section = read(&mut fields);
+    match fields.into_error() {
+        Some(error) => Err(read_error(&error)),
+        None => Ok(section?),
+    }
+}
+
+fn read_section_len(from: &mut dyn Read, kind: u16) -> Result<u64, RestoreError> {
     if u16::from_be_bytes(array(from)?) != kind {
         return Err(SnapshotError::Damaged("a section is missing").into());
     }
-    let len = u64::from_be_bytes(array(from)?);
-    read_exactly(from, len)
+    Ok(u64::from_be_bytes(array(from)?))
 }

@@ -69,7 +69,7 @@ use replicated::{Replicated, Turn};
 use reply_writer::{ReplyWriter, Response};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
 use scheduler::{Lender, Next, Retired, Scheduler, Started};
-pub use unacknowledged::MESSAGE_BYTES_MAX;
+pub use unacknowledged::{MESSAGE_BYTES_MAX, message_bytes_max};
 pub use work::{Committed, Operations, Part, SLICE, Work};
 
 /// Callback with which the applier sends a packet to an address. The driver (the code that runs the
@@ -870,9 +870,12 @@ impl Applier {
     /// # Panics
     /// As for [`restore`](Self::restore), and if there is no checkpoint.
     pub fn resume(&mut self, info: &SnapshotInfo) -> Result<(), RestoreError> {
-        let (tables, rest) = self.store().expect("only a durable node has checkpoints").resume(info.id)?;
-        let from = &mut &rest[..];
-        self.restore_with(tables, (u16::from_be_bytes(crate::restore::array(from)?), from))
+        let store = Arc::clone(self.store().expect("only a durable node has checkpoints"));
+        let (tables, mut rest) = store.resume(info.id)?;
+        let version = crate::restore::array(&mut rest).map(u16::from_be_bytes);
+        let restored = version.and_then(|version| self.restore_with(tables, (version, &mut rest)));
+        // A failed read of the file is the cause of any other error.
+        restored.map_err(|error| store.check().err().map_or(error, RestoreError::from))
     }
 
     fn restore_with(

@@ -530,7 +530,8 @@ impl Replicated {
             counters.messages_too_long += u64::from(body.is_none());
             // A client of an earlier version might misread the message, so it misses it instead.
             let body = body.filter(|_| self.sessions.compatibility(client).fits());
-            counters.messages_dropped += self.unacknowledged.push(client, index, body);
+            let bytes_max = super::message_bytes_max(self.settings.reply_max);
+            counters.messages_dropped += self.unacknowledged.push(client, index, body, bytes_max);
             // The client may acknowledge the message before the next digest.
             self.replies_hash = self.replies_hash.wrapping_add(self.unacknowledged.hash());
             if let Some(deliver) = &mut deliver

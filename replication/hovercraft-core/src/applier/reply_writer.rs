@@ -136,7 +136,7 @@ impl ReplyWriter {
             packet_max,
             origin: Origin { cluster: settings.cluster, epoch, timing: None },
             responses: Responder {
-                alone: Responses::new(packet_max),
+                alone: Responses::new(packet_max).with_limit(config.response_bytes_max),
                 shared: SharedResponse::new(packet_max),
                 is_continued: false,
                 detour: None,

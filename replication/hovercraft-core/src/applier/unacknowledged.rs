@@ -6,9 +6,10 @@
 //! nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, Write};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST, Sack};
 use r2p2::{Handle, Instant, OrderedSlab};
 
@@ -16,14 +17,21 @@ use super::retransmitter::{Retransmitter, Round};
 use crate::id::LogIndex;
 use crate::mixing::{mix, mix_bytes};
 use crate::session::SnapshotError;
+use crate::session::fields::{FieldReader, write_body, write_u64s};
 
 /// Maximum total size, in bytes, of the messages that the service has pushed to clients and that
 /// are not acknowledged yet. Each message counts as its body length plus [`MESSAGE_COST`].
 ///
 /// Beyond the limit, the oldest messages are dropped, even those of sessions that use little space.
 /// Messages to dead clients can therefore push out messages that live clients still need
-/// retransmitted.
-pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// retransmitted. A cluster with very large replies keeps [more](message_bytes_max).
+pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
+
+/// Returns the limit on unacknowledged messages in a cluster whose replies, and so messages, have up
+/// to `reply_max` bytes: [`MESSAGE_BYTES_MAX`], or four such messages if that is more.
+pub fn message_bytes_max(reply_max: usize) -> usize {
+    MESSAGE_BYTES_MAX.max(reply_max.saturating_mul(4))
+}
 
 /// Time for which a message from the service may stay unacknowledged before the leader first probes
 /// the client for an acknowledgement. An acknowledgement normally takes 10 ms and two round trips.
@@ -164,8 +172,8 @@ impl Message {
 impl Unacknowledged {
     /// Stores a message from the service for the open session `client`, until the client
     /// acknowledges it. `index` is the log entry that produced the message. Returns how many older
-    /// messages were dropped to make room.
-    pub(super) fn push(&mut self, client: u64, index: LogIndex, body: Option<Bytes>) -> u64 {
+    /// messages were dropped to stay within `bytes_max`.
+    pub(super) fn push(&mut self, client: u64, index: LogIndex, body: Option<Bytes>, bytes_max: usize) -> u64 {
         let queue = self.queues.entry(client).or_insert_with(|| Queue::new(0, 1));
         if queue.acknowledged + 1 == queue.next {
             self.probes.fresh.insert(client);
@@ -179,7 +187,7 @@ impl Unacknowledged {
         (self.bytes, queue.bytes) = (self.bytes + message.cost(), queue.bytes + message.cost());
         queue.kept.push_back(self.messages.push_back(message));
         let mut dropped = 0;
-        while self.bytes > MESSAGE_BYTES_MAX
+        while self.bytes > bytes_max
             && let Some(oldest) = self.messages.front()
         {
             let client = self.messages.get(oldest).client;
@@ -378,28 +386,29 @@ impl Unacknowledged {
 
     /// Serializes the state of each client's message queue, and the service's messages that the
     /// clients have not acknowledged yet.
-    pub(super) fn emit(&self, to: &mut Vec<u8>) {
-        to.put_u64(self.queues.len() as u64);
+    pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        write_u64s(to, [self.queues.len() as u64])?;
         for (client, queue) in &self.queues {
-            [*client, queue.acknowledged, queue.next].into_iter().for_each(|number| to.put_u64(number));
+            write_u64s(to, [*client, queue.acknowledged, queue.next])?;
         }
-        to.put_u64(self.messages.len() as u64);
+
+        write_u64s(to, [self.messages.len() as u64])?;
         for message in self.messages.iter() {
-            [message.client, message.number, message.index].into_iter().for_each(|number| to.put_u64(number));
-            to.put_u8(u8::from(message.body.is_some()));
+            write_u64s(to, [message.client, message.number, message.index])?;
+            to.write_all(&[u8::from(message.body.is_some())])?;
             if let Some(body) = &message.body {
-                to.put_u64(body.len() as u64);
-                to.put_slice(body);
+                write_body(to, body)?;
             }
         }
+        Ok(())
     }
 
-    /// Decodes the output of [`Self::emit`]. It is safe to call with arbitrary bytes.
-    pub(super) fn parse(from: &mut &[u8]) -> Result<Self, SnapshotError> {
+    /// Decodes the output of [`Self::write`]. It is safe to call with arbitrary bytes.
+    pub(super) fn read(from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
         let damaged = SnapshotError::Damaged("a message to a client is out of order");
         let mut table = Self::default();
-        for _ in 0..from.try_get_u64()? {
-            let (client, acknowledged, next) = (from.try_get_u64()?, from.try_get_u64()?, from.try_get_u64()?);
+        for _ in 0..from.u64()? {
+            let (client, acknowledged, next) = (from.u64()?, from.u64()?, from.u64()?);
             if acknowledged >= next {
                 return Err(damaged);
             }
@@ -412,16 +421,9 @@ impl Unacknowledged {
         }
         // The number that the next message of each session must have.
         let mut expected = BTreeMap::new();
-        for _ in 0..from.try_get_u64()? {
-            let (client, number, index) = (from.try_get_u64()?, from.try_get_u64()?, from.try_get_u64()?);
-            let body = if from.try_get_u8()? == 0 {
-                None
-            } else {
-                let len = usize::try_from(from.try_get_u64()?).map_err(|_| SnapshotError::Truncated)?;
-                let (body, rest) = from.split_at_checked(len).ok_or(SnapshotError::Truncated)?;
-                *from = rest;
-                Some(Bytes::copy_from_slice(body))
-            };
+        for _ in 0..from.u64()? {
+            let (client, number, index) = (from.u64()?, from.u64()?, from.u64()?);
+            let body = if from.u8()? == 0 { None } else { Some(from.body()?.into()) };
             let Some(queue) = table.queues.get_mut(&client) else { return Err(damaged) };
             if expected.insert(client, number + 1).is_some_and(|expected| expected != number) {
                 return Err(damaged);
@@ -440,7 +442,17 @@ impl Unacknowledged {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Buf;
+
     use super::*;
+
+    fn push(table: &mut Unacknowledged, client: u64, index: LogIndex, body: Option<Bytes>) -> u64 {
+        table.push(client, index, body, MESSAGE_BYTES_MAX)
+    }
+
+    fn read(from: &mut &[u8]) -> Result<Unacknowledged, SnapshotError> {
+        Unacknowledged::read(&mut FieldReader::new(from, u64::MAX))
+    }
 
     fn bytes(text: &str) -> Option<Bytes> {
         Some(Bytes::copy_from_slice(text.as_bytes()))
@@ -469,7 +481,7 @@ mod tests {
     fn clients_are_probed_until_they_have_acknowledged_their_messages() {
         let mut table = Unacknowledged::default();
         for (client, text) in [(7, "a"), (8, "b"), (7, "c")] {
-            assert_eq!(table.push(client, 5, bytes(text)), 0);
+            assert_eq!(push(&mut table, client, 5, bytes(text)), 0);
         }
         assert_eq!(table.first_copy(7).map(|message| (message.number, message.body)), Some((2, Some(&b"c"[..]))));
         assert_eq!(probes(&mut table, at(0), false), []);
@@ -492,16 +504,16 @@ mod tests {
         let mut table = Unacknowledged::default();
         let (body, count) = (Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]), MESSAGE_BYTES_MAX as u64 >> 20);
         for number in 1..=count {
-            assert_eq!(table.push(7, 5, Some(body.clone())), 0);
+            assert_eq!(push(&mut table, 7, 5, Some(body.clone())), 0);
             assert_eq!(table.first_copy(7).is_some(), number <= INBOX_BYTES as u64 >> 20, "message {number}");
         }
-        assert_eq!((table.fill().1, table.push(7, 6, bytes("b"))), (MESSAGE_BYTES_MAX, 1));
+        assert_eq!((table.fill().1, push(&mut table, 7, 6, bytes("b"))), (MESSAGE_BYTES_MAX, 1));
         assert_eq!(
             (retransmitted(&mut table, 1..2), probes(&mut table, at(0), true)),
             (vec![0], vec![(7, count + 1, 2)])
         );
         // Another client's message drops all of them.
-        assert_eq!(table.push(8, 7, Some(vec![0; MESSAGE_BYTES_MAX - MESSAGE_COST].into())), count);
+        assert_eq!(push(&mut table, 8, 7, Some(vec![0; MESSAGE_BYTES_MAX - MESSAGE_COST].into())), count);
         assert!(table.first_copy(8).is_some(), "one message always has room");
         assert_eq!(probes(&mut table, at(50), true), [(7, count + 1, count + 2), (8, 1, 1)]);
         table.acknowledge(7, count + 1);
@@ -512,11 +524,11 @@ mod tests {
     fn first_copies_end_although_many_silent_clients_share_the_room() {
         let (mut table, body) = (Unacknowledged::default(), Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]));
         for _ in 0..8 {
-            (0..10).for_each(|client| _ = table.push(client, 5, Some(body.clone())));
+            (0..10).for_each(|client| _ = push(&mut table, client, 5, Some(body.clone())));
         }
         assert!((0..10).all(|client| table.first_copy(client).is_none()));
         table.acknowledge(3, 2);
-        table.push(3, 6, bytes("a"));
+        push(&mut table, 3, 6, bytes("a"));
         assert!(table.first_copy(3).is_some(), "the client has acknowledged what it has missed");
     }
 
@@ -524,18 +536,18 @@ mod tests {
     fn a_snapshot_has_the_same_messages() {
         let mut table = Unacknowledged::default();
         for (client, body) in [(7, bytes("a")), (8, None), (7, bytes("")), (7, bytes("d"))] {
-            table.push(client, 5, body);
+            push(&mut table, client, 5, body);
         }
         table.acknowledge(7, 1);
         let mut snapshot = Vec::new();
-        table.emit(&mut snapshot);
+        table.write(&mut snapshot).unwrap();
         let mut from = &snapshot[..];
-        let mut restored = Unacknowledged::parse(&mut from).unwrap();
+        let mut restored = read(&mut from).unwrap();
         assert_eq!((restored.hash(), restored.fill(), from), (table.hash(), table.fill(), &[][..]));
         assert_eq!(probes(&mut restored, at(0), true), probes(&mut table, at(0), true));
         assert_eq!(retransmitted(&mut restored, 1..9), [2, 3]);
         for len in 0..snapshot.len() {
-            assert!(Unacknowledged::parse(&mut &snapshot[..len]).is_err(), "{len} bytes");
+            assert!(read(&mut &snapshot[..len]).is_err(), "{len} bytes");
         }
     }
 }

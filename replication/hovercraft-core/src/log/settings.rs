@@ -54,7 +54,7 @@ impl Default for SessionLimits {
             sessions_max: 65_536,
             session_expiry: Duration::from_secs(600),
             seq_window: 1024,
-            cache_bytes_max: 64 << 20,
+            cache_bytes_max: 20 << 20,
         }
     }
 }

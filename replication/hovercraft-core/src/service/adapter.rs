@@ -17,8 +17,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::BoxError;
-use super::codec::{DecodeError, decode, decode_first, decode_request, encode, encode_into};
-use super::idempotency::IdempotencyTable;
+use super::codec::{DecodeError, decode, decode_first, decode_request, encode, encode_behind, encode_into};
+use super::idempotency::{FrozenKeys, IdempotencyTable};
 use super::parallel::Filter;
 use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older, is_older};
 use super::version::Schemas;
@@ -143,23 +143,18 @@ impl<S: Service> Typed<S> {
         Ok(())
     }
 
-    /// Serializes the idempotency keys and the service's state, in the layout of the service
-    /// version that the cluster currently executes.
-    fn write_state(&self) -> Result<Vec<u8>, String> {
-        match &self.2 {
-            InForce::Older(older) => encode_older(&self.0, &older.state, NewVariants::Refused, encode(&self.1).into())
-                .map_err(|why| {
-                    format!(
-                        "the previous program could not read this state: {why}. The service must store new variants \
-                         only when `Context::version` is its own"
-                    )
-                }),
-            InForce::None | InForce::Own => Ok(encode(&(&self.1, &self.0)).into()),
-            InForce::Previous(previous) => {
-                let mut to = Vec::new();
-                previous.view().write(&mut to).map(|()| to).map_err(|error| error.to_string())
-            }
-        }
+    /// Appends the service's own state to `to`, in the layout of the version in force.
+    fn encode_state(&self, mut to: Vec<u8>) -> Result<Vec<u8>, String> {
+        let InForce::Older(older) = &self.2 else {
+            encode_behind(&mut to, &self.0);
+            return Ok(to);
+        };
+        encode_older(&self.0, &older.state, NewVariants::Refused, to).map_err(|why| {
+            format!(
+                "the previous program could not read this state: {why}. The service must store new variants only when \
+                 `Context::version` is its own"
+            )
+        })
     }
 }
 
@@ -322,11 +317,21 @@ impl<S: Service> StateMachine for Typed<S> {
     /// If the state cannot be written in the layout of the service version that the cluster
     /// currently executes.
     fn snapshot(&self) -> Vec<u8> {
-        self.write_state().unwrap_or_else(|why| panic!("{why}"))
+        let mut snapshot = Vec::new();
+        let written = if let InForce::Previous(previous) = &self.2 {
+            previous.view().write(&mut snapshot).map(|()| snapshot).map_err(|error| error.to_string())
+        } else {
+            encode_behind(&mut snapshot, &self.1);
+            self.encode_state(snapshot)
+        };
+        written.unwrap_or_else(|why| panic!("{why}"))
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        Box::new(Written(self.write_state()))
+        match &self.2 {
+            InForce::Previous(previous) => previous.view(),
+            _ => Box::new(TypedView { keys: self.1.freeze(), state: self.encode_state(Vec::new()) }),
+        }
     }
 
     fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
@@ -417,12 +422,18 @@ pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &Query
     }
 }
 
-/// A state that is encoded already, or the reason why it cannot be.
-struct Written(Result<Vec<u8>, String>);
+/// The state of a [`Typed`] at one moment.
+struct TypedView {
+    keys: FrozenKeys,
+    /// The encoded state of the service, or the reason why it cannot be encoded.
+    state: Result<Vec<u8>, String>,
+}
 
-impl SnapshotView for Written {
+impl SnapshotView for TypedView {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        to.write_all(&self.0.map_err(io::Error::other)?)
+        let state = self.state.map_err(io::Error::other)?;
+        self.keys.write(to)?;
+        to.write_all(&state)
     }
 }
 

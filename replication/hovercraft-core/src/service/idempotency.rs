@@ -9,6 +9,8 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Write};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,7 +32,7 @@ pub const KEYS_MAX: usize = 65_536;
 /// Maximum size of all remembered idempotency keys and their replies in bytes. Usage is counted per
 /// client credential. Beyond the limit, the credential that uses the most bytes loses its oldest
 /// idempotency keys.
-pub const KEY_BYTES_MAX: usize = 64 << 20;
+pub const KEY_BYTES_MAX: usize = 16 << 20;
 
 /// Error message for a write whose idempotency key was used with another request before, or is tied
 /// to another session.
@@ -64,7 +66,7 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
 pub(super) struct IdempotencyTable {
     /// The executed writes with their idempotency keys and replies, by a serial number that rises
     /// with time.
-    executed: BTreeMap<u64, Executed>,
+    executed: BTreeMap<u64, Arc<Executed>>,
     owners: BTreeMap<u32, Share>,
     /// Size of all entries in bytes.
     bytes: usize,
@@ -137,7 +139,7 @@ impl IdempotencyTable {
         while self.executed.len() > KEYS_MAX {
             self.shrink_largest(|share| share.numbers.len());
         }
-        while self.bytes > KEY_BYTES_MAX {
+        while self.bytes > KEY_BYTES_MAX && self.executed.len() > 1 {
             self.shrink_largest(|share| share.bytes);
         }
         let totals = |(len, bytes), share: &Share| (len + share.numbers.len(), bytes + share.bytes);
@@ -156,8 +158,13 @@ impl IdempotencyTable {
             request: ANY_REQUEST,
             failed: true,
             reply: why.into(),
-            ..of
+            ..Arc::unwrap_or_clone(of)
         })));
+    }
+
+    /// Returns a copy for a snapshot, which shares the keys and replies with this table.
+    pub(super) fn freeze(&self) -> FrozenKeys {
+        FrozenKeys(self.executed.values().cloned().collect())
     }
 
     fn push(&mut self, executed: Executed) {
@@ -167,14 +174,16 @@ impl IdempotencyTable {
         share.numbers.push_back(number);
         share.bytes += executed.size();
         self.bytes += executed.size();
-        self.executed.insert(number, executed);
+        self.executed.insert(number, Arc::new(executed));
     }
 
     /// Frees space in the table: finds the client credential whose remembered writes take the most
     /// space, as `size` measures it, and forgets its oldest write. On a tie, the credential with
-    /// the oldest write is chosen.
+    /// the oldest write is chosen. The newest write always stays, because its retry is the likeliest.
     fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
-        let largest = self.owners.iter().max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
+        let newest = self.executed.keys().next_back();
+        let shares = self.owners.iter().filter(|(_, share)| share.numbers.front() != newest);
+        let largest = shares.max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
         if let Some((&owner, _)) = largest {
             self.forget_oldest_of(owner);
         }
@@ -218,7 +227,18 @@ impl From<Vec<Executed>> for IdempotencyTable {
 
 impl Serialize for IdempotencyTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.executed.values())
+        serializer.collect_seq(self.executed.values().map(Arc::as_ref))
+    }
+}
+
+/// The contents of an [`IdempotencyTable`] at one moment.
+pub(super) struct FrozenKeys(Vec<Arc<Executed>>);
+
+impl FrozenKeys {
+    /// Streams the encoding of the table.
+    pub(super) fn write(self, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&encode(&self.0.len()))?;
+        self.0.into_iter().try_for_each(|executed| to.write_all(&encode(&*executed)))
     }
 }
 

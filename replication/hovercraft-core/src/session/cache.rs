@@ -4,10 +4,13 @@
 //! as a whole. Replicas may divide replies into runs differently. So limits, evictions, hashes and
 //! snapshots are defined on single replies, never on runs.
 
-use bytes::{Buf, BufMut, Bytes};
+use std::io::{self, Write};
+
+use bytes::Bytes;
 use r2p2::wire::ReplyStatus;
 use r2p2::{Handle, OrderedSlab, Shares};
 
+use super::fields::{FieldReader, write_body, write_u64s};
 use super::{CachedReply, LOOKED_AT_MAX, SnapshotError};
 use crate::id::LogIndex;
 use crate::log::settings::REPLY_COST;
@@ -273,14 +276,14 @@ impl ReplyCache {
     }
 
     /// Encodes the number of replies, and then each reply as [`parse_reply`] decodes it.
-    pub(super) fn emit(&self, to: &mut Vec<u8>) {
-        to.put_u64(self.len() as u64);
+    pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        write_u64s(to, [self.len() as u64])?;
         for (write, body) in self.replies() {
-            [write.client, write.seq, write.index].into_iter().for_each(|number| to.put_u64(number));
-            to.put_u8(status_code(write.status));
-            to.put_u64(body.len() as u64);
-            to.put_slice(body);
+            write_u64s(to, [write.client, write.seq, write.index])?;
+            to.write_all(&[status_code(write.status)])?;
+            write_body(to, body)?;
         }
+        Ok(())
     }
 
     /// Checks that the cache's running totals (count, bytes and hash) match the replies that it
@@ -313,12 +316,10 @@ pub(super) fn cost(body: &[u8]) -> usize {
 
 /// Decodes one cached reply from a snapshot. Returns the description of the write that it answers,
 /// and the reply's body. It is safe to call with untrusted input.
-pub(super) fn parse_reply<'a>(from: &mut &'a [u8]) -> Result<(Written, &'a [u8]), SnapshotError> {
-    let (client, seq, index) = (from.try_get_u64()?, from.try_get_u64()?, from.try_get_u64()?);
-    let status = status_from(from.try_get_u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;
-    let len = usize::try_from(from.try_get_u64()?).map_err(|_| SnapshotError::Truncated)?;
-    let body = from.split_off(..len).ok_or(SnapshotError::Truncated)?;
-    Ok((Written { client, seq, index, status }, body))
+pub(super) fn parse_reply(from: &mut FieldReader<'_>) -> Result<(Written, Vec<u8>), SnapshotError> {
+    let (client, seq, index) = (from.u64()?, from.u64()?, from.u64()?);
+    let status = status_from(from.u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;
+    Ok((Written { client, seq, index, status }, from.body()?))
 }
 
 /// Code of a status in snapshots and hashes. It is independent of the code on the wire, which may

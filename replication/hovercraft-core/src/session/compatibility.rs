@@ -5,9 +5,10 @@
 //! from the program of a node. The session table stores no ClientHello, because one may have many
 //! kilobytes.
 
-use bytes::{Buf, BufMut};
+use std::io::{self, Write};
 
 use super::SnapshotError;
+use super::fields::{FieldReader, write_u64s};
 use crate::mixing::mix;
 use crate::service::{ClientHello, Descriptor, Fit};
 
@@ -138,20 +139,20 @@ impl Compatibility {
 
     /// Appends the encoding to `to`: the verdict on the client's compatibility as a `u8`, then the
     /// hash of the client's schemas as a `u64`.
-    pub(super) fn emit(self, to: &mut Vec<u8>) {
-        to.put_u8(self.verdict as u8);
-        to.put_u64(self.fingerprint);
+    pub(super) fn write(self, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&[self.verdict as u8])?;
+        write_u64s(to, [self.fingerprint])
     }
 
-    /// Decodes what [`emit`](Self::emit) has written. It is safe to call with untrusted input.
-    pub(super) fn parse(from: &mut &[u8]) -> Result<Self, SnapshotError> {
-        let verdict = match from.try_get_u8()? {
+    /// Decodes what [`write`](Self::write) has written. It is safe to call with untrusted input.
+    pub(super) fn parse(from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
+        let verdict = match from.u8()? {
             0 => Verdict::Covered,
             1 => Verdict::Ahead,
             2 => Verdict::Outdated,
             3 => Verdict::Foreign,
             _ => return Err(SnapshotError::Damaged("a session has an unknown verdict")),
         };
-        Ok(Self { verdict, fingerprint: from.try_get_u64()? })
+        Ok(Self { verdict, fingerprint: from.u64()? })
     }
 }

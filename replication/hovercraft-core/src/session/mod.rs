@@ -8,6 +8,7 @@
 mod admission;
 mod cache;
 mod compatibility;
+pub(crate) mod fields;
 mod own_expiries;
 mod owners;
 mod snapshot_error;
@@ -16,9 +17,9 @@ mod tests;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, Write};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut};
 use r2p2::wire::{ReplyStatus, Session, SessionTerms};
 use r2p2::{Address, Handle, Instant, OrderedSlab};
 
@@ -31,6 +32,7 @@ pub use admission::{Admission, CachedReply, Lookup, Remembered};
 use cache::{ReplyCache, Written, cost};
 use compatibility::Change;
 pub(crate) use compatibility::Compatibility;
+use fields::{FieldReader, write_u64s};
 use own_expiries::OwnExpiries;
 use owners::Owners;
 pub use snapshot_error::SnapshotError;
@@ -716,28 +718,30 @@ impl SessionTable {
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
         let mut to = Vec::new();
-        to.put_u16(FORMAT);
-        to.put_u64(self.time.as_nanos());
-        to.put_u64(self.sessions.len() as u64);
-        for session in self.sessions.iter() {
-            to.put_u64(session.client);
-            to.put_u32(session.owner);
-            to.put_slice(&session.address.to_bytes());
-            to.put_u64(session.opened.as_nanos());
-            to.put_u64(session.used_index);
-            to.put_u64(session.used_time.as_nanos());
-            let is_anonymous = self.anonymous.contains(&session.client);
-            to.put_u64(SessionTerms { expiry: session.own_expiry, is_anonymous }.to_word());
-            session.compatibility.emit(&mut to);
-            to.put_u64(session.window.first());
-            to.put_u64(session.window.len());
-            session.window.iter().for_each(|seq| to.put_u64(seq));
-            to.put_u64(session.refused().count() as u64);
-            session.refused().for_each(|seq| to.put_u64(seq));
-        }
-        self.cache.emit(&mut to);
-        to.put_u64(self.hash());
+        self.write(&mut to).expect("a vector accepts every write");
         to
+    }
+
+    /// Streams the bytes of [`SessionTable::snapshot`].
+    pub(crate) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&FORMAT.to_be_bytes())?;
+        write_u64s(to, [self.time.as_nanos(), self.sessions.len() as u64])?;
+        for session in self.sessions.iter() {
+            write_u64s(to, [session.client])?;
+            to.write_all(&session.owner.to_be_bytes())?;
+            to.write_all(&session.address.to_bytes())?;
+            let is_anonymous = self.anonymous.contains(&session.client);
+            let terms = SessionTerms { expiry: session.own_expiry, is_anonymous }.to_word();
+            write_u64s(to, [session.opened.as_nanos(), session.used_index, session.used_time.as_nanos(), terms])?;
+            session.compatibility.write(to)?;
+
+            write_u64s(to, [session.window.first(), session.window.len()])?;
+            write_u64s(to, session.window.iter())?;
+            write_u64s(to, [session.refused().count() as u64])?;
+            write_u64s(to, session.refused())?;
+        }
+        self.cache.write(to)?;
+        write_u64s(to, [self.hash()])
     }
 
     /// Decodes a table from the bytes of [`SessionTable::snapshot`], which need not be trusted.
@@ -749,26 +753,32 @@ impl SessionTable {
     /// # Panics
     /// If `sessions_max` or `seq_window` is 0.
     pub fn restore(limits: SessionLimits, mut from: &[u8]) -> Result<Self, SnapshotError> {
-        let version = from.try_get_u16()?;
+        let len = from.len() as u64;
+        Self::read(limits, &mut FieldReader::new(&mut from, len))
+    }
+
+    /// Like [`SessionTable::restore`], but from a stream.
+    pub(crate) fn read(limits: SessionLimits, from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
+        let version = from.u16()?;
         if version != FORMAT {
             return Err(SnapshotError::Version { found: version, expected: FORMAT });
         }
         let mut table = Self::new(limits);
-        table.time = Instant::from_nanos(from.try_get_u64()?);
+        table.time = Instant::from_nanos(from.u64()?);
         let mut newest = (0, Instant::ZERO);
-        for _ in 0..from.try_get_u64()? {
-            newest = table.restore_session(&mut from, newest)?;
+        for _ in 0..from.u64()? {
+            newest = table.restore_session(from, newest)?;
         }
         let (mut newest, mut restored) = (0, BTreeSet::new());
-        for _ in 0..from.try_get_u64()? {
-            newest = table.restore_reply(&mut from, newest, &mut restored)?;
+        for _ in 0..from.u64()? {
+            newest = table.restore_reply(from, newest, &mut restored)?;
         }
         // The hash detects all remaining inconsistencies.
         table.sum = table.sum_from_scratch();
-        if from.try_get_u64()? != table.hash() {
+        if from.u64()? != table.hash() {
             return Err(SnapshotError::Damaged("the session table has another hash than when it was saved"));
         }
-        if from.has_remaining() {
+        if !from.is_at_end() {
             return Err(SnapshotError::Damaged("there are bytes after the session table"));
         }
         Ok(table)
@@ -778,14 +788,14 @@ impl SessionTable {
     /// not precede `newest`, the last use of the previous session in the snapshot.
     fn restore_session(
         &mut self,
-        from: &mut &[u8],
+        from: &mut FieldReader<'_>,
         newest: (LogIndex, Instant),
     ) -> Result<(LogIndex, Instant), SnapshotError> {
-        let (client, owner) = (from.try_get_u64()?, from.try_get_u32()?);
-        let address = Address::v6(from.try_get_u128()?.into(), from.try_get_u16()?);
-        let opened = Instant::from_nanos(from.try_get_u64()?);
-        let used = (from.try_get_u64()?, Instant::from_nanos(from.try_get_u64()?));
-        let SessionTerms { expiry: own_expiry, is_anonymous } = SessionTerms::from_word(from.try_get_u64()?);
+        let (client, owner) = (from.u64()?, from.u32()?);
+        let address = Address::v6(from.array()?.into(), from.u16()?);
+        let opened = Instant::from_nanos(from.u64()?);
+        let used = (from.u64()?, Instant::from_nanos(from.u64()?));
+        let SessionTerms { expiry: own_expiry, is_anonymous } = SessionTerms::from_word(from.u64()?);
         let compatibility = Compatibility::parse(from)?;
         if opened > used.1 {
             return Err(SnapshotError::Damaged("a session was used before it was opened"));
@@ -797,10 +807,10 @@ impl SessionTable {
             return Err(SnapshotError::Damaged("there are more sessions than sessions_max"));
         }
         let mut window = Window::new(self.limits.seq_window);
-        window.advance(from.try_get_u64()?, |_| ());
+        window.advance(from.u64()?, |_| ());
         let mut above = None;
-        for _ in 0..from.try_get_u64()? {
-            let seq = from.try_get_u64()?;
+        for _ in 0..from.u64()? {
+            let seq = from.u64()?;
             if above.is_some_and(|above| seq <= above) || window.place(seq) != Place::Inside {
                 return Err(SnapshotError::Damaged("an executed seq is out of order or outside the window"));
             }
@@ -810,8 +820,8 @@ impl SessionTable {
         let mut session =
             SessionState { compatibility, ..SessionState::new((client, owner), used, address, opened, window) };
         let mut above = None;
-        for _ in 0..from.try_get_u64()? {
-            let seq = from.try_get_u64()?;
+        for _ in 0..from.u64()? {
+            let seq = from.u64()?;
             if above.replace(seq).is_some_and(|above| seq <= above) || !session.window.contains(seq) {
                 return Err(SnapshotError::Damaged("a refused seq is out of order or was not admitted"));
             }
@@ -835,7 +845,7 @@ impl SessionTable {
     /// seq of all earlier replies, to detect duplicates.
     fn restore_reply(
         &mut self,
-        from: &mut &[u8],
+        from: &mut FieldReader<'_>,
         newest: LogIndex,
         restored: &mut BTreeSet<(u64, u64)>,
     ) -> Result<LogIndex, SnapshotError> {
@@ -843,7 +853,7 @@ impl SessionTable {
         if index < newest.max(1) {
             return Err(SnapshotError::Damaged("a reply is out of order"));
         }
-        if self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {
+        if self.cache.bytes() + cost(&body) > self.limits.cache_bytes_max {
             return Err(SnapshotError::Damaged("the replies exceed cache_bytes_max"));
         }
         let handle = self.by_client.get(&client).copied();
@@ -854,7 +864,7 @@ impl SessionTable {
         if !restored.insert((client, seq)) {
             return Err(SnapshotError::Damaged("a write has two replies"));
         }
-        self.keep_reply((handle, session.owner), write, body);
+        self.keep_reply((handle, session.owner), write, &body);
         Ok(index)
     }
 

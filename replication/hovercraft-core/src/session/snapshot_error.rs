@@ -1,6 +1,5 @@
 //! Errors in the bytes of a snapshot: [`SnapshotError`].
 
-use bytes::TryGetError;
 use thiserror::Error;
 
 /// Reason why a snapshot is refused.
@@ -20,10 +19,4 @@ pub enum SnapshotError {
     /// The contents are inconsistent.
     #[error("the snapshot is damaged: {0}")]
     Damaged(&'static str),
-}
-
-impl From<TryGetError> for SnapshotError {
-    fn from(_: TryGetError) -> Self {
-        Self::Truncated
-    }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::record::Record;
+use super::pieces::PieceWriter;
+use super::record::{Record, write_pieces};
 use super::saved::Saved;
 use super::{TableId, stream};
 use crate::service::table::file::TableFile;
@@ -20,8 +21,7 @@ const BATCH_BYTES: usize = 8 << 20;
 /// dropping this value removes it.
 pub(super) struct Import {
     file: Arc<TableFile>,
-    /// The received bytes that are not parsed yet. After the last table, the rest of the snapshot
-    /// accumulates here.
+    /// The received bytes that are not parsed yet.
     buffer: BytesMut,
     /// Number of tables that have not begun yet; `None` until the header with the number of tables
     /// is parsed.
@@ -34,12 +34,23 @@ pub(super) struct Import {
     pairs_left: (u64, Option<Bytes>),
     batch: Vec<(TableId, Bytes, Bytes)>,
     batch_bytes: usize,
+    /// The state that follows the last table.
+    rest: PieceWriter,
 }
 
 impl Import {
     pub(super) fn new(file: Arc<TableFile>) -> Self {
         let (buffer, tables, batch) = Default::default();
-        Self { file, buffer, tables_left: None, tables, pairs_left: (0, None), batch, batch_bytes: 0 }
+        Self {
+            file,
+            buffer,
+            tables_left: None,
+            tables,
+            pairs_left: (0, None),
+            batch,
+            batch_bytes: 0,
+            rest: PieceWriter::default(),
+        }
     }
 
     /// Parses the next bytes of a snapshot, and writes the key-value pairs to disk. The snapshot's
@@ -54,7 +65,24 @@ impl Import {
                 self.flush()?;
             }
         }
-        Ok(())
+        if self.has_all_tables() { self.push_rest() } else { Ok(()) }
+    }
+
+    fn has_all_tables(&self) -> bool {
+        self.tables_left == Some(0) && self.pairs_left.0 == 0
+    }
+
+    fn push_rest(&mut self) -> Result<(), StorageError> {
+        if !self.batch.is_empty() {
+            self.flush()?;
+        }
+
+        self.rest.push(&self.buffer.split());
+        if self.rest.new_bytes() < BATCH_BYTES {
+            return Ok(());
+        }
+        let pieces = self.rest.take_new();
+        self.file.engine().commit(&mut |batch| write_pieces(batch, pieces.clone()))
     }
 
     /// Parses the next item in the buffer: the header, a table's length or a pair. Returns false if
@@ -104,15 +132,14 @@ impl Import {
     ///
     /// # Errors
     /// As for [`push`](Self::push).
-    pub(super) fn finish(mut self, owner: u64, wanted: &SnapshotWanted) -> Result<Arc<Saved>, StorageError> {
-        if self.tables_left != Some(0) || self.pairs_left.0 > 0 {
+    pub(super) fn finish(self, owner: u64, wanted: &SnapshotWanted) -> Result<Arc<Saved>, StorageError> {
+        if !self.has_all_tables() {
             return Err(StorageError::Damaged("the snapshot ends within its tables".to_owned()));
         }
-        if !self.batch.is_empty() {
-            self.flush()?;
-        }
-        let (record, pieces) = Record::new((owner, wanted), (self.tables, self.file.last_id()), &self.buffer.freeze());
-        self.file.engine().commit(&mut |batch| record.write(batch, None, &pieces))?;
+
+        let pieces = self.rest.finish();
+        let record = Record::new((owner, wanted), (self.tables, self.file.last_id()), &pieces);
+        self.file.engine().commit(&mut |batch| record.write(batch, &pieces))?;
         Ok(Saved::new(self.file, record))
     }
 }

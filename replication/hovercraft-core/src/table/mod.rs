@@ -27,6 +27,7 @@
 //! 6. A file with a checkpoint is removed only when a newer one is synced, or after it was set aside.
 
 mod import;
+mod pieces;
 mod record;
 mod saved;
 mod snapshot_store;
@@ -39,7 +40,7 @@ mod work;
 
 pub use crate::service::table::{
     Batch, ByteTable, Engine, EngineFiles, MemoryVersion, MigratingTable, Pairs, Range, Scan, StartsWith, Summary,
-    Table, TableId, TableSize, UNREADABLE, Version, copy_state,
+    Table, TableId, TableSize, UNREADABLE, Version, Visit, copy_state,
 };
 pub use snapshot_store::DurableSnapshotStore;
 pub(crate) use snapshot_store::EARLY_CHUNKS_MAX;

@@ -1,17 +1,13 @@
 //! The part of a checkpoint other than the pairs of its tables: [`Record`], in table 0 of the file.
 //!
-//! The rest of the state (sessions, replies, timers, messages, idempotency keys and the other
-//! fields of the service) is cut into *pieces*, which the record lists. Each piece is stored under
-//! its hash, so a checkpoint writes only the pieces that have changed. The contents decide where a
-//! piece ends, as in FastCDC (USENIX ATC 2016). An insertion therefore changes only the pieces
-//! around it.
+//! That table also has the [pieces](super::pieces) of the remaining state, which the record lists.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use siphasher::sip128::SipHasher13;
 
+use super::pieces::{PieceHash, Pieces};
 use super::{Batch, TableId, TableSize, Version};
 use crate::id::{LogIndex, Term};
 use crate::service::table::layers::Totals;
@@ -29,14 +25,6 @@ const KEY: &[u8] = b"checkpoint";
 /// Format version of the metadata record that is saved with the tables in each checkpoint. It is
 /// the record's first field.
 const FORMAT: u16 = 2;
-
-/// Minimum and maximum size in bytes of a piece of serialized state. When the service's tables are
-/// saved to disk, the remaining state, such as sessions and timers, is split into such pieces. The
-/// average size is about 12 KiB.
-const PIECE_LEN: std::ops::Range<usize> = 4 << 10..48 << 10;
-/// Number of leading zero bits in the rolling hash that mark a boundary in content-defined
-/// chunking. A checkpoint cuts the state outside its tables into pieces at these boundaries.
-const BOUNDARY_BITS: u32 = 13;
 
 /// The description of a checkpoint, which is the replicated state as saved on disk. It has the log
 /// index, the metadata and the list of key-value tables. The state outside the tables is stored in
@@ -61,49 +49,37 @@ pub(super) struct Record {
     state_len: u64,
 }
 
-type PieceHash = [u8; 16];
-/// The serialized replicated state other than the tables (sessions, timers and so on), cut into
-/// pieces for a checkpoint on disk. Each distinct piece is stored once, under its hash.
-pub(super) type Pieces = BTreeMap<PieceHash, Bytes>;
-
 impl Record {
-    /// Creates the record that describes a checkpoint (the replicated state saved to disk). `state`
-    /// is the encoded state outside the key-value tables. It is cut into pieces, which are returned
-    /// too.
+    /// Creates the record of a checkpoint with these `tables`, whose remaining state is in `pieces`.
     pub(super) fn new(
         (owner, wanted): (u64, &SnapshotWanted),
         (tables, last_id): (Vec<(TableId, Totals)>, TableId),
-        state: &Bytes,
-    ) -> (Self, Pieces) {
-        let hashed: Vec<_> =
-            cut(state.clone()).map(|piece| (SipHasher13::new().hash(&piece).as_bytes(), piece)).collect();
-        let (index, term, meta) = (wanted.index, wanted.term, wanted.meta.to_vec());
-        let (pieces, state_len) = (hashed.iter().map(|(hash, _)| *hash).collect(), state.len() as u64);
-        let record = Self { format: FORMAT, owner, index, term, meta, tables, last_id, pieces, state_len };
-        (record, hashed.into_iter().collect())
+        pieces: &Pieces,
+    ) -> Self {
+        Self {
+            format: FORMAT,
+            owner,
+            index: wanted.index,
+            term: wanted.term,
+            meta: wanted.meta.to_vec(),
+            tables,
+            last_id,
+            pieces: pieces.hashes.clone(),
+            state_len: pieces.len,
+        }
     }
 
-    /// Writes this record, which describes a checkpoint (a save of the replicated state to disk),
-    /// as the first changes of `batch`. It replaces the `previous` checkpoint's record.
-    ///
-    /// `pieces` hold the state that is not in tables. This method writes the pieces that are not
-    /// stored yet, and deletes those that only the previous checkpoint used.
-    pub(super) fn write(
-        &self,
-        batch: &mut dyn Batch,
-        previous: Option<&Self>,
-        pieces: &Pieces,
-    ) -> Result<(), StorageError> {
-        let (stored, encoded) = (BTreeSet::from_iter(previous.iter().flat_map(|it| &it.pieces)), encode(self));
-        let bytes = pieces.values().map(|piece| piece.len() + size_of::<PieceHash>()).sum::<usize>() + encoded.len();
-        let own = TableSize { id: TABLE, len: pieces.len() as u64 + 1, bytes: bytes as u64 };
+    /// Writes this record and the changes of its `pieces` as the first changes of `batch`.
+    pub(super) fn write(&self, batch: &mut dyn Batch, pieces: &Pieces) -> Result<(), StorageError> {
+        let encoded = encode(self);
+        let bytes = pieces.distinct_bytes + pieces.distinct * size_of::<PieceHash>() as u64 + encoded.len() as u64;
+        let own = TableSize { id: TABLE, len: pieces.distinct + 1, bytes };
         let size = |&(id, Totals { len, bytes, .. }): &(_, _)| TableSize { id, len, bytes };
         batch.retain(&Vec::from_iter(self.tables.iter().map(size).chain([own])));
 
-        let gone = stored.iter().filter(|hash| !pieces.contains_key(**hash)).map(|hash| (hash.to_vec(), None));
-        let new = pieces.iter().filter(|(hash, _)| !stored.contains(hash));
-        let new = new.map(|(hash, piece)| (hash.to_vec(), Some(piece.clone())));
-        batch.write(TABLE, &mut BTreeMap::from_iter(gone.chain(new).chain([(KEY.to_vec(), Some(encoded))])).into_iter())
+        let mut changes = pieces.changes.clone();
+        changes.insert(KEY.to_vec(), Some(encoded));
+        write_pieces(batch, changes)
     }
 
     /// Reads the metadata that the last checkpoint (a save of the tables) has stored in the table
@@ -122,15 +98,9 @@ impl Record {
         Ok(Some(record))
     }
 
-    /// Reassembles the checkpoint's state outside the service's tables, such as sessions and
-    /// timers, from its stored pieces. `version` must be the version of the table file from which
-    /// this record was read.
-    pub(super) fn state(&self, version: &dyn Version) -> Result<Vec<u8>, StorageError> {
-        let mut state = Vec::new();
-        for at in 0..self.pieces.len() {
-            state.extend_from_slice(&self.piece(version, at)?);
-        }
-        Ok(state)
+    /// Checks that all pieces can be read from `version`, from which this record was read.
+    pub(super) fn check_pieces(&self, version: &dyn Version) -> Result<(), StorageError> {
+        (0..self.pieces.len()).try_for_each(|at| self.piece(version, at).map(drop))
     }
 
     /// Reads piece number `at` of the saved state other than the service's tables, such as sessions
@@ -140,8 +110,8 @@ impl Record {
         version.get(TABLE, &self.pieces[at])?.ok_or_else(missing)
     }
 
-    pub(super) fn piece_count(&self) -> usize {
-        self.pieces.len()
+    pub(super) fn pieces(&self) -> &[PieceHash] {
+        &self.pieces
     }
 
     pub(super) fn state_len(&self) -> u64 {
@@ -168,16 +138,9 @@ impl Record {
     }
 }
 
-/// Cuts `rest` into content-defined pieces. Within the bounds of `PIECE_LEN`, each boundary depends
-/// only on the 64 bytes before it.
-pub(super) fn cut(mut rest: Bytes) -> impl Iterator<Item = Bytes> {
-    std::iter::from_fn(move || {
-        let (mut hash, len_max) = (0_u64, rest.len().min(PIECE_LEN.end));
-        let end = (PIECE_LEN.start - 64..len_max).find(|at| {
-            let spread = (u64::from(rest[*at]) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            hash = (hash << 1).wrapping_add((spread ^ spread >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9));
-            *at >= PIECE_LEN.start && hash.leading_zeros() >= BOUNDARY_BITS
-        });
-        (len_max > 0).then(|| rest.split_to(end.unwrap_or(len_max)))
-    })
+pub(super) fn write_pieces(
+    batch: &mut dyn Batch,
+    changes: BTreeMap<Vec<u8>, Option<Bytes>>,
+) -> Result<(), StorageError> {
+    batch.write(TABLE, &mut changes.into_iter())
 }

@@ -6,7 +6,6 @@ use super::ByteTable;
 use super::record::Record;
 use crate::service::table::file::{Base, TableFile};
 use crate::service::table::layers::Layers;
-use crate::storage::StorageError;
 
 /// A checkpoint (the replicated state, saved together with the service's tables) and the file that
 /// stores it. It holds no `Version`, the storage engine's read snapshot of the file. That would
@@ -33,12 +32,10 @@ impl Saved {
         &self.file
     }
 
-    /// Returns the key-value tables that this checkpoint has saved, and the rest of the replicated
-    /// state as encoded bytes. The returned tables always read the file's newest contents, so this
+    /// Returns the tables of this checkpoint. They always read the file's newest contents, so this
     /// checkpoint must be the latest in the file.
-    pub(super) fn read(&self) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
-        let rest = self.record.state(&*self.file.engine().version()).map_err(|error| self.file.fail(&error))?;
+    pub(super) fn tables(&self) -> Vec<ByteTable> {
         let table = |&(id, totals): &(_, _)| ByteTable::of(Layers::stored(Base::new(&self.file, id), totals));
-        Ok((self.record.tables().iter().map(table).collect(), rest))
+        self.record.tables().iter().map(table).collect()
     }
 }

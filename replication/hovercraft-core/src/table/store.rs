@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io::Read;
+use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
 use super::import::Import;
+use super::pieces::{PieceReader, PieceWriter};
 use super::record::Record;
 use super::saved::Saved;
 use super::stream::Image;
@@ -88,7 +89,7 @@ impl Store {
                 let version = file.engine().version();
                 let Some(record) = Record::read(&*version, owner)? else { return Ok(None) };
                 file.reserve(record.last_id());
-                record.state(&*version).map(|_| Some(Saved::new(file, record)))
+                record.check_pieces(&*version).map(|()| Some(Saved::new(file, record)))
             };
             let index = |saved: &Option<Arc<Saved>>| saved.as_ref().map(|saved| saved.record().info().index);
             match load() {
@@ -149,15 +150,14 @@ impl Store {
 
 /// Writing and loading checkpoints, which save the replicated state to disk.
 impl Store {
-    /// Saves the replicated state to disk as a checkpoint, and blocks until it is synced. `images`
-    /// are frozen copies of the service's tables, and `rest` is the remaining state. Returns `None`
+    /// Saves the replicated state to disk as a checkpoint, and blocks until it is synced. `write_rest`
+    /// writes the state outside the tables, and returns frozen copies of the tables. Returns `None`
     /// if the node's state has been replaced since the caller read the counter `generation`.
     pub(crate) fn commit(
         &self,
         wanted: &SnapshotWanted,
         generation: u64,
-        images: &[Image],
-        rest: &Bytes,
+        write_rest: impl FnOnce(&mut dyn Write) -> io::Result<Vec<Image>>,
     ) -> Result<Option<SnapshotInfo>, StorageError> {
         self.check()?;
         let _committing = lock(&self.committing);
@@ -165,10 +165,15 @@ impl Store {
             return Ok(None);
         }
         let live = self.state().live.clone();
+        let is_in_live = |saved: &Arc<Saved>| live.as_ref().is_some_and(|live| Arc::ptr_eq(saved.file(), live));
+        let previous = self.state().saved.clone().filter(is_in_live);
+        let mut rest = PieceWriter::new(previous.as_ref().map_or(&[], |saved| saved.record().pieces()));
+        let images = write_rest(&mut rest).map_err(|error| StorageError::State(error.to_string()))?;
+        let pieces = rest.finish();
+
         let file = live.map_or_else(|| self.create_file(), Ok)?;
         let mut state = self.state();
         state.live = Some(Arc::clone(&file));
-        let previous = state.saved.clone().filter(|saved| Arc::ptr_eq(saved.file(), &file));
 
         // A table that the file does not have yet is written completely.
         let mut unused = BTreeSet::from_iter(state.tables.keys().copied());
@@ -187,10 +192,10 @@ impl Store {
         }
 
         let totals = places.iter().map(|(image, id, _)| (*id, image.copy.read().totals())).collect();
-        let (record, pieces) = Record::new((self.owner, wanted), (totals, file.last_id()), rest);
+        let record = Record::new((self.owner, wanted), (totals, file.last_id()), &pieces);
         places.sort_by_key(|(_, id, _)| *id);
         let committed = file.engine().commit(&mut |batch| {
-            record.write(batch, previous.as_deref().map(Saved::record), &pieces)?;
+            record.write(batch, &pieces)?;
             places.iter().try_for_each(|(image, id, is_new)| self.write_table(batch, &image.copy, *id, *is_new))
         });
         // Another thread may have found damage and renamed the file. The node must then stop with that
@@ -269,8 +274,8 @@ impl Store {
 
     /// Loads the state from which execution continues: the exported or received snapshot `id`, or
     /// if there is none, the state last saved to disk. Returns the service's key-value tables, and
-    /// the encoded rest of the state.
-    pub(crate) fn resume(&self, id: u64) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
+    /// a reader of the rest of the state.
+    pub(crate) fn resume(&self, id: u64) -> Result<(Vec<ByteTable>, PieceReader), StorageError> {
         let _committing = lock(&self.committing);
         let newest = self.state().saved.clone();
         let saved = self.with_view(id, |view| Arc::clone(view.saved())).or(newest.clone());
@@ -282,11 +287,11 @@ impl Store {
             !newest.as_ref().is_some_and(is_overwritten),
             "no applier returns to an earlier checkpoint of its file"
         );
-        let (tables, rest) = saved.read()?;
+        let tables = saved.tables();
         let ids = saved.record().tables().iter().map(|(id, _)| *id);
         self.state().generation += 1;
         self.adopt(&saved, ids.zip(tables.iter().map(ByteTable::downgrade)).collect());
-        Ok((tables, rest))
+        Ok((tables, PieceReader::new(saved)))
     }
 
     /// Stops saving to the current table file, because a snapshot file replaces the replicated

@@ -182,13 +182,14 @@ fn walk((saved, version): (&Saved, &dyn Version), from: &Place, each: &mut Visit
             return Ok(());
         }
         version.scan(*id, Scan::from(first), &mut |key, value| {
+            let Some(value) = value else { return true };
             let [key_len, value_len] = [key, value].map(stream::len_prefix);
             goes_on = each(section, Some((key, value)), &[&key_len, key, &value_len, value]);
             goes_on
         })?;
     }
     let first_piece = record.tables().len() + 1;
-    for piece in from.section.saturating_sub(first_piece)..record.piece_count() {
+    for piece in from.section.saturating_sub(first_piece)..record.pieces().len() {
         goes_on = goes_on && each(first_piece + piece, None, &[&record.piece(version, piece)?]);
     }
     Ok(())

@@ -5,6 +5,11 @@
 //! about five times, and the files stay below twice the data. On a disk without space for that,
 //! they are merged earlier: when the garbage exceeds its [share of the free space](garbage_max).
 //!
+//! Tombstones slow scans down long before they take much space. So the newest runs are also merged
+//! once scans have [wasted](Run::wasted) as much on their tombstones as the merge costs, as in LevelDB's
+//! seek compaction. Any merge drops the tombstones that hide nothing in an older run, so a queue
+//! never has to be merged with the large data below it.
+//!
 //! A merge goes through the keys in *steps*, like the incremental compaction of ScyllaDB. Each step
 //! writes one file, and removes the input files that it has passed. So a merge needs little space, a
 //! crash loses only one step, and a long merge does not delay short ones.
@@ -37,6 +42,9 @@ const GARBAGE_IGNORED: u64 = 256 << 10;
 
 /// Lower bound on the size at which a step cuts its file early, because the disk is almost full.
 const STEP_BYTES_MIN: u64 = 64 << 10;
+
+/// Maximum number of tombstones that a merge keeps unchecked after it has found a needed one.
+const UNCHECKED_MAX: u32 = 255;
 
 /// Returns the space amplification: the size of all runs, less `GARBAGE_IGNORED`, in per cent of
 /// the size of the live entries. It is 0 if the live size is unknown, or if there is at most one
@@ -100,7 +108,22 @@ pub(super) fn choose(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Rang
         .filter(|window| runs.runs[window.clone()].iter().all(|run| !busy.contains(&run.id)));
     let is_similar = |window: &Range<usize>| weights[window.clone()].iter().all(|one| one * GROWTH_MIN <= sum(window));
     let cheapest = || windows.clone().min_by_key(sum).filter(|_| count >= RUNS_MAX);
-    windows.clone().filter(is_similar).max_by_key(Range::len).or_else(cheapest)
+    windows.clone().filter(is_similar).max_by_key(Range::len).or_else(cheapest).or_else(|| slowing_scans(runs, busy))
+}
+
+/// Returns the newest runs, if scans have wasted more on their tombstones than merging them costs.
+fn slowing_scans(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
+    let mut cost = GARBAGE_IGNORED;
+    let mut wasted = 0;
+    let mut window = None;
+    for (at, run) in runs.runs.iter().enumerate().take_while(|(_, run)| !busy.contains(&run.id)) {
+        cost += run.weight();
+        wasted += run.wasted();
+        if run.wasted() > 0 && wasted > cost {
+            window = Some(0..at + 1);
+        }
+    }
+    window
 }
 
 /// Returns the working space that all merges together may need: what is free above the reserve, but
@@ -138,8 +161,6 @@ fn is_bottom_busy(runs: &Runs, busy: &[u64]) -> bool {
 pub(super) struct Merge {
     inputs: Vec<u64>,
     output: u64,
-    /// Whether no run is older than the inputs, so that the merge can drop tombstones.
-    is_bottom: bool,
     entries: Merged,
     working_space: u64,
 }
@@ -152,10 +173,10 @@ impl Merge {
         output: u64,
         working_space: u64,
     ) -> Result<Self, StorageError> {
-        let (is_bottom, inputs) = (window.end == runs.runs.len(), &runs.runs[window]);
+        let inputs = &runs.runs[window];
         let all = |run: &Run| run.entries((Bound::Unbounded, Bound::Unbounded), false, SortedFile::all_entries);
         let entries = Merged::new(inputs.iter().map(all).collect(), false)?;
-        Ok(Self { inputs: inputs.iter().map(|run| run.id).collect(), output, is_bottom, entries, working_space })
+        Ok(Self { inputs: inputs.iter().map(|run| run.id).collect(), output, entries, working_space })
     }
 
     pub(super) fn working_space(&self) -> u64 {
@@ -186,11 +207,12 @@ impl Merge {
             let table = u64::from_be_bytes(*key.first_chunk().expect("each key names its table"));
             live.as_ref().is_none_or(|live| live.tables.binary_search(&table).is_ok())
         };
+        let mut tombstones = Tombstones::above(tree.newest().older_than(&Vec::from_iter(self.runs())));
         let (mut writer, mut read, mut last) = (None::<FileWriter>, 0, None);
         let is_complete = loop {
             let Some(entry) = self.entries.next()? else { break true };
             (read, last) = (read + weight(&entry), Some(entry.0.clone()));
-            if is_live(&entry.0) && (entry.1.is_some() || !self.is_bottom) {
+            if is_live(&entry.0) && (entry.1.is_some() || tombstones.must_keep(&entry.0)?) {
                 let writer = match &mut writer {
                     Some(writer) => writer,
                     None => writer.insert(FileWriter::create(tree.directory(), Purpose::Working)?),
@@ -210,7 +232,7 @@ impl Merge {
             let runs = &mut runs.runs;
             if runs.iter().all(|run| run.id != self.output) {
                 let oldest = runs.iter().rposition(|run| self.inputs.contains(&run.id));
-                let output = Run { id: self.output, moved: Vec::new(), files: Vec::new() };
+                let output = Run::new(self.output, Vec::new());
                 runs.insert(oldest.map_or(runs.len(), |at| at + 1), output);
             }
             for run in runs.iter_mut() {
@@ -226,5 +248,37 @@ impl Merge {
             runs.retain(|run| !run.files.is_empty());
         })?;
         Ok(is_complete)
+    }
+}
+
+/// Decides which tombstones a merge must keep, because they hide a value in an older run.
+///
+/// The Bloom filters rule out most other keys, but confirming a value reads the disk. Needed
+/// tombstones come in runs, so each one doubles the number that is kept without a lookup.
+struct Tombstones {
+    older: Runs,
+    unchecked_left: u32,
+    backoff: u32,
+}
+
+impl Tombstones {
+    fn above(older: Runs) -> Self {
+        Self { older, unchecked_left: 0, backoff: 0 }
+    }
+
+    fn must_keep(&mut self, key: &[u8]) -> Result<bool, StorageError> {
+        if self.unchecked_left > 0 {
+            self.unchecked_left -= 1;
+            return Ok(true);
+        }
+
+        let is_needed = self.older.has_value(key)?;
+        if is_needed {
+            self.unchecked_left = self.backoff;
+            self.backoff = (2 * self.backoff + 1).min(UNCHECKED_MAX);
+        } else {
+            self.backoff = 0;
+        }
+        Ok(is_needed)
     }
 }

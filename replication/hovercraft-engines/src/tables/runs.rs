@@ -4,20 +4,25 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::{fs, io};
 
 use bytes::Bytes;
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{Scan, TableId, Version};
+use hovercraft_core::table::{Scan, TableId, Version, Visit};
 use lsm_tree::Slice;
 use serde::{Deserialize, Serialize};
 
 use super::directory::Directory;
-use super::file::{Entries, Entry, FileInfo, SortedFile, hash_of, joined};
+use super::file::{ENTRY_OVERHEAD, Entries, Entry, FileInfo, SortedFile, hash_of, joined};
 use super::prefetched::{Lookup, Prefetched};
 
 /// Version of the format of the manifest and of the files. It is the first field of the manifest.
 const FORMAT: u16 = 1;
+
+/// Cost of a deleted key that a scan visits, as a multiple of the cost of merging its tombstone. The
+/// scan also reads the old value, and unlike a merge it makes requests wait.
+const SCAN_COST: u64 = 4;
 
 /// Files whose keys do not overlap, in the order of their keys.
 #[derive(Clone)]
@@ -28,9 +33,21 @@ pub(super) struct Run {
     /// to another run.
     pub(super) moved: Vec<u8>,
     pub(super) files: Vec<Arc<SortedFile>>,
+    /// Weight of the deleted keys that scans have visited and whose oldest entry is in this run.
+    /// All versions of the run share it.
+    wasted: Arc<AtomicU64>,
 }
 
 impl Run {
+    pub(super) fn new(id: u64, files: Vec<Arc<SortedFile>>) -> Self {
+        Self { id, moved: Vec::new(), files, wasted: Arc::default() }
+    }
+
+    /// The work of scans that merging this run with all newer ones would have saved, as a weight.
+    pub(super) fn wasted(&self) -> u64 {
+        self.wasted.load(Relaxed)
+    }
+
     pub(super) fn weight(&self) -> u64 {
         self.files.iter().map(|file| file.info().weight).sum()
     }
@@ -110,10 +127,9 @@ impl Runs {
             return Err(StorageError::Version { found, known: FORMAT });
         }
         let Manifest { live, runs, .. } = postcard::from_bytes(bytes).map_err(|_| damaged("cannot be parsed"))?;
-        let run = |(moved, files): (_, Vec<_>)| Run {
-            id: directory.new_number(),
-            moved,
-            files: files.into_iter().map(|info| Arc::new(SortedFile::new(directory, info))).collect(),
+        let run = |(moved, files): (_, Vec<_>)| {
+            let files = files.into_iter().map(|info| Arc::new(SortedFile::new(directory, info)));
+            Run { moved, ..Run::new(directory.new_number(), files.collect()) }
         };
         let runs = Self { runs: runs.into_iter().map(run).collect(), live, ..Self::empty(directory) };
         let is_whole = |file: &&Arc<SortedFile>| fs::metadata(file.path()).is_ok_and(|it| it.len() == file.info().len);
@@ -148,6 +164,18 @@ impl Runs {
 
     pub(super) fn files(&self) -> impl Iterator<Item = &Arc<SortedFile>> {
         self.runs.iter().flat_map(|run| &run.files)
+    }
+
+    /// Returns only the runs that are older than all runs with these ids.
+    pub(super) fn older_than(&self, ids: &[u64]) -> Self {
+        let oldest = self.runs.iter().rposition(|run| ids.contains(&run.id));
+        let runs = self.runs[oldest.map_or(0, |at| at + 1)..].to_vec();
+        Self { runs, ..Self::empty(&self.directory) }
+    }
+
+    /// Whether `key`, which includes the id of its table, has a value.
+    pub(super) fn has_value(&self, key: &[u8]) -> Result<bool, StorageError> {
+        Ok(self.find(key, hash_of(key))?.is_some())
     }
 
     /// Registers a lookup of `key` for prefetching, and returns it. `None` if the key is outside
@@ -205,12 +233,8 @@ impl Version for Runs {
         prefetched.map_or_else(|| self.timed_find(&key, hash), Ok)
     }
 
-    fn scan(
-        &self,
-        table: TableId,
-        Scan { keys, is_reversed }: Scan<'_>,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StorageError> {
+    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Result<(), StorageError> {
+        let Scan { keys, is_reversed } = scan;
         let within = |bound: Bound<&[u8]>, end| match bound {
             Bound::Unbounded => end,
             bound => bound.map(|key| prefixed(table, key)),
@@ -228,7 +252,11 @@ impl Version for Runs {
         };
         let mut merged = Merged::new(self.runs.iter().map(of_run).collect(), is_reversed)?;
         while let Some((key, value)) = merged.next()? {
-            if value.is_some_and(|value| !each(&key[PREFIX_LEN..], &value)) {
+            if value.is_none() {
+                let weight = key.len() as u64 + ENTRY_OVERHEAD;
+                self.runs[merged.oldest_source].wasted.fetch_add(weight * SCAN_COST, Relaxed);
+            }
+            if !each(&key[PREFIX_LEN..], value.as_deref()) {
                 break;
             }
         }
@@ -243,6 +271,8 @@ pub(super) struct Merged {
     sources: Vec<Entries>,
     heads: BinaryHeap<Head>,
     is_reversed: bool,
+    /// The oldest source that had the key which was returned last.
+    oldest_source: usize,
 }
 
 /// The next entry of one of the merged runs. Heads are ordered so that the greatest is the next
@@ -255,7 +285,8 @@ struct Head {
 
 impl Merged {
     pub(super) fn new(sources: Vec<Entries>, is_reversed: bool) -> Result<Self, StorageError> {
-        let mut merged = Self { heads: BinaryHeap::with_capacity(sources.len()), sources, is_reversed };
+        let mut merged =
+            Self { heads: BinaryHeap::with_capacity(sources.len()), sources, is_reversed, oldest_source: 0 };
         (0..merged.sources.len()).try_for_each(|source| merged.advance(source))?;
         Ok(merged)
     }
@@ -263,9 +294,11 @@ impl Merged {
     pub(super) fn next(&mut self) -> Result<Option<Entry>, StorageError> {
         let Some(Head { entry, source, .. }) = self.heads.pop() else { return Ok(None) };
         self.advance(source)?;
+        self.oldest_source = source;
         while let Some(older) = self.heads.peek().filter(|head| head.entry.0 == entry.0).map(|head| head.source) {
             self.heads.pop();
             self.advance(older)?;
+            self.oldest_source = older;
         }
         Ok(Some(entry))
     }

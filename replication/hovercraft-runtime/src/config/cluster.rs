@@ -831,6 +831,7 @@ impl ClusterConfig {
     pub fn applier_config(&self, node: NodeId) -> ApplierConfig {
         ApplierConfig {
             packet_max: self.client_packet_max(),
+            response_bytes_max: self.limits.response_bytes_max(self.durability() != Durability::Memory),
             forwarders: self.forwarders(),
             settings: self.settings(),
             ..ApplierConfig::new(node)

@@ -3,16 +3,19 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use hovercraft_core::applier::message_bytes_max;
 use hovercraft_core::config::{Limits, SnapshotLimits, Timing};
 use hovercraft_core::log::Retention;
-use hovercraft_core::log::settings::LEASE_WAIT_S_MAX;
+use hovercraft_core::log::settings::{LEASE_WAIT_S_MAX, Settings};
 use hovercraft_core::requests::unordered::UnorderedLimits;
+use hovercraft_core::service::KEY_BYTES_MAX;
 use hovercraft_core::session::{REPLY_COST, SessionLimits};
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::{Choice, RouterConfig};
 use hovercraft_platform::machine;
 use hovercraft_storage::SEGMENT_BYTES;
 use r2p2::Address;
+use r2p2::server::RESPONSE_BYTES_MAX;
 use r2p2::wire::SessionTerms;
 use r2p2_udp::{DATAGRAM_MAX, SocketOptions};
 
@@ -28,7 +31,7 @@ const MEMORY_MIN: usize = 128 << 20;
 const MEMORY_DEFAULT: usize = 512 << 20;
 /// Bytes of a node's memory that do not depend on `limits.memory_bytes`: program, threads, sockets,
 /// transfers and compaction.
-const MEMORY_FIXED: usize = 56 << 20;
+const MEMORY_FIXED: usize = 32 << 20;
 /// Memory of one client session without its replies, roughly.
 const SESSION_BYTES: usize = 256;
 
@@ -62,8 +65,8 @@ section! {
         /// of the size of its disk.
         pub snapshot_bytes: usize = SnapshotLimits::default().after_bytes, range 1 << 10..=1 << 40, common true;
         /// Memory of a durable node in bytes, apart from the service's own fields. It sizes the cache
-        /// of the tables, and caps their changes, the log and the queues in memory. Default: 512 MiB, or
-        /// the limit of the container if that is lower.
+        /// of the tables, and caps their changes, the log and the queues in memory. The other defaults
+        /// fit into 256 MiB. Default: 512 MiB, or the limit of the container if that is lower.
         pub memory_bytes: Option<usize> = None, range MEMORY_MIN..=1 << 44, see "tables.md#memory";
         /// Maximum number of client sessions. Opening another one ends the least recently used.
         pub sessions_max: usize = SessionLimits::default().sessions_max, range 1..=1 << 24;
@@ -102,7 +105,7 @@ impl LimitsSection {
             },
             ..default
         };
-        if is_durable { limits.within_memory(self.memory()) } else { limits }
+        if is_durable { limits.within_memory(self.share_base()) } else { limits }
     }
 
     /// The memory of a durable node in bytes: `memory_bytes` if that is set, or else its default on
@@ -112,27 +115,54 @@ impl LimitsSection {
         self.memory_bytes.unwrap_or_else(granted).max(MEMORY_MIN)
     }
 
-    /// Size of the cache of the tables in bytes.
-    pub(crate) fn cache_bytes(&self) -> u64 {
-        self.memory() as u64 / 8
+    /// The bytes of which the caches and queues of a durable node are fractions, which add up to
+    /// half of it. This is the node's memory, unless the replicated state needs more than the other half.
+    fn share_base(&self) -> usize {
+        let replicated = replicated_bytes(self.sessions_max, self.reply_cache_bytes_max, self.reply_max);
+        let left = self.memory().saturating_sub(MEMORY_FIXED + 2 * replicated);
+        (2 * left).clamp(MEMORY_MIN, self.memory())
     }
 
-    /// The warning for a durable node whose memory is too small for the settings of its cluster.
-    pub(crate) fn memory_warning(&self) -> Option<String> {
+    /// Size of the cache of the tables in bytes.
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        self.share_base() as u64 / 8
+    }
+
+    /// Memory in bytes for the large replies that clients have yet to pull.
+    pub(super) fn response_bytes_max(&self, is_durable: bool) -> usize {
+        let share = if is_durable { self.share_base() / 16 } else { usize::MAX };
+        share.max(2 * self.reply_max).min(RESPONSE_BYTES_MAX)
+    }
+
+    /// The warning for a durable node whose memory is too small for the `settings` of its cluster.
+    /// docs/tables.md, "Memory", has the same sum.
+    pub(crate) fn memory_warning(&self, settings: &Settings, has_tables: bool) -> Option<String> {
         let Limits { retention, unordered, held, reassembly_bytes_max, snapshots, .. } = self.limits(0, true);
         let queues = retention.bytes_max + unordered.bytes_max + held.bytes_max + 2 * reassembly_bytes_max;
-        let local = MEMORY_FIXED + queues + self.cache_bytes() as usize + 4 * snapshots.checkpoint_bytes_max;
-        let [memory, needed] = [self.memory(), local + self.reply_cache_bytes_max + self.sessions_max * SESSION_BYTES];
-        (needed > memory).then(|| {
+        let SessionLimits { sessions_max, cache_bytes_max, .. } = settings.sessions;
+        let replicated = replicated_bytes(sessions_max, cache_bytes_max, settings.reply_max);
+
+        let mut needed = MEMORY_FIXED + queues + self.response_bytes_max(true) + replicated;
+        if has_tables {
+            // A checkpoint may have to copy all of the replicated state.
+            needed += self.cache_bytes() as usize + 4 * snapshots.checkpoint_bytes_max + replicated;
+        }
+
+        (needed > self.memory()).then(|| {
             format!(
-                "this node has {} MiB of memory, and needs {} MiB if clients use all sessions and the whole cache of \
-                 replies. Raise `limits.memory_bytes`, or lower `limits.reply_cache_bytes_max`, `limits.sessions_max` or \
-                 `limits.request_max` for the whole cluster",
-                memory >> 20,
+                "this node has {} MiB of memory, but may need {} MiB if sessions, cached replies, events and idempotency \
+                 keys reach their limits. Raise `limits.memory_bytes`, or lower `limits.reply_cache_bytes_max`, \
+                 `limits.sessions_max`, `limits.request_max` or `limits.reply_max` for the whole cluster",
+                self.memory() >> 20,
                 needed.div_ceil(1 << 20),
             )
         })
     }
+}
+
+/// Returns the memory that sessions, cached replies, events and idempotency keys may take.
+fn replicated_bytes(sessions_max: usize, reply_cache_bytes: usize, reply_max: usize) -> usize {
+    sessions_max * SESSION_BYTES + reply_cache_bytes + message_bytes_max(reply_max) + KEY_BYTES_MAX
 }
 
 section! {

@@ -384,3 +384,16 @@ fn memory_on_several_machines_is_a_warning_unless_the_file_asks_for_it() {
     assert!(!warns("durability = 'memory'", several) && !warns("durability = 'os'\ndata_dir = '/data'", several));
     assert!(!warns("", ["192.0.2.1"; 3]) && !warns("", ["127.0.0.1", "127.0.0.2", "127.0.0.3"]));
 }
+
+#[test]
+fn the_default_limits_fit_into_256_mib_and_larger_ones_cause_a_warning() {
+    let mut config = ClusterConfig::default();
+    let mut settings = config.applier_config(NodeId(1)).settings;
+    config.limits.memory_bytes = Some(256 << 20);
+    assert_eq!(config.limits.memory_warning(&settings, true), None);
+
+    settings.sessions.cache_bytes_max = 32 << 20;
+    let warning = config.limits.memory_warning(&settings, true).unwrap();
+    assert!(warning.contains("has 256 MiB of memory, but may need 280 MiB"), "{warning}");
+    assert_eq!(config.limits.memory_warning(&settings, false), None, "without tables their shares are free");
+}

@@ -10,7 +10,7 @@ use crate::Shares;
 use crate::message::{MessageHead, TooLong, write_chosen_packets};
 use crate::wire::{Extensions, Pull, UNASKED_PACKETS};
 
-/// Limit on the bytes of all kept responses. A reply of a replicated service has at most 16 MiB.
+/// Default limit on the bytes of all kept responses. A reply of a replicated service has at most 16 MiB.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Bytes of overhead that each kept response counts in addition to its body: its head, and its
@@ -27,12 +27,13 @@ const RESPONSE_COST: usize = 512;
 /// [`pull`](Self::pull). All other responses are emitted in full.
 ///
 /// A kept response is dropped once a later kept response of its session shows that the client has
-/// acknowledged it. When the total exceeds [`RESPONSE_BYTES_MAX`], the least recently used response
+/// acknowledged it. When the total exceeds [its limit](Self::with_limit), the least recently used response
 /// is evicted, and its client retransmits the request. Eviction prefers the client credentials
 /// whose responses take at least an average share of the bytes.
 #[derive(Debug)]
 pub struct Responses {
     packet_max: usize,
+    bytes_max: usize,
     kept: BTreeMap<Name, Kept>,
     /// The keys of the responses in `kept`, least recently used first.
     by_use: BTreeMap<u64, Name>,
@@ -70,12 +71,19 @@ impl Responses {
     pub fn new(packet_max: usize) -> Self {
         Self {
             packet_max,
+            bytes_max: RESPONSE_BYTES_MAX,
             kept: BTreeMap::new(),
             by_use: BTreeMap::new(),
             uses: 0,
             bytes: Shares::default(),
             evicted: 0,
         }
+    }
+
+    /// Replaces the limit [`RESPONSE_BYTES_MAX`]. The newest response is kept even if it is larger.
+    #[must_use]
+    pub fn with_limit(self, bytes_max: usize) -> Self {
+        Self { bytes_max, ..self }
     }
 
     /// Answers the request `rid`. The arguments are those of [`write_response`](super::write_response).
@@ -120,7 +128,7 @@ impl Responses {
     }
 
     /// Returns the number of stored responses that were evicted to keep their total size within
-    /// [`RESPONSE_BYTES_MAX`].
+    /// the limit.
     pub const fn evicted(&self) -> u64 {
         self.evicted
     }
@@ -147,7 +155,7 @@ impl Responses {
         }
         self.remove(name);
         let cost = body.len() + RESPONSE_COST;
-        while self.bytes.total() + cost > RESPONSE_BYTES_MAX
+        while self.bytes.total() + cost > self.bytes_max
             && let Some(old) = self.dispensable()
         {
             self.remove(old);
@@ -231,7 +239,7 @@ mod tests {
 
     #[test]
     fn the_limit_drops_the_least_recently_used_response_of_a_greedy_key() {
-        let (mut responses, long) = (Responses::new(1000), vec![0; RESPONSE_BYTES_MAX / 3]);
+        let (mut responses, long) = (Responses::new(1000).with_limit(90_000), vec![0; 30_000]);
         send(&mut responses, named(1, 1, 1), &[0; 2000]);
         send(&mut responses, named(2, 1, 1), &long);
         send(&mut responses, named(2, 2, 1), &long);

@@ -17,6 +17,8 @@ use crate::small_bytes::SmallBytes;
 /// Number of pairs in the first page that an iterator reads. Most ranges are short, or are not read
 /// to the end.
 const PAGE_MIN: usize = 4;
+/// Factor by which the pages of an iterator grow. Each page costs a seek in every run on the disk.
+const PAGE_GROWTH: usize = 4;
 /// Maximum number of pairs that an iterator reads at a time.
 const PAGE_MAX: usize = 256;
 
@@ -202,8 +204,8 @@ impl ByteTable {
 
     /// Returns a copy for a long read; see [`Table::read_view`](super::Table::read_view).
     pub fn read_view(&self) -> Option<Self> {
-        let is_cheap = self.read().depth() < VIEW_DEPTH_MAX;
-        is_cheap.then(|| self.clone())
+        let layers = self.read();
+        (layers.depth() < VIEW_DEPTH_MAX).then(|| Self::of(layers.view()))
     }
 
     pub(crate) fn between(&self, start: End, end: End) -> Pairs<'_> {
@@ -343,9 +345,10 @@ impl Pairs<'_> {
         {
             let keys = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
             let page = self.table.read().page(Scan { keys, is_reversed }, self.count);
-            let rest = page.until.map(Bound::Excluded);
+            let rest = page.last_key().map(|key| Bound::Excluded(key.to_vec()));
             self.unread = rest.map(|rest| if is_reversed { (start, rest) } else { (rest, end) });
-            (*near, self.count) = (page.pairs.into(), (self.count * 2).min(PAGE_MAX));
+            *near = page.into_rows().into();
+            self.count = (self.count * PAGE_GROWTH).min(PAGE_MAX);
         }
         near.pop_front().or_else(|| far.pop_back())
     }

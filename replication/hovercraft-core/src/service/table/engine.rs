@@ -1,6 +1,7 @@
 //! The traits that a storage engine implements for tables. The runtime has one engine, and the
 //! simulator another.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Bound;
@@ -81,14 +82,15 @@ pub trait Version: Send + Sync {
     /// Returns the value of a key.
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
-    /// Passes the pairs of a range to `each` in order, until that returns false.
-    fn scan(
-        &self,
-        table: TableId,
-        scan: Scan<'_>,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StorageError>;
+    /// Passes the entries of a range to `each` in order, until that returns false.
+    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Result<(), StorageError>;
 }
+
+/// Receives one key of a [scan](Version::scan) with its value, and returns whether to continue.
+///
+/// The value is `None` for a deleted key that the engine still stores. Reporting such tombstones
+/// lets the caller avoid them next time.
+pub type Visit<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> bool + 'a;
 
 /// The changes of one [commit](Engine::commit).
 pub trait Batch {
@@ -133,6 +135,11 @@ impl<'a> Scan<'a> {
         Self { keys: (key.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded), is_reversed: false }
     }
 
+    /// Compares two keys in the direction of this scan.
+    pub(super) fn order<K: Ord>(self, one: &K, other: &K) -> Ordering {
+        if self.is_reversed { other.cmp(one) } else { one.cmp(other) }
+    }
+
     /// Iterates over `pairs`, which are in ascending order, in the direction of this scan.
     pub fn direct<I: DoubleEndedIterator>(self, mut pairs: I) -> impl Iterator<Item = I::Item> + use<I> {
         let is_reversed = self.is_reversed;
@@ -150,14 +157,9 @@ impl Version for MemoryVersion {
         Ok(self.0.get(&table).and_then(|pairs| pairs.get(key)).cloned())
     }
 
-    fn scan(
-        &self,
-        table: TableId,
-        scan: Scan<'_>,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StorageError> {
+    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Result<(), StorageError> {
         if let Some(pairs) = self.0.get(&table) {
-            scan.direct(pairs.range::<[u8], _>(scan.keys)).all(|(key, value)| each(key, value));
+            scan.direct(pairs.range::<[u8], _>(scan.keys)).all(|(key, value)| each(key, Some(value)));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 
-use super::{Engine, EngineFiles, Scan, TableId, Version};
+use super::{Engine, EngineFiles, Scan, TableId, Version, Visit};
 use crate::storage::StorageError;
 
 /// The panic payload used to unwind out of the service's code when a table cannot be read from
@@ -147,9 +147,9 @@ impl Base {
         self.or_unwind(self.version().get(self.id, key))
     }
 
-    /// Passes the pairs of a range to `each`, until that returns false. Unwinds if the file cannot
+    /// Passes the entries of a range to `each`, until that returns false. Unwinds if the file cannot
     /// be read.
-    pub(super) fn scan(&self, scan: Scan<'_>, each: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
+    pub(super) fn scan(&self, scan: Scan<'_>, each: &mut Visit<'_>) {
         self.or_unwind(self.version().scan(self.id, scan, each));
     }
 

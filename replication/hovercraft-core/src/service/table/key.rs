@@ -59,8 +59,19 @@ impl Key {
     }
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
-        let (head, (head_len, tail)) = ([self.head.0, self.head.1].map(u64::to_be_bytes), self.rest());
-        [&head.as_flattened()[..head_len], tail].concat()
+        let mut bytes = Vec::new();
+        self.copy_to(&mut bytes);
+        bytes
+    }
+
+    /// Replaces the contents of `bytes` by this key.
+    pub(super) fn copy_to(&self, bytes: &mut Vec<u8>) {
+        let head = [self.head.0, self.head.1].map(u64::to_be_bytes);
+        let (head_len, tail) = self.rest();
+        bytes.clear();
+        bytes.reserve_exact(head_len + tail.len());
+        bytes.extend_from_slice(&head.as_flattened()[..head_len]);
+        bytes.extend_from_slice(tail);
     }
 
     /// Returns the number of key bytes in `head`, the fixed-size prefix that is stored as integers,

@@ -6,13 +6,16 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::Arc;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::file::Base;
+use super::gaps::{Gaps, Span};
 use super::key::Key;
+use super::page::Page;
 use super::pair_hash::pair_hash;
 use super::{Scan, scope};
 use crate::small_bytes::SmallBytes;
@@ -30,8 +33,11 @@ const COPIED_CHANGES_MAX: usize = 128;
 /// its key and value.
 const CHANGE_OVERHEAD: usize = 128;
 
-/// Size in bytes at which one page of a range scan stops reading pairs from the file.
-const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of gaps that views have found, and that their table has not confirmed yet.
+const REPORTED_GAPS_MAX: usize = 16;
+
+/// Receives each key of a scan, with `None` for a deleted row.
+type Visitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
 /// Changes by key; `None` for a deleted key.
 type Layer = BTreeMap<Key, Option<Value>>;
@@ -71,15 +77,6 @@ impl Totals {
     }
 }
 
-/// One batch of a range scan: the first pairs in the direction of the scan.
-pub(super) struct Page {
-    /// The keys and values, ordered in the direction of the scan.
-    pub(super) pairs: Vec<(Bytes, Bytes)>,
-    /// The last key of the scanned range that this batch of results covers; `None` if it covers the
-    /// whole range.
-    pub(super) until: Option<Vec<u8>>,
-}
-
 /// The contents of one table: layers of changes in memory, on top of an optional file. See the
 /// [module](self).
 #[derive(Default)]
@@ -88,12 +85,18 @@ pub(crate) struct Layers {
     layers: Vec<Arc<Layer>>,
     base: Option<Base>,
     totals: Totals,
+    /// Shared with the copies of this table until one of them changes it. `None` until a scan has
+    /// found a gap.
+    gaps: Mutex<Option<Arc<Gaps>>>,
+    /// The gaps that [views](Self::view) have found. A table shares this list with its views.
+    reported: Arc<Mutex<Vec<Span>>>,
+    is_view: bool,
 }
 
 impl Layers {
     /// A table that is completely in a file.
     pub(crate) fn stored(base: Base, totals: Totals) -> Self {
-        Self { layers: Vec::new(), base: Some(base), totals }
+        Self { base: Some(base), totals, ..Self::default() }
     }
 
     pub(crate) fn totals(&self) -> Totals {
@@ -127,11 +130,17 @@ impl Layers {
     /// with the old value before that is overwritten.
     #[inline(always)]
     pub(super) fn change(&mut self, bytes: &[u8], value: Option<&[u8]>, mut see_old: impl FnMut(&SmallBytes)) {
-        let (key, at) = (Key::new(bytes), self.writable());
+        if let Some(gaps) = self.gaps.get_mut().unwrap_or_else(PoisonError::into_inner)
+            && value.is_some()
+        {
+            fill_gap(gaps, bytes);
+        }
+
+        let key = Key::new(bytes);
+        let at = self.writable();
         let (lower, own) = self.layers.split_at_mut(at);
         let (layer, upper) = own.split_first_mut().expect("there is a writable layer");
         let above = if upper.is_empty() { None } else { take_newest(upper, &key) };
-        let is_bottom = lower.is_empty() && self.base.is_none();
         let (len, hash) = value.map_or((0, 0), |value| (value.len(), self.totals.add(bytes, value)));
         let new = || value.map(|value| Value { bytes: SmallBytes::new(value), hash });
         let mut replace = |here: Option<&Value>| {
@@ -149,7 +158,7 @@ impl Layers {
                         old.bytes.overwrite(value);
                         old.hash = hash;
                     }
-                    (_, None) if is_bottom => _ = entry.remove(),
+                    (_, None) if !has_row(lower, self.base.as_ref(), bytes) => _ = entry.remove(),
                     (change, _) => *change = new(),
                 }
             }
@@ -199,34 +208,112 @@ impl Layers {
         at
     }
 
-    /// Returns the first key-value pairs of the range `scan`, merged from the table's file and its
-    /// layers of changes in memory. Reads at most `count` items from each of these.
-    pub(super) fn page(&self, scan: Scan<'_>, count: usize) -> Page {
-        // Each source is cut off somewhere. The merged pairs are complete up to the first such key.
-        let (mut merged, mut cuts) = (BTreeMap::new(), Vec::new());
-        if let Some(base) = &self.base {
-            let mut bytes = 0;
-            base.scan(scan, &mut |key, value| {
-                bytes += key.len() + value.len();
-                merged.insert(Key::new(key), Some(SmallBytes::new(value)));
-                let has_room = merged.len() < count && bytes < PAGE_BYTES_MAX;
-                cuts.extend((!has_room).then(|| Key::new(key)));
-                has_room
-            });
+    /// Returns the first rows of a range: at most `rows_max`, and at least one if there is any.
+    pub(super) fn page(&self, scan: Scan<'_>, rows_max: usize) -> Page {
+        let mut page = Page::new(rows_max);
+        let known = self.gaps().clone();
+        match known {
+            Some(gaps) => self.fill_page_around(&gaps, scan, &mut page),
+            None => _ = self.visit(scan, &mut |key, value| page.visit(key, value)),
         }
-        for layer in &self.layers {
-            let changes = layer.range((scan.keys.0.map(Key::new), scan.keys.1.map(Key::new)));
-            for (taken, (key, value)) in (1..=count).zip(scan.direct(changes)) {
-                merged.insert(key.clone(), value.as_ref().map(|value| value.bytes.clone()));
-                cuts.extend((taken == count).then(|| key.clone()));
+
+        if let Some(key) = page.gap_end() {
+            let gap = Span::of(scan).through(key, scan.is_reversed);
+            if self.is_view {
+                self.report_gap(&gap);
+            }
+            Arc::make_mut(self.gaps().get_or_insert_default()).insert(gap);
+        }
+        page
+    }
+
+    /// Fills `page`, and jumps over the `gaps` that precede its first row.
+    fn fill_page_around(&self, gaps: &Gaps, scan: Scan<'_>, page: &mut Page) {
+        let mut rest = Span::of(scan);
+        let mut jump = gaps.at_start_of(&rest, scan.is_reversed);
+        loop {
+            if let Some(gap) = jump.take() {
+                rest = rest.after(gap, scan.is_reversed);
+            }
+            if rest.is_empty() {
+                return;
+            }
+
+            _ = self.visit(rest.scan(scan.is_reversed), &mut |key, value| {
+                page.visit(key, value)?;
+                if page.should_jump() {
+                    jump = gaps.containing(key);
+                }
+                if jump.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            if jump.is_none() {
+                return;
             }
         }
-        let until = if scan.is_reversed { cuts.into_iter().max() } else { cuts.into_iter().min() };
-        let is_covered =
-            |key: &Key| until.as_ref().is_none_or(|until| if scan.is_reversed { key >= until } else { key <= until });
-        let covered = scan.direct(merged.into_iter()).take_while(|(key, _)| is_covered(key));
-        let pairs = covered.filter_map(|(key, value)| Some((key.to_vec().into(), value?.to_bytes()))).collect();
-        Page { pairs, until: until.as_ref().map(Key::to_vec) }
+    }
+
+    /// Merges the file with the changes in memory, and passes each key to `each` until that breaks.
+    fn visit(&self, scan: Scan<'_>, each: &mut Visitor<'_>) -> ControlFlow<()> {
+        let mut changes = self.newest_changes(scan).peekable();
+        let mut buffer = Vec::new();
+        let mut visit_change = |each: &mut Visitor<'_>, (key, value): (&Key, &Option<Value>)| {
+            key.copy_to(&mut buffer);
+            each(&buffer, value.as_ref().map(|value| &value.bytes[..]))
+        };
+
+        if let Some(base) = &self.base {
+            let mut visit_stored = |bytes: &[u8], value: Option<&[u8]>| {
+                let stored = Key::new(bytes);
+                while let Some(change) = changes.next_if(|(key, _)| scan.order(*key, &stored).is_lt()) {
+                    visit_change(each, change)?;
+                }
+                match changes.next_if(|(key, _)| **key == stored) {
+                    Some(change) => visit_change(each, change),
+                    None => each(bytes, value),
+                }
+            };
+            let mut flow = ControlFlow::Continue(());
+            base.scan(scan, &mut |key, value| {
+                flow = visit_stored(key, value);
+                flow.is_continue()
+            });
+            flow?;
+        }
+        changes.try_for_each(|change| visit_change(each, change))
+    }
+
+    /// Iterates over the newest change in memory of each key in the range.
+    fn newest_changes(&self, scan: Scan<'_>) -> impl Iterator<Item = (&Key, &Option<Value>)> {
+        let keys = (scan.keys.0.map(Key::new), scan.keys.1.map(Key::new));
+        let mut layers =
+            Vec::from_iter(self.layers.iter().map(|layer| scan.direct(layer.range(keys.clone())).peekable()));
+        std::iter::from_fn(move || {
+            let heads = layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0));
+            let next = heads.min_by(|one, other| scan.order(one, other))?;
+            let of_key = layers.iter_mut().filter_map(|layer| layer.next_if(|(key, _)| *key == next));
+            of_key.last()
+        })
+    }
+
+    fn gaps(&self) -> MutexGuard<'_, Option<Arc<Gaps>>> {
+        lock(&self.gaps)
+    }
+
+    /// Returns a [copy](Self::copy) for one long read, which tells this table of the gaps that it finds.
+    pub(super) fn view(&self) -> Self {
+        // Rows may have been inserted since, so only a scan of this table can confirm these gaps.
+        let reported = std::mem::take(&mut *lock(&self.reported));
+        for gap in reported {
+            self.page(gap.scan(false), 1);
+        }
+        Self { reported: Arc::clone(&self.reported), is_view: true, ..self.copy() }
+    }
+
+    fn report_gap(&self, gap: &Span) {
+        let mut reported = lock(&self.reported);
+        if reported.len() < REPORTED_GAPS_MAX {
+            reported.push(gap.clone());
+        }
     }
 
     /// Returns a copy of the table's contents. Later writes to the table, and saving it to disk, do
@@ -243,7 +330,13 @@ impl Layers {
     /// The sharing lets [`settle`](Self::settle) recognise and drop these layers once they are
     /// saved on disk. In contrast, [`copy`](Self::copy) may duplicate the top layer.
     pub(crate) fn share(&self) -> Self {
-        Self { layers: self.layers.clone(), base: self.base.as_ref().map(Base::pin), totals: self.totals }
+        Self {
+            layers: self.layers.clone(),
+            base: self.base.as_ref().map(Base::pin),
+            totals: self.totals,
+            gaps: Mutex::new(self.gaps().clone()),
+            ..Self::default()
+        }
     }
 
     /// Overwrites the table's row count, size and hash. A test load of a snapshot needs this,
@@ -267,13 +360,8 @@ impl Layers {
     /// Returns the newest in-memory change of each key of the table, in key order. `None` stands
     /// for a deletion.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
-        let mut layers: Vec<_> = self.layers.iter().map(|layer| layer.iter().peekable()).collect();
-        std::iter::from_fn(move || {
-            let key = layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0)).min()?;
-            let of_key = layers.iter_mut().filter_map(|layer| layer.next_if(|(other, _)| *other == key));
-            let (_, value) = of_key.reduce(|_, newer| newer)?;
-            Some((key.to_vec(), value.as_ref().map(|value| value.bytes.to_bytes())))
-        })
+        let changes = self.newest_changes(Scan::from(None));
+        changes.map(|(key, value)| (key.to_vec(), value.as_ref().map(|value| value.bytes.to_bytes())))
     }
 
     /// Drops the in-memory layers of changes that this table shares with `saved`, a copy of it that
@@ -292,6 +380,22 @@ fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
     layers.iter().rev().find_map(|layer| layer.get(key)).map(Option::as_ref)
 }
 
+/// Whether these layers or the file have a row for `key`, so that deleting it needs a tombstone.
+#[inline(never)]
+fn has_row(layers: &[Arc<Layer>], base: Option<&Base>, key: &[u8]) -> bool {
+    match find(layers, &Key::new(key)) {
+        Some(change) => change.is_some(),
+        None => base.is_some_and(|base| base.get(key).is_some()),
+    }
+}
+
+#[inline(never)]
+fn fill_gap(gaps: &mut Arc<Gaps>, key: &[u8]) {
+    if gaps.containing(key).is_some() {
+        Arc::make_mut(gaps).fill(key);
+    }
+}
+
 /// Removes all changes of a key from these layers, and returns the newest one.
 #[inline(never)]
 fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
@@ -301,4 +405,8 @@ fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
 #[inline]
 fn unshared(layer: &mut Arc<Layer>) -> &mut Layer {
     Arc::get_mut(layer).expect("only the table itself can share a layer that no copy has")
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -14,12 +14,12 @@ use crate::mixing::mix;
 use crate::service::{Context, MIGRATION_TIMER, Message, encode};
 
 /// Maximum number of pairs that one migration step converts.
-const STEP_PAIRS_MAX: usize = 256;
+const STEP_PAIRS_MAX: usize = 128;
 /// Size in bytes at which a migration step stops converting further pairs.
-const STEP_BYTES_MAX: usize = 256 << 10;
+const STEP_BYTES_MAX: usize = 128 << 10;
 /// Pause between two steps of converting a table's values to their new type, measured by the
 /// timestamps of log entries. The service executes requests meanwhile.
-const STEP_PAUSE: Duration = Duration::from_millis(10);
+const STEP_PAUSE: Duration = Duration::from_millis(5);
 
 /// A [`Table`] whose values are changing from the type `Old` to the type `New` (docs/tables.md).
 ///
@@ -45,7 +45,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         Self { old, new: Table::new(), last: None }
     }
 
-    /// Runs one step of the migration if one is due: converts up to 256 values from the old type to
+    /// Runs one step of the migration if one is due: converts up to 128 values from the old type to
     /// the new one. Then sets [`MIGRATION_TIMER`] for the next step.
     ///
     /// Call it in [`apply`](crate::Service::apply) to start the migration, and in

@@ -13,6 +13,7 @@
 //! | `key_codec`, `layout` | the stored form of keys, and of the rows of each version |
 //! | `undo` | takes the changes of a failed transaction back |
 //! | `layers`, `key`, `file` | the changes in memory, on top of the file |
+//! | `page`, `gaps` | range scans, and the deleted rows that they can jump over |
 //! | `scope` | finds the tables of a service while serde writes or reads its state |
 //! | `meter` | adds up the sizes of the tables, for the quota |
 //! | `engine` | the traits that a storage engine implements |
@@ -20,12 +21,14 @@
 pub(crate) mod bytewise;
 mod engine;
 pub(crate) mod file;
+mod gaps;
 mod key;
 pub(crate) mod key_codec;
 pub(crate) mod layers;
 pub(crate) mod layout;
 mod meter;
 mod migrating;
+mod page;
 mod pair_hash;
 mod range;
 pub(crate) mod scope;
@@ -33,7 +36,7 @@ mod typed;
 mod undo;
 
 pub use bytewise::{ByteTable, Pairs};
-pub use engine::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
+pub use engine::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit};
 pub use file::UNREADABLE;
 pub(crate) use layout::{Entered, InForce, TableType};
 pub(crate) use meter::Meter;

@@ -1,3 +1,4 @@
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -5,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 mod keys;
 mod rows;
+mod scans;
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -23,6 +25,11 @@ use crate::storage::StorageError;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 type Failed = Result<(), StorageError>;
+
+thread_local! {
+    /// Number of entries that the scans of this thread have read from a file.
+    static VISITED: Cell<u64> = const { Cell::new(0) };
+}
 
 /// Files in memory.
 #[derive(Clone, Debug, Default)]
@@ -102,8 +109,11 @@ impl Version for Fallible {
         self.contents()?.get(table, key)
     }
 
-    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Failed {
-        self.contents()?.scan(table, scan, each)
+    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Failed {
+        self.contents()?.scan(table, scan, &mut |key, value| {
+            VISITED.set(VISITED.get() + 1);
+            each(key, value)
+        })
     }
 }
 
@@ -328,7 +338,7 @@ fn structs_and_enums_are_keys_and_a_prefix_selects_the_first_part() {
 #[test]
 fn a_checkpoint_writes_only_what_has_changed() {
     let (disk, field) = (Disk::default(), Vec::from_iter((0..200_000).map(|n| n * n)));
-    let replica = Replica::start(&disk, Holder { field: field.clone(), ..Holder::default() });
+    let replica = Replica::start(&disk, Holder { field, ..Holder::default() });
     (0..1000_u32).for_each(|key| _ = replica.table().put(&key.to_be_bytes(), &[1; 1000]));
     replica.checkpoint();
     assert!(disk.engine().written.swap(0, Ordering::Relaxed) > 1_900_000);
@@ -338,11 +348,22 @@ fn a_checkpoint_writes_only_what_has_changed() {
     replica.table().put(b"one", &[2; 1000]);
     replica.checkpoint();
     assert!(disk.engine().written.load(Ordering::Relaxed) < 4000 + (48 << 10));
+}
 
-    // An insertion moves all later bytes.
-    let pieces = |field: &[u64]| Vec::from_iter(record::cut(crate::service::encode(&field)));
-    let (before, after) = (pieces(&field), pieces(&[&field[..1000], &[7], &field[1000..]].concat()));
-    assert!(before.len() > 50 && after.iter().filter(|piece| !before.contains(piece)).count() <= 2);
+#[test]
+fn a_large_state_outside_the_tables_is_imported_in_batches() {
+    let field = Vec::from_iter((0..1_200_000_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+    let mut holder = Holder { field, ..Holder::default() };
+    holder.table.set(b"key", b"value");
+    let snapshot = Applier::new(holder.into_state_machine(), ApplierConfig::new(NodeId(2))).snapshot();
+
+    let disk = Disk::default();
+    let store = Store::open(Box::new(disk.clone()), 7).unwrap();
+    let mut import = store.begin_import().unwrap();
+    snapshot.chunks(8 << 10).for_each(|chunk| import.push(chunk).unwrap());
+    assert!(disk.engine().written.load(Ordering::Relaxed) >= 8 << 20, "the import keeps it all in memory");
+    import.finish(7, &SnapshotWanted { index: 0, term: 1, meta: Bytes::new() }).unwrap();
+    assert!(Replica::start(&disk, Holder::default()).applier.snapshot() == snapshot);
 }
 
 #[test]

@@ -109,7 +109,7 @@ fn contents(version: &dyn Version, rounds: u64) -> Result<Vec<Option<Bytes>>, St
                 _ => Bound::Excluded(&ends[at][..]),
             });
             version.scan(table, Scan { keys: (low, high), is_reversed: draw % 2 == 1 }, &mut |key, value| {
-                found.push(Some([key, value].concat().into()));
+                found.extend(value.map(|value| Some([key, value].concat().into())));
                 true
             })?;
         }
@@ -174,6 +174,46 @@ fn deleted_rows_free_their_space() {
         engine.tree.await_compaction(|_| false);
         assert!((len * 1000..len * 1150 + 1000).contains(&(place.size() as u64)), "{} bytes", place.size());
     }
+}
+
+#[test]
+fn scans_get_the_tombstones_of_a_queue_merged_away_without_the_data_below_it() {
+    const JOBS: u64 = 4000;
+    let place = Place::new();
+    let engine = place.open(false).unwrap();
+    let write = |keys: &mut dyn Iterator<Item = String>, value: Option<Bytes>| {
+        let changes = Vec::from_iter(keys.map(|key| (key.into_bytes(), value.clone())));
+        let committed = engine.commit(&mut |batch| {
+            batch.retain(&[TableSize { id: 1, len: 400, bytes: 4_000_000 }]);
+            batch.write(1, &mut changes.iter().cloned())
+        });
+        committed.unwrap();
+    };
+    let jobs = || (0..JOBS).map(|number| format!("job/{number:08}"));
+
+    // The keys of the queue lie within the range of a file with other data.
+    write(
+        &mut (0..400).map(|number| format!("{}/{number:03}", ["a", "z"][number / 202])),
+        Some(vec![0; 10_000].into()),
+    );
+    let bottom = engine.tree.newest().runs[0].id;
+    write(&mut jobs(), Some(Bytes::from_static(b"x")));
+    write(&mut ["a/000".to_owned()].into_iter().chain(jobs()), None);
+
+    let visited = || {
+        let scan = Scan { keys: (Bound::Included(b"job/"), Bound::Excluded(b"job0")), is_reversed: false };
+        let mut count = 0;
+        let scanned = engine.version().scan(1, scan, &mut |_, _| {
+            count += 1;
+            true
+        });
+        engine.tree.await_compaction(|_| false);
+        scanned.map(|()| count).unwrap()
+    };
+    let total: u64 = (0..100).map(|_| visited()).sum();
+    assert!((JOBS..=2 * JOBS).contains(&total), "{total} tombstones in 100 scans");
+    assert_eq!(engine.tree.newest().runs.last().unwrap().id, bottom);
+    assert_eq!(engine.version().get(1, b"a/000"), Ok(None), "this tombstone hides a value");
 }
 
 #[test]

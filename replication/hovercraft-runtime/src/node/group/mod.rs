@@ -136,6 +136,10 @@ impl Group {
         let reads_disk = store.as_ref().is_some_and(|store| store.checkpoint().is_some() || applier.has_tables());
         if let Some(store) = store {
             applier = applier.with_store(store);
+            let logged = Some(node.consensus().log().settings()).filter(|logged| logged.service_version() > 0);
+            if let Some(warning) = config.limits.memory_warning(logged.unwrap_or(applier.settings()), reads_disk) {
+                tracing::warn!(node = %id, "{warning}");
+            }
         }
         let has_apply_thread = match config.threads {
             // A slow read must not delay heartbeats.

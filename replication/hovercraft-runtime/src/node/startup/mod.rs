@@ -78,7 +78,6 @@ pub(super) fn load(
     }
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
     tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");
-    config.limits.memory_warning().inspect(|warning| tracing::warn!(%node, "{warning}"));
     let snapshot_store = DurableSnapshotStore::new(snapshot_store, tables.store());
     Ok(((stored, Box::new(snapshot_store), Some((journal.journal(), tables))), Some(journal)))
 }

@@ -1,0 +1,173 @@
+//! [`Gaps`]: the key ranges in which earlier scans have found only deleted rows.
+//!
+//! A queue is read from its start, which is where its deleted rows pile up until a checkpoint and a
+//! compaction have removed them. Remembering that range lets the next scan jump over it, so each
+//! tombstone is visited about once. Gaps describe the logical contents of a table, so checkpoints
+//! and compactions leave them valid. They only save time, and are not replicated.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use super::Scan;
+
+/// Memory for the gaps of one table. Beyond it they are forgotten, and scans find them again.
+const BYTES_MAX: usize = 128 << 10;
+/// Bytes that a gap takes in addition to its two keys.
+const GAP_OVERHEAD: usize = 96;
+
+/// A half-open range of keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Span {
+    start: Vec<u8>,
+    /// `None` if the range has no upper bound.
+    end: Option<Vec<u8>>,
+}
+
+impl Span {
+    pub(super) fn of(scan: Scan<'_>) -> Self {
+        let start = match scan.keys.0 {
+            Bound::Included(key) => key.to_vec(),
+            Bound::Excluded(key) => successor(key),
+            Bound::Unbounded => Vec::new(),
+        };
+        let end = match scan.keys.1 {
+            Bound::Included(key) => Some(successor(key)),
+            Bound::Excluded(key) => Some(key.to_vec()),
+            Bound::Unbounded => None,
+        };
+        Self { start, end }
+    }
+
+    pub(super) fn scan(&self, is_reversed: bool) -> Scan<'_> {
+        let end = self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        Scan { keys: (Bound::Included(&self.start), end), is_reversed }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.ends_after(&self.start)
+    }
+
+    /// Returns the part of this span that a scan has passed once it has visited `key`. A gap ends at
+    /// its last deleted key, so that rows which are appended to an empty queue do not split it.
+    pub(super) fn through(self, key: &[u8], is_reversed: bool) -> Self {
+        if is_reversed { Self { start: key.to_vec(), ..self } } else { Self { end: Some(successor(key)), ..self } }
+    }
+
+    /// Returns the part of this span that is left once a scan has passed `inner`.
+    pub(super) fn after(&self, inner: &Self, is_reversed: bool) -> Self {
+        if is_reversed { self.below(inner) } else { self.above(inner) }
+    }
+
+    fn below(&self, inner: &Self) -> Self {
+        Self { start: self.start.clone(), end: Some(inner.start.clone()) }
+    }
+
+    fn above(&self, inner: &Self) -> Self {
+        match &inner.end {
+            Some(end) => Self { start: end.clone(), end: self.end.clone() },
+            None => Self { start: Vec::new(), end: Some(Vec::new()) },
+        }
+    }
+
+    fn ends_after(&self, key: &[u8]) -> bool {
+        self.end.as_deref().is_none_or(|end| key < end)
+    }
+
+    fn memory(&self) -> usize {
+        2 * self.start.len() + self.end.as_ref().map_or(0, Vec::len) + GAP_OVERHEAD
+    }
+}
+
+/// Returns the smallest key that is greater than `key`.
+fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// Disjoint spans that contain no row. See the [module](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct Gaps {
+    by_start: BTreeMap<Vec<u8>, Span>,
+    bytes: usize,
+}
+
+impl Gaps {
+    /// Returns the gap in which a scan of `span` starts.
+    pub(super) fn at_start_of(&self, span: &Span, is_reversed: bool) -> Option<&Span> {
+        if !is_reversed {
+            return self.containing(&span.start);
+        }
+        let (_, end) = span.scan(true).keys;
+        let (_, last) = self.by_start.range::<[u8], _>((Bound::Unbounded, end)).next_back()?;
+        span.above(last).is_empty().then_some(last)
+    }
+
+    pub(super) fn containing(&self, key: &[u8]) -> Option<&Span> {
+        let (_, gap) = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        gap.ends_after(key).then_some(gap)
+    }
+
+    /// Records that `span` contains no row, and joins it with the gaps that it overlaps.
+    pub(super) fn insert(&mut self, mut span: Span) {
+        while let Some(old) = self.overlapping(&span).cloned() {
+            self.remove(&old);
+            span.start = span.start.min(old.start);
+            span.end = span.end.zip(old.end).map(|(new, old)| new.max(old));
+        }
+        self.add(span);
+        self.enforce_limit();
+    }
+
+    /// Records that `key` has a row now.
+    pub(super) fn fill(&mut self, key: &[u8]) {
+        let Some(gap) = self.containing(key).cloned() else { return };
+        self.remove(&gap);
+
+        let row = Span { start: key.to_vec(), end: Some(successor(key)) };
+        for part in [gap.below(&row), gap.above(&row)] {
+            if !part.is_empty() {
+                self.add(part);
+            }
+        }
+        self.enforce_limit();
+    }
+
+    fn overlapping(&self, span: &Span) -> Option<&Span> {
+        let within = || self.by_start.range::<[u8], _>(span.scan(false).keys).next().map(|(_, gap)| gap);
+        self.containing(&span.start).or_else(within)
+    }
+
+    fn enforce_limit(&mut self) {
+        if self.bytes > BYTES_MAX {
+            *self = Self::default();
+        }
+    }
+
+    fn add(&mut self, gap: Span) {
+        self.bytes += gap.memory();
+        self.by_start.insert(gap.start.clone(), gap);
+    }
+
+    fn remove(&mut self, gap: &Span) {
+        self.by_start.remove(&gap.start);
+        self.bytes -= gap.memory();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_that_refill_a_gap_split_it_only_up_to_the_limit() {
+        let mut gaps = Gaps::default();
+        gaps.insert(Span { start: Vec::new(), end: None });
+        gaps.fill(b"b");
+        assert_eq!([b"a", b"b", b"c"].map(|key| gaps.containing(key).is_some()), [true, false, true]);
+
+        for number in 0..5000_u32 {
+            gaps.fill(&number.to_be_bytes());
+            assert!(gaps.bytes <= BYTES_MAX && gaps.containing(&number.to_be_bytes()).is_none());
+        }
+        assert!(gaps.by_start.is_empty(), "further rows would pay for splitting it");
+    }
+}

@@ -1,0 +1,151 @@
+//! A scan costs what it returns. These tests count the entries that it reads from the file.
+
+use super::*;
+
+const JOBS: u32 = 2000;
+
+fn job(queue: u8, number: u32) -> Vec<u8> {
+    [&[queue][..], &number.to_be_bytes()].concat()
+}
+
+/// Returns a replica whose file has [`JOBS`] jobs in each of the queues 0 and 1.
+fn with_backlog(value_len: usize) -> Replica {
+    let replica = Replica::start(&Disk::default(), Holder::default());
+    for number in 0..JOBS {
+        [0, 1].into_iter().for_each(|queue| replica.table().set(&job(queue, number), &vec![0; value_len]));
+    }
+    replica.checkpoint();
+    VISITED.set(0);
+    replica
+}
+
+#[test]
+fn a_queue_visits_each_deleted_job_only_a_few_times_from_either_end() {
+    for is_reversed in [false, true] {
+        let replica = with_backlog(1);
+        let mut table = replica.table();
+        for number in 0..JOBS {
+            let mut jobs = table.with_prefix(&[1]);
+            let (key, _) = if is_reversed { jobs.next_back() } else { jobs.next() }.unwrap();
+            assert_eq!(key, job(1, if is_reversed { JOBS - 1 - number } else { number }));
+            table.delete(&key);
+        }
+        let per_job = VISITED.get() / u64::from(JOBS);
+        assert!(per_job <= 16, "{per_job} entries for each job");
+    }
+}
+
+#[test]
+fn urgent_jobs_among_the_deleted_ones_do_not_bring_those_back() {
+    let replica = with_backlog(1);
+    let mut table = replica.table();
+    (0..JOBS).for_each(|number| _ = table.delete(&job(0, number)));
+    for number in 0..JOBS / 2 {
+        table.set(&job(0, JOBS + number), b"urgent");
+        for expected in [job(0, JOBS + number), job(1, number)] {
+            assert_eq!(table.iter().next().unwrap().0, expected);
+            table.delete(&expected);
+        }
+    }
+    let per_job = VISITED.get() / u64::from(JOBS);
+    assert!(per_job <= 20, "{per_job} entries for each job");
+}
+
+#[test]
+fn long_reads_on_views_also_learn_where_the_queue_starts() {
+    let replica = with_backlog(1);
+    let mut table = replica.table();
+    for _ in 0..JOBS / 20 {
+        let jobs = Vec::from_iter(table.read_view().unwrap().iter().take(20));
+        jobs.iter().for_each(|(key, _)| assert!(table.delete(key).is_some()));
+    }
+    let per_job = VISITED.get() / u64::from(JOBS);
+    assert!(per_job <= 8, "{per_job} entries for each job");
+}
+
+#[test]
+fn a_scan_reads_neither_beyond_its_end_nor_far_beyond_what_is_taken() {
+    let replica = with_backlog(20_000);
+    let mut table = replica.table();
+    (1..JOBS).for_each(|number| _ = table.delete(&job(1, number)));
+    assert_eq!(table.range(&job(0, JOBS - 1)[..]..&job(1, 0)[..]).count(), 1);
+    assert_eq!(VISITED.replace(0), 1);
+
+    assert!(table.iter().next().is_some());
+    assert_eq!(VISITED.replace(0), 1, "large rows are not read ahead");
+
+    table.set(&job(1, 0), b"small");
+    assert!(table.with_prefix(&[1]).next().is_some());
+    assert!(VISITED.get() <= 17, "deleted rows are not read ahead");
+}
+
+#[test]
+fn a_row_that_never_reached_the_file_leaves_no_tombstone() {
+    let replica = with_backlog(1);
+    let mut table = replica.table();
+    for key in [job(0, 0), job(0, JOBS)] {
+        table.set(&key, b"changed");
+        table.delete(&key);
+    }
+    assert_eq!(Vec::from_iter(table.read().changes()), [(job(0, 0), None)]);
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Set(u8, u8),
+    Delete(u8, u8),
+    Scan { start: Bound<Vec<u8>>, end: Bound<Vec<u8>>, is_reversed: bool, count: usize },
+    Copy,
+    Checkpoint,
+}
+
+fn any_step() -> impl Strategy<Value = Step> {
+    let key = || (any::<u8>(), any::<bool>()).prop_map(|(key, is_between)| vec![key; 1 + usize::from(is_between)]);
+    let bound =
+        || prop_oneof![Just(Bound::Unbounded), key().prop_map(Bound::Included), key().prop_map(Bound::Excluded)];
+    let scan = (bound(), bound(), any::<bool>(), prop_oneof![0..4_usize, Just(usize::MAX)]);
+    prop_oneof![
+        4 => (any::<u8>(), prop_oneof![0..2_u8, any::<u8>()]).prop_map(|(first, count)| Step::Set(first, count)),
+        4 => any::<(u8, u8)>().prop_map(|(first, count)| Step::Delete(first, count)),
+        8 => scan.prop_map(|(start, end, is_reversed, count)| Step::Scan { start, end, is_reversed, count }),
+        1 => Just(Step::Copy),
+        2 => Just(Step::Checkpoint),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn remembered_gaps_hide_no_row(steps in prop::collection::vec(any_step(), 0..60)) {
+        let replica = Replica::start(&Disk::default(), Holder::default());
+        let mut table = replica.table();
+        let mut map = Map::new();
+        let mut copy = (table.clone(), map.clone());
+        for step in [Step::Set(0, 255), Step::Checkpoint].into_iter().chain(steps) {
+            match step {
+                Step::Set(first, count) => {
+                    for key in first..=first.saturating_add(count) {
+                        table.set(&[key], &[count]);
+                        map.insert(vec![key], vec![count]);
+                    }
+                }
+                Step::Delete(first, count) => {
+                    for key in first..=first.saturating_add(count) {
+                        table.delete(&[key]);
+                        map.remove(&vec![key]);
+                    }
+                }
+                Step::Scan { start, end, is_reversed, count } => {
+                    let keys = (start, end);
+                    for (table, map) in [(&table, &map), (&copy.0, &copy.1)] {
+                        let direction = Scan { keys: (Bound::Unbounded, Bound::Unbounded), is_reversed };
+                        let found = direction.direct(table.between(keys.0.clone(), keys.1.clone()));
+                        let expected = map.clone().into_iter().filter(|(key, _)| std::ops::RangeBounds::contains(&keys, key));
+                        prop_assert_eq!(map_of(found.take(count)), Vec::from_iter(direction.direct(expected).take(count)));
+                    }
+                }
+                Step::Copy => copy = (table.read_view().unwrap_or_else(|| table.clone()), map.clone()),
+                Step::Checkpoint => replica.checkpoint(),
+            }
+        }
+    }
+}
