@@ -1,4 +1,10 @@
 //! [`Expiries`]: which keys expire, and when.
+//!
+//! Requests treat an expired value as deleted, so removing it is background work. A timer removes
+//! small batches with pauses in between, which no request has to wait long for. If values expire
+//! faster than that, the writes that add deadlines remove further batches.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::table::ByteTable;
@@ -8,6 +14,15 @@ use serde::{Deserialize, Serialize};
 /// Id of the timer that expires keys. Each partition (shard) of the key-value store has only this
 /// one timer. A timer per key is avoided because timers are kept in memory.
 const TIMER: u64 = 0;
+
+/// Maximum number of expired values that a partition removes at a time.
+pub(super) const BATCH_MAX: usize = 16;
+/// Time for which the timer collects deadlines after a batch, so that they share a scan.
+const COLLECTED_FOR: Duration = Duration::from_millis(5);
+/// Pause between two batches while more values are due. Requests run meanwhile.
+pub(super) const BATCH_PAUSE: Duration = Duration::from_millis(1);
+/// Number of new deadlines that pay for one batch. It is less than a batch, so a backlog shrinks.
+const DEADLINES_PER_BATCH: u64 = BATCH_MAX as u64 / 2;
 
 /// The keys whose values expire, with their deadlines. A deadline is stored as 8 bytes, in
 /// nanoseconds on the clock with which leaders timestamp log entries.
@@ -19,9 +34,7 @@ pub(super) struct Expiries {
     /// The expiring keys in deadline order. Each table key is the deadline followed by the key, and
     /// the value is empty.
     queue: ByteTable,
-    /// Lower bound on all expiry deadlines, at which searches of `queue` start. A search from the
-    /// beginning would have to skip all keys that were deleted since the table was last saved to
-    /// disk.
+    /// Lower bound on all deadlines, so that most requests need not look theirs up.
     earliest: u64,
 }
 
@@ -29,10 +42,18 @@ impl Expiries {
     /// Records the deadline of a key that has none.
     pub(super) fn insert(&mut self, key: &[u8], at: Instant, context: &mut Context<'_>) {
         let deadline = at.as_nanos().to_be_bytes();
-        self.earliest = if self.queue.is_empty() { at.as_nanos() } else { self.earliest.min(at.as_nanos()) };
+        if self.queue.is_empty() || at.as_nanos() < self.earliest {
+            self.earliest = at.as_nanos();
+            set_timer(at, context);
+        }
         self.deadlines.set(key, &deadline);
         self.queue.set(&[&deadline, key].concat(), &[]);
-        self.set_timer(context);
+    }
+
+    /// Whether the write that has just added a deadline should remove a batch. The queue cannot grow
+    /// without passing such a length, so no counter is needed.
+    pub(super) fn is_batch_owed(&self, now: Instant) -> bool {
+        self.may_be_overdue(now) && self.queue.len().is_multiple_of(DEADLINES_PER_BATCH)
     }
 
     /// Forgets the deadline of a key.
@@ -66,18 +87,29 @@ impl Expiries {
         !self.deadlines.is_empty() && self.earliest <= now.as_nanos()
     }
 
-    /// Removes and returns a key that has expired, if there is one. Sets the timer to the earliest
-    /// deadline, which may be that of the returned key.
-    pub(super) fn take_due(&mut self, context: &mut Context<'_>) -> Option<Bytes> {
-        let (first, _) = self.queue.range(&self.earliest.to_be_bytes()[..]..).next()?;
-        self.earliest = u64::from_be_bytes(*first.first_chunk()?);
-        self.set_timer(context);
-        if self.earliest > context.now().as_nanos() {
-            return None;
+    /// Removes and returns the next batch of expired keys, and sets the timer for the one after it.
+    pub(super) fn take_batch(&mut self, context: &mut Context<'_>) -> Vec<Bytes> {
+        let now = context.now();
+        let mut batch = Vec::new();
+        let mut next = None;
+        for (entry, _) in self.queue.range(&self.earliest.to_be_bytes()[..]..) {
+            let deadline = u64::from_be_bytes(*entry.first_chunk().expect("each entry starts with its deadline"));
+            if deadline > now.as_nanos() || batch.len() == BATCH_MAX {
+                next = Some(deadline);
+                break;
+            }
+            batch.push(entry.slice(size_of::<u64>()..));
         }
-        let key = first.slice(size_of::<u64>()..);
-        self.remove(&key, context);
-        Some(key)
+
+        for key in &batch {
+            self.delete(key, context);
+        }
+        if let Some(deadline) = next {
+            self.earliest = deadline;
+            let pause = if self.may_be_overdue(now) { BATCH_PAUSE } else { COLLECTED_FOR };
+            set_timer(Instant::from_nanos(deadline).max(now + pause), context);
+        }
+        batch
     }
 
     pub(super) fn prefetch(&self, key: &[u8]) {
@@ -100,8 +132,8 @@ impl Expiries {
     pub(super) fn hash(&self) -> u64 {
         self.queue.state_hash()
     }
+}
 
-    fn set_timer(&self, context: &mut Context<'_>) {
-        context.set_timer(TIMER, Instant::from_nanos(self.earliest)).expect("a partition has only this timer");
-    }
+fn set_timer(at: Instant, context: &mut Context<'_>) {
+    context.set_timer(TIMER, at).expect("a partition has only this timer");
 }

@@ -10,6 +10,7 @@ pub mod json;
 mod scan;
 mod watches;
 
+use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,12 +27,6 @@ use watches::Watches;
 
 /// The key-value store.
 pub type Kv = Parallel<Partition, Bytewise>;
-
-/// Maximum number of expired values that one partition of the store deletes within one log entry.
-/// Changes stay in memory until they are saved to disk, which happens only between entries. So
-/// deleting millions of keys with the same deadline at once would fill the memory. Requests treat
-/// the remaining expired values as deleted.
-const EXPIRED_PER_TIMER_MAX: usize = 256;
 
 /// One partition of the store. A key's hash decides to which partition it belongs. Each partition
 /// knows all watches.
@@ -75,6 +70,9 @@ impl Partition {
                 self.set(key, value, context);
                 self.expiries.remove(key, context);
                 self.expiries.insert(key, context.now() + ttl, context);
+                if self.expiries.is_batch_owed(context.now()) {
+                    self.remove_expired(context);
+                }
                 Response::Stored
             }
             Request::Del { key } => {
@@ -141,9 +139,16 @@ impl Partition {
         }
     }
 
-    /// Iterates over the pairs from `start` on that have not expired.
-    fn pairs_from(&self, start: &[u8], now: Instant) -> impl Iterator<Item = (Bytes, Bytes)> {
-        self.pairs.range(start..).filter(move |(key, _)| !self.expiries.is_overdue(key, now))
+    fn remove_expired(&mut self, context: &mut Context<'_>) {
+        for key in self.expiries.take_batch(context) {
+            self.del(&key, Change::Expired, context);
+        }
+    }
+
+    /// Iterates over the rows in `start..end` that have not expired.
+    fn range(&self, start: &[u8], end: Option<&[u8]>, now: Instant) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let keys = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
+        self.pairs.range(keys).filter(move |(key, _)| !self.expiries.is_overdue(key, now))
     }
 
     /// Number of bytes that count against the quota.
@@ -193,8 +198,8 @@ impl ParallelMachine for Partition {
     fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let response = match Request::decode(request) {
             Ok(Request::Scan { start, end, limit }) => {
-                let ranges = parts.iter().map(|partition| partition.pairs_from(&start, context.now()));
-                scan::scan(ranges, end.as_ref(), limit, reply.remaining())
+                let ranges = parts.iter().map(|partition| partition.range(&start, end.as_deref(), context.now()));
+                scan::scan(ranges, limit, reply.remaining())
             }
             Ok(Request::Quota { bytes: None }) => {
                 Response::Usage { used: parts.iter().map(Self::usage).sum(), quota: context.quota() }
@@ -248,12 +253,8 @@ impl StateMachine for Partition {
         }
     }
 
-    /// Deletes values that have expired, at most `EXPIRED_PER_TIMER_MAX` in one call.
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {
-        for _ in 0..EXPIRED_PER_TIMER_MAX {
-            let Some(key) = self.expiries.take_due(context) else { return };
-            self.del(&key, Change::Expired, context);
-        }
+        self.remove_expired(context);
     }
 
     fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context<'_>) {

@@ -2,17 +2,15 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::collections::binary_heap::PeekMut;
 
 use bytes::Bytes;
 
 use super::codec::{PAGE_MAX, Page, Response};
 
-/// Merges the sorted key-value pairs of all `ranges`, and returns the first page of those with a
-/// key before `end`. The page has at most `limit` pairs and `room` bytes.
+/// Merges the sorted key-value pairs of all `ranges`, and returns the first page. It has at
+/// most `limit` pairs and `room` bytes.
 pub(super) fn scan(
     ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
-    end: Option<&Bytes>,
     limit: u64,
     room: usize,
 ) -> Response {
@@ -21,8 +19,13 @@ pub(super) fn scan(
     }
     let mut page = Page::default();
     let mut len = Page::EMPTY_LEN;
-    let mut pairs = merged(ranges).take_while(|(key, _)| end.is_none_or(|end| key < end)).peekable();
+    let mut pairs = merged(ranges).peekable();
     while let Some((key, value)) = pairs.next() {
+        if page.pairs.len() as u64 >= limit.min(PAGE_MAX) {
+            page.next = Some(key);
+            break;
+        }
+
         let pair_len = Page::pair_len(&key, &value);
         // If the next pair does not fit, its key must still fit as `next`.
         let next_len = pairs.peek().map_or(0, |(next, _)| Page::next_len(next));
@@ -33,7 +36,7 @@ pub(super) fn scan(
                  `limits.reply_max`"
             ));
         }
-        if page.pairs.len() as u64 >= limit.min(PAGE_MAX) || len + pair_len + next_len > room {
+        if len + pair_len + next_len > room {
             page.next = Some(key);
             break;
         }
@@ -43,20 +46,19 @@ pub(super) fn scan(
     Response::Page(page)
 }
 
-/// The pairs of all ranges, in key order.
+/// The pairs of all ranges, in key order. A range advances only when the next pair is asked for.
 pub(super) fn merged(
     ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
 ) -> impl Iterator<Item = (Bytes, Bytes)> {
     let mut ranges: Vec<_> = ranges.collect();
-    let heads = ranges.iter_mut().enumerate().filter_map(|(number, range)| Some(Reverse((range.next()?, number))));
-    let mut heads: BinaryHeap<_> = heads.collect();
+    let mut heads = BinaryHeap::with_capacity(ranges.len());
+    let mut without_head = 0..ranges.len();
     std::iter::from_fn(move || {
-        let mut least = heads.peek_mut()?;
-        let number = least.0.1;
-        let Reverse((pair, _)) = match ranges[number].next() {
-            Some(next) => std::mem::replace(&mut *least, Reverse((next, number))),
-            None => PeekMut::pop(least),
-        };
+        for number in without_head.by_ref() {
+            heads.extend(ranges[number].next().map(|pair| Reverse((pair, number))));
+        }
+        let Reverse((pair, number)) = heads.pop()?;
+        without_head = number..number + 1;
         Some(pair)
     })
 }

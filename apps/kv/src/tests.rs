@@ -7,6 +7,7 @@ use hovercraft_core::service::Effects;
 use proptest::prelude::*;
 use r2p2::Instant;
 
+use super::expiries::{BATCH_MAX, BATCH_PAUSE};
 use super::*;
 
 #[test]
@@ -259,11 +260,11 @@ fn values_expire_at_their_own_times_with_one_timer_for_each_partition() {
 
 #[test]
 fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_value() {
-    let (mut group, count) = (Group::default(), 2 * Partition::PARTITIONS * EXPIRED_PER_TIMER_MAX);
+    let (mut group, count) = (Group::default(), 16 * Partition::PARTITIONS * BATCH_MAX);
     (0..count).for_each(|n| _ = group.ask(set_for(&n.to_string(), "7", 1)));
     group.sleep(Duration::from_secs(1));
     let left = pairs(&group.kv);
-    assert_eq!(left.len(), count / 2);
+    assert_eq!(left.len(), count - Partition::PARTITIONS * BATCH_MAX);
     let read = |request: Request| {
         let mut reply = Reply::new(1000);
         group.kv.query(&CONTEXT.with_time(group.now), &request.encode(), &mut reply);
@@ -272,8 +273,21 @@ fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_valu
     assert_eq!(read(Request::Get { key: left[0].0.clone() }), Response::Value(None));
     assert_eq!(read(Request::Scan { start: Bytes::new(), end: None, limit: 1 }), Response::Page(Page::default()));
     assert_eq!(group.ask(Request::Incr { key: left[0].0.clone(), delta: 1 }), Response::Number(1));
-    (0..3).for_each(|_| _ = group.sleep(Duration::from_nanos(1)));
+    assert_eq!(group.sleep(BATCH_PAUSE / 2), 0, "the next batch waits for its pause");
+    (0..20).for_each(|_| _ = group.sleep(BATCH_PAUSE));
     assert_eq!((pairs(&group.kv).len(), group.effects.timers.len()), (1, 0));
+}
+
+#[test]
+fn expiry_keeps_up_with_writes_that_are_faster_than_its_timer() {
+    // A million writes per second, whose values live for a millisecond.
+    let mut group = Group::default();
+    for number in 0..20_000 {
+        group.ask(Request::SetFor { key: number.to_string().into(), value: "v".into(), ttl: Duration::from_millis(1) });
+        group.sleep(Duration::from_micros(1));
+        let stored: u64 = group.kv.iter().map(|partition| partition.pairs.len()).sum();
+        assert!(stored < 1200, "{stored} values after {number} writes");
+    }
 }
 
 #[test]
