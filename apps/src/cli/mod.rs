@@ -70,6 +70,9 @@ pub fn main() -> ExitCode {
         .command("kv", kv::run)
         .command("new", new::run)
         .command("lock", lock::run);
+    #[cfg(feature = "bench")]
+    let program =
+        program.app(App::new("jobs", lab::bench::aging::Jobs::default).about("A job queue, for `bench aging`"));
     with_redis(program).run()
 }
 

@@ -114,6 +114,17 @@ pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError>
     })
 }
 
+/// Arranges charts that [`amounts`] has drawn in two columns.
+pub fn grid(charts: &[String]) -> String {
+    let (width, height) = SIZE;
+    let rows = charts.len().div_ceil(2) as u32;
+    let mut svg = format!(r#"<svg viewBox="0 0 {} {}" xmlns="http://www.w3.org/2000/svg">"#, 2 * width, rows * height);
+    for (at, chart) in (0..).zip(charts) {
+        svg += &format!("\n<g transform=\"translate({} {})\">\n{chart}</g>", at % 2 * width, at / 2 * height);
+    }
+    svg + "\n</svg>\n"
+}
+
 /// Draws groups of bars, with one bar per series in each group. A missing value leaves a gap.
 ///
 /// # Errors

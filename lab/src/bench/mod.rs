@@ -4,17 +4,16 @@
 //!
 //! The public modules are used by the workloads of that program, and by `hovercraft redis bench`.
 
+pub mod aging;
 mod compare;
 mod etcd;
 mod failover;
 mod floor;
-mod growth;
 pub mod operations;
 mod peers;
 pub mod popularity;
 mod scale;
 mod servers;
-mod soak;
 mod state;
 pub mod tcp;
 
@@ -32,7 +31,7 @@ enum Command {
     Scale(scale::Args),
     Failover(failover::Args),
     Floor(floor::Args),
-    Soak(soak::Args),
+    Aging(aging::Args),
     State(state::Args),
 }
 
@@ -45,7 +44,7 @@ impl Subcommands for Command {
             Self::Scale(args) => scale::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Floor(args) => floor::run(args),
-            Self::Soak(args) => soak::run(args),
+            Self::Aging(args) => aging::run(args),
             Self::State(args) => state::run(args),
         }
     }

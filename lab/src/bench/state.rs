@@ -103,7 +103,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.etcd && !installed("etcd") {
         return Err(Failure::usage("etcd is not installed; install it, or leave out --etcd"));
     }
-    let load = args.load("kv", args.records());
+    let load = args.load(args.records());
     load.check()?;
     let controller = (args.memory_mib > 0).then(|| Controller::find(Resource::Memory)).transpose()?;
     controller.iter().for_each(Controller::remove_orphans);
@@ -140,12 +140,12 @@ impl Args {
         self.size_mb * 1_000_000 / VALUE_LEN as u64
     }
 
-    /// Returns the options for a load in which `workload` writes to `records` records.
-    fn load(&self, workload: &str, records: u64) -> LoadArgs {
+    /// Returns the options for a load that writes to `records` records.
+    fn load(&self, records: u64) -> LoadArgs {
         let mut operations = WorkloadOptions::DEFAULT.with_value_size(VALUE_LEN);
         operations.records = records;
         LoadArgs {
-            workload: Some(workload.to_owned()),
+            workload: Some("kv".to_owned()),
             operations,
             as_in_paper: false,
             clients: CLIENTS,
@@ -175,12 +175,12 @@ impl Run<'_> {
     fn hovercraft(&mut self, system: &mut System) -> Result<(), Failure> {
         let records = self.args.records();
         self.fill(system, SMALL)?;
-        let rate = self.writes(system, "40 MB: uniform writes", "kv", SMALL)?;
+        let rate = self.writes(system, "40 MB: uniform writes", SMALL)?;
         let small = self.restarts(system, "40 MB: restart", SMALL, self.args.rate.unwrap_or(rate / 2.0))?;
         self.fill(system, records)?;
-        self.writes(system, "hot writes", "kv", HOT)?;
+        self.writes(system, "hot writes", HOT)?;
         let before = written(cluster(system));
-        let rate = self.writes(system, "uniform writes", "kv", records)?;
+        let rate = self.writes(system, "uniform writes", records)?;
         let rate = self.args.rate.unwrap_or(rate / 2.0);
         self.checkpoints(system, rate)?;
         let [bytes, writes] = written(cluster(system));
@@ -190,14 +190,14 @@ impl Run<'_> {
         self.figure("restart, votes, against 40 MB", large[0] / small[0], "x", Some(2.0), "");
         self.figure("restart, answers, against 40 MB", large[1] / small[1], "x", Some(2.0), "");
         self.disk(cluster(system));
-        self.writes(system, "expiring writes", "kv-expiring", records).map(drop)
+        Ok(())
     }
 
     /// Writes the first `records` records in order.
     fn fill(&mut self, system: &System, records: u64) -> Result<(), Failure> {
         let (name, began) = (format!("fill to {} MB", records * VALUE_LEN as u64 / 1_000_000), self.clock.now());
         self.bar.set_name(name.clone());
-        self.bench(&self.args.load("kv", records)).fill(system, &self.bar)?;
+        self.bench(&self.args.load(records)).fill(system, &self.bar)?;
         self.fill_rate(&name, records, began);
         Ok(())
     }
@@ -208,8 +208,8 @@ impl Run<'_> {
     }
 
     /// Measures a closed loop, and returns its writes per second.
-    fn writes(&mut self, system: &mut System, name: &str, workload: &str, records: u64) -> Result<f64, Failure> {
-        let load = self.args.load(workload, records);
+    fn writes(&mut self, system: &mut System, name: &str, records: u64) -> Result<f64, Failure> {
+        let load = self.args.load(records);
         self.bar.set_name(name.to_owned());
         let trial = self.bench(&load).run(system, load.pace(None, Some(WINDOW)), 1, &self.bar)?;
         system.expect_all_alive()?;
@@ -320,7 +320,7 @@ impl Run<'_> {
         work: impl FnOnce(&mut LocalCluster) -> Result<(), Failure>,
     ) -> Result<(Vec<Write>, (f64, String)), Failure> {
         // Another seed than in the closed loop, whose keys are still in the page cache.
-        let load = LoadArgs { seed: self.clock.now().as_nanos(), ..self.args.load("kv", records) };
+        let load = LoadArgs { seed: self.clock.now().as_nanos(), ..self.args.load(records) };
         let options = load.options(system.target.clone(), load.pace(Some(rate), None), &self.args.placement);
         let options = Options { clock: self.clock, warm_up: Duration::ZERO, duration: ENDLESS, ..options };
         let ((_, workload), (ended, writes), stop) = (load.workload()?, mpsc::channel(), AtomicBool::new(false));
@@ -360,7 +360,7 @@ impl Run<'_> {
     }
 
     fn etcd(&mut self, etcd: &mut Etcd<'_>) -> Result<(), Failure> {
-        let (load, servers) = (self.args.load("kv", self.args.records()), etcd.servers());
+        let (load, servers) = (self.args.load(self.args.records()), etcd.servers());
         let (records, connections, began) = (load.operations.records, (CLIENTS * WINDOW) as usize, self.clock.now());
         let cores = self.args.placement.load();
         let put = |puts: &mut Puts, warm_up, duration, observer: &mut dyn Observer| {

@@ -1,5 +1,6 @@
 //! Tests of the built program: real processes and real sockets.
 
+mod aging;
 mod backup;
 mod chaos;
 mod cluster;

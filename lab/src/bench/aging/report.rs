@@ -1,0 +1,179 @@
+//! The measurements of a run: their checks, their table and their chart.
+
+use std::time::Duration;
+
+use hovercraft_bench::measure::chart::{self, ChartError, Labels, Line};
+use hovercraft_bench::measure::statistics::median;
+use hovercraft_bench::measure::verdict::Check;
+use serde::Serialize;
+
+use super::subject::Chore;
+use super::workload::Workload;
+
+/// Maximum CPU time per operation at the end of a run, as a multiple of that at its start.
+const SLOWDOWN_MAX: f64 = 1.3;
+const MIB: f64 = (1 << 20) as f64;
+
+/// One interval of one workload.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct Sample {
+    /// End of the interval, in seconds since all workloads had their full size.
+    pub(super) at_s: f64,
+    /// Successful operations.
+    pub(super) operations: u64,
+    pub(super) failed: u64,
+    /// Mean CPU time of a node.
+    pub(super) cpu_us: f64,
+    pub(super) p99_ms: f64,
+    /// Peak anonymous memory of any node.
+    pub(super) memory_bytes: u64,
+    /// Size of the largest data directory.
+    pub(super) disk_bytes: u64,
+}
+
+/// Everything that was measured for one workload.
+#[derive(Debug, Serialize)]
+pub(super) struct History {
+    workload: Workload,
+    backups: u32,
+    restarts: u32,
+    replacements: u32,
+    /// The first sample covers the fill, and ends at time 0.
+    samples: Vec<Sample>,
+}
+
+impl History {
+    pub(super) fn new(workload: Workload) -> Self {
+        Self { workload, backups: 0, restarts: 0, replacements: 0, samples: Vec::new() }
+    }
+
+    pub(super) fn workload(&self) -> Workload {
+        self.workload
+    }
+
+    pub(super) fn push(&mut self, sample: Sample) {
+        self.samples.push(sample);
+    }
+
+    pub(super) fn count(&mut self, chore: Chore) {
+        match chore {
+            Chore::Backup => self.backups += 1,
+            Chore::Restart => self.restarts += 1,
+            Chore::Replace => self.replacements += 1,
+        }
+    }
+
+    fn steady(&self) -> &[Sample] {
+        self.samples.get(1..).unwrap_or_default()
+    }
+
+    /// Returns the CPU time per operation in the first and in the last `period` of the run, in µs.
+    fn cpu_at_ends(&self, period: Duration) -> [f64; 2] {
+        let samples = self.steady();
+        let end = samples.last().map_or(0.0, |last| last.at_s);
+        let first = samples.partition_point(|sample| sample.at_s < period.as_secs_f64()) + 1;
+        let last = samples.partition_point(|sample| sample.at_s <= end - period.as_secs_f64());
+        [&samples[..first.min(samples.len())], &samples[last..]].map(cpu_per_operation)
+    }
+
+    fn peak_mib(&self, bytes: fn(&Sample) -> u64) -> f64 {
+        self.samples.iter().map(bytes).max().unwrap_or(0) as f64 / MIB
+    }
+
+    /// Checks that no operation has failed, and that the last `period` was about as cheap as the first.
+    pub(super) fn checks(&self, period: Duration) -> [Check; 2] {
+        let failed: u64 = self.samples.iter().map(|sample| sample.failed).sum();
+        let [first, last] = self.cpu_at_ends(period);
+        let slowdown = last / first;
+        [
+            Check {
+                name: "replies",
+                passed: failed == 0,
+                says: format!("{}: {failed} operations had no reply or a wrong one", self.workload),
+            },
+            Check {
+                name: "cpu",
+                passed: slowdown <= SLOWDOWN_MAX,
+                says: format!(
+                    "{}: the CPU time per operation has changed by a factor of {slowdown:.2}, and may by {SLOWDOWN_MAX}",
+                    self.workload
+                ),
+            },
+        ]
+    }
+
+    /// Formats a row of [`TABLE_HEAD`].
+    pub(super) fn row(&self, period: Duration) -> String {
+        let [first, last] = self.cpu_at_ends(period);
+        let p99 = median(&Vec::from_iter(self.steady().iter().map(|sample| sample.p99_ms)));
+        format!(
+            "{:<9}{first:>14.1}{last:>7.1}{:>7.2}{p99:>9.1}{:>13.0}{:>11.0}{:>9}{:>10}{:>7}",
+            self.workload,
+            last / first,
+            self.peak_mib(|sample| sample.memory_bytes),
+            self.peak_mib(|sample| sample.disk_bytes),
+            self.backups,
+            self.restarts,
+            self.replacements,
+        )
+    }
+}
+
+pub(super) const TABLE_HEAD: &str =
+    "workload  µs/op: first   last  ratio  p99, ms  memory, MiB  disk, MiB  backups  restarts  joins";
+
+fn cpu_per_operation(samples: &[Sample]) -> f64 {
+    let cpu_us: f64 = samples.iter().map(|sample| sample.cpu_us).sum();
+    cpu_us / samples.iter().map(|sample| sample.operations).sum::<u64>() as f64
+}
+
+/// Plots CPU time, latency, memory and disk usage over time, with one line for each workload.
+pub(super) fn chart(histories: &[&History]) -> Result<String, ChartError> {
+    let panel = |title, y, value: fn(&Sample) -> f64| {
+        let line = |history: &&History| {
+            let points = history.steady().iter().map(|sample| (sample.at_s / 60.0, value(sample)));
+            Line { name: history.workload.to_string(), points: points.filter(|(_, y)| y.is_finite()).collect() }
+        };
+        chart::amounts(Labels { title, x: "minutes", y }, &Vec::from_iter(histories.iter().map(line)))
+    };
+    Ok(chart::grid(&[
+        panel("CPU time of a node per operation", "µs", |sample| cpu_per_operation(&[*sample]))?,
+        panel("Latency, 99th percentile", "ms", |sample| sample.p99_ms)?,
+        panel("Anonymous memory of the largest node", "MiB", |sample| sample.memory_bytes as f64 / MIB)?,
+        panel("Disk usage of the largest node", "MiB", |sample| sample.disk_bytes as f64 / MIB)?,
+    ]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the failed checks of ten minutes in which the CPU time grows by `slowdown`.
+    fn failed_checks(slowdown: f64, failed: u64) -> Vec<&'static str> {
+        let mut history = History::new(Workload::Queue);
+        for step in 0..=60 {
+            let cpu_us = match step {
+                // Neither the fill nor a restart in the middle counts.
+                0 | 30 => 1e9,
+                1..30 => 1000.0,
+                _ => 1000.0 * slowdown,
+            };
+            let at_s = f64::from(10 * step);
+            history.push(Sample { at_s, operations: 100, failed, cpu_us, p99_ms: 1.0, memory_bytes: 1, disk_bytes: 1 });
+        }
+        let checks = history.checks(Duration::from_secs(60));
+        checks.iter().filter(|check| !check.passed).map(|check| check.name).collect()
+    }
+
+    #[test]
+    fn a_slowdown_and_a_failed_operation_each_fail_the_run() {
+        assert_eq!(failed_checks(1.25, 0), [""; 0]);
+        assert_eq!(failed_checks(1.35, 0), ["cpu"]);
+        assert_eq!(failed_checks(1.0, 1), ["replies"]);
+    }
+
+    #[test]
+    fn a_run_without_samples_does_not_pass() {
+        assert!(!History::new(Workload::Cache).checks(Duration::from_secs(60))[1].passed);
+    }
+}
