@@ -8,11 +8,11 @@ use bytes::Bytes;
 use super::codec::{PAGE_MAX, Page, Response};
 
 /// Merges the sorted key-value pairs of all `ranges`, and returns the first page. It has at
-/// most `limit` pairs and `room` bytes.
+/// most `limit` pairs and `bytes_max` bytes.
 pub(super) fn scan(
     ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
     limit: u64,
-    room: usize,
+    bytes_max: usize,
 ) -> Response {
     if limit == 0 {
         return Response::Error("the limit of a scan must be at least 1".to_owned());
@@ -29,14 +29,14 @@ pub(super) fn scan(
         let pair_len = Page::pair_len(&key, &value);
         // If the next pair does not fit, its key must still fit as `next`.
         let next_len = pairs.peek().map_or(0, |(next, _)| Page::next_len(next));
-        if len + pair_len + next_len > room && page.pairs.is_empty() {
+        if len + pair_len + next_len > bytes_max && page.pairs.is_empty() {
             // An empty page would make the client repeat the same request forever.
             return Response::Error(format!(
-                "a pair of {pair_len} bytes does not fit into a reply of {room} bytes: get it by its key, or raise \
+                "a pair of {pair_len} bytes does not fit into a reply of {bytes_max} bytes: get it by its key, or raise \
                  `limits.reply_max`"
             ));
         }
-        if len + pair_len + next_len > room {
+        if len + pair_len + next_len > bytes_max {
             page.next = Some(key);
             break;
         }

@@ -260,7 +260,8 @@ fn values_expire_at_their_own_times_with_one_timer_for_each_partition() {
 
 #[test]
 fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_value() {
-    let (mut group, count) = (Group::default(), 16 * Partition::PARTITIONS * BATCH_MAX);
+    let mut group = Group::default();
+    let count = 16 * Partition::PARTITIONS * BATCH_MAX;
     (0..count).for_each(|n| _ = group.ask(set_for(&n.to_string(), "7", 1)));
     group.sleep(Duration::from_secs(1));
     let left = pairs(&group.kv);

@@ -328,7 +328,7 @@ impl Store {
                 }
                 Some(Event::Unreadable { .. }) => return Err(unexpected_reply()),
                 Some(Event::Missed { count }) => {
-                    return Err(Failure::new(format!("{count} changes are missing"))
+                    return Err(Failure::new(format!("changes are missing (at least {count})"))
                         .means(format!(
                             "The cluster no longer had them. It keeps the newest {} MiB of the changes that its \
                              watchers have not confirmed, and no change that is longer than `limits.reply_max`.",

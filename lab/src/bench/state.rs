@@ -360,7 +360,8 @@ impl Run<'_> {
     }
 
     fn etcd(&mut self, etcd: &mut Etcd<'_>) -> Result<(), Failure> {
-        let (load, servers) = (self.args.load(self.args.records()), etcd.servers());
+        let load = self.args.load(self.args.records());
+        let servers = etcd.servers();
         let (records, connections, began) = (load.operations.records, (CLIENTS * WINDOW) as usize, self.clock.now());
         let cores = self.args.placement.load();
         let put = |puts: &mut Puts, warm_up, duration, observer: &mut dyn Observer| {

@@ -228,7 +228,8 @@ fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
 
 #[test]
 fn a_transfer_waits_until_it_fits_above_the_floor() {
-    let Some(mut cluster) = Cluster::new(|_| {}) else { return };
+    // With more memory the leader would still have all entries, and no transfer would be needed.
+    let Some(mut cluster) = Cluster::new(|config| config.limits.memory_bytes = Some(256 << 20)) else { return };
     cluster.await_ready();
     cluster.nodes.stop(3);
     cluster.write_rows(500);

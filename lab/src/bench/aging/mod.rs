@@ -254,7 +254,7 @@ impl Run<'_> {
         document(&self.machine, json!({ "load": self.args.describe(), "checks": checks, "workloads": workloads }))
     }
 
-    /// Writes the files of `--out`. `checks` is empty while the run goes on.
+    /// Writes the files of `--out`. `checks` is empty until the run has ended.
     fn save(&self, checks: &[Check]) -> Result<(), Failure> {
         let Some(directory) = &self.args.out else { return Ok(()) };
         let histories = Vec::from_iter(self.subjects.iter().map(Subject::history));

@@ -24,7 +24,7 @@ use super::workload::{Shape, Workload};
 /// Timeout of an operation. It is longer than any recovery of a cluster.
 const GIVE_UP: Duration = Duration::from_secs(10);
 
-/// What an operator does to a cluster while it runs.
+/// A routine operation on a running cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Chore {
     Backup,

@@ -22,6 +22,7 @@ use crate::log::tick_entry::SessionUpdate;
 use crate::mixing::{mix, mix_bytes};
 use crate::panics::catch;
 use crate::restore::RestoreError;
+use crate::service::table::scope;
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply, Seed,
     Timers, UnixTime,
@@ -300,7 +301,21 @@ impl Replicated {
     }
 
     fn fire_timers(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
+        /// Bytes of changes from which the timers of one entry endanger a small node.
+        const BURST_BYTES: u64 = 64 << 20;
+
+        let mut warn_at = scope::growth() + BURST_BYTES;
         while let Some(id) = self.effects.timers.take_due(turn.time) {
+            if scope::growth() > warn_at {
+                warn_at = u64::MAX;
+                tracing::warn!(
+                    index = turn.index,
+                    "timers that are due together have written over {} MiB to tables, and all of it stays in memory \
+                     until the last one has fired. If the node runs out of memory, give it more to get past this \
+                     entry. To prevent that, let one timer handle the deadlines in small batches",
+                    BURST_BYTES >> 20
+                );
+            }
             counters.timers_fired += 1;
             if turn.is_skipped
                 && let Some(partitions) = self.service.partitions()

@@ -408,7 +408,9 @@ impl Unacknowledged {
         let damaged = SnapshotError::Damaged("a message to a client is out of order");
         let mut table = Self::default();
         for _ in 0..from.u64()? {
-            let (client, acknowledged, next) = (from.u64()?, from.u64()?, from.u64()?);
+            let client = from.u64()?;
+            let acknowledged = from.u64()?;
+            let next = from.u64()?;
             if acknowledged >= next {
                 return Err(damaged);
             }
@@ -422,7 +424,9 @@ impl Unacknowledged {
         // The number that the next message of each session must have.
         let mut expected = BTreeMap::new();
         for _ in 0..from.u64()? {
-            let (client, number, index) = (from.u64()?, from.u64()?, from.u64()?);
+            let client = from.u64()?;
+            let number = from.u64()?;
+            let index = from.u64()?;
             let body = if from.u8()? == 0 { None } else { Some(from.body()?.into()) };
             let Some(queue) = table.queues.get_mut(&client) else { return Err(damaged) };
             if expected.insert(client, number + 1).is_some_and(|expected| expected != number) {
@@ -523,7 +527,8 @@ mod tests {
     #[test]
     fn first_copies_end_although_many_silent_clients_share_the_room() {
         let (mut table, body) = (Unacknowledged::default(), Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]));
-        for _ in 0..8 {
+        // 16 MiB more than the limit, so client 3 loses its first two messages.
+        for _ in 0..((MESSAGE_BYTES_MAX >> 20) + 16) / 10 {
             (0..10).for_each(|client| _ = push(&mut table, client, 5, Some(body.clone())));
         }
         assert!((0..10).all(|client| table.first_copy(client).is_none()));

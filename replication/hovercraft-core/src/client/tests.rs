@@ -226,7 +226,8 @@ fn a_sessionless_client_asks_no_questions() {
 
 #[test]
 fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
-    let (own, other) = (ClusterId(1 << 32 | 1), ClusterId(2 << 32 | 2));
+    let own = ClusterId(1 << 32 | 1);
+    let other = ClusterId(2 << 32 | 2);
     let config = ClientConfig { needs_cluster: true, ..ClientConfig::default() };
     let mut world = World::with(config, &[1, 2], 1);
     world.submit();
@@ -254,7 +255,8 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
 
 #[test]
 fn a_client_with_a_short_timeout_leaves_a_cluster_that_stays_without_a_leader() {
-    let (own, other) = (ClusterId(1 << 32 | 1), ClusterId(2 << 32 | 2));
+    let own = ClusterId(1 << 32 | 1);
+    let other = ClusterId(2 << 32 | 2);
     let config = ClientConfig { needs_cluster: true, give_up: 1000 * MS, ..ClientConfig::default() };
     let mut world = World::with(config, &[1, 2], 1);
     world.submit();

@@ -165,6 +165,7 @@ impl Parts {
     pub(super) fn commit(&mut self) -> Vec<Work> {
         self.replica.commit_by_notice(self.replica.raft().log().last());
         self.execution.dispatch(
+            LogIndex::MAX,
             self.snapshots.kept(),
             &mut self.bodies,
             &mut Context::new(START, self.replica.raft(), &mut self.out),

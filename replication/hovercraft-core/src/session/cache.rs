@@ -317,7 +317,9 @@ pub(super) fn cost(body: &[u8]) -> usize {
 /// Decodes one cached reply from a snapshot. Returns the description of the write that it answers,
 /// and the reply's body. It is safe to call with untrusted input.
 pub(super) fn parse_reply(from: &mut FieldReader<'_>) -> Result<(Written, Vec<u8>), SnapshotError> {
-    let (client, seq, index) = (from.u64()?, from.u64()?, from.u64()?);
+    let client = from.u64()?;
+    let seq = from.u64()?;
+    let index = from.u64()?;
     let status = status_from(from.u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;
     Ok((Written { client, seq, index, status }, from.body()?))
 }

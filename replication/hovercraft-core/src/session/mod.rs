@@ -791,7 +791,8 @@ impl SessionTable {
         from: &mut FieldReader<'_>,
         newest: (LogIndex, Instant),
     ) -> Result<(LogIndex, Instant), SnapshotError> {
-        let (client, owner) = (from.u64()?, from.u32()?);
+        let client = from.u64()?;
+        let owner = from.u32()?;
         let address = Address::v6(from.array()?.into(), from.u16()?);
         let opened = Instant::from_nanos(from.u64()?);
         let used = (from.u64()?, Instant::from_nanos(from.u64()?));

@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn the_limit_drops_the_least_recently_used_response_of_a_greedy_key() {
-        let (mut responses, long) = (Responses::new(1000).with_limit(90_000), vec![0; 30_000]);
+        let mut responses = Responses::new(1000).with_limit(90_000);
+        let long = vec![0; 30_000];
         send(&mut responses, named(1, 1, 1), &[0; 2000]);
         send(&mut responses, named(2, 1, 1), &long);
         send(&mut responses, named(2, 2, 1), &long);

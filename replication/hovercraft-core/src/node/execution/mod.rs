@@ -332,9 +332,10 @@ impl Execution {
 impl Execution {
     /// Hands the committed and persisted entries, in order, to the applier, which executes them. At
     /// most `window_entries_max` of them may be unapplied, so that a slow service does not
-    /// accumulate work without bound.
+    /// accumulate work without bound. It stops after the entry `limit`.
     pub(super) fn dispatch(
         &mut self,
+        limit: LogIndex,
         kept: impl Iterator<Item = SnapshotInfo>,
         bodies: &mut Bodies,
         cx: &mut Context<'_>,
@@ -345,7 +346,7 @@ impl Execution {
         }
         let ahead_max = self.config.limits.window_entries_max as u64;
         let compared = self.replay.next().unwrap_or(LogIndex::MAX);
-        let applicable = raft.applicable().min(self.applied + ahead_max).min(compared);
+        let applicable = raft.applicable().min(self.applied + ahead_max).min(compared).min(limit);
         while self.dispatched < applicable && !self.is_window_full() {
             let index = self.dispatched + 1;
             let log = raft.log();

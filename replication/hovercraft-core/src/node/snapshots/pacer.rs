@@ -4,17 +4,28 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
+use crate::id::LogIndex;
+
 /// Limit on the unsaved changes, as a multiple of the amount that triggers a checkpoint.
 const UNSAVED_MAX: u64 = 4;
 /// A checkpoint is due after this time however little has changed, because deleted rows occupy
 /// disk space until then.
 const UNSAVED_FOR_MAX: Duration = Duration::from_secs(60);
 
+/// Number of entries that the applier gets at once while nothing is known about their changes.
+const WINDOW_AT_START: u64 = 32;
+/// Bounds on that number for a service with tables. The upper one keeps workers and prefetching busy.
+const WINDOW_MIN: u64 = 4;
+const WINDOW_MAX: u64 = 256;
+
 /// Slows execution down to the speed at which checkpoints are written.
 ///
 /// While a checkpoint runs, a quarter of the remaining allowance is available immediately, and the
 /// rest is released ever more slowly. With a fixed limit, execution would run at full speed and then
 /// stall until the checkpoint ends.
+///
+/// A checkpoint queues behind the entries that the applier already has, and a small request may change
+/// many rows. So the applier gets only a *window* of entries, whose changes should fit into one checkpoint.
 #[derive(Debug)]
 pub(super) struct Pacer {
     /// Bytes of changes that trigger a checkpoint.
@@ -28,6 +39,9 @@ pub(super) struct Pacer {
     last_duration: Duration,
     /// Bytes of unsaved changes at which execution currently pauses.
     limit: u64,
+    window: u64,
+    /// The applied index and the growth when the window was last adapted.
+    measured: (LogIndex, u64),
 }
 
 impl Pacer {
@@ -40,6 +54,8 @@ impl Pacer {
             unsaved_at_start: 0,
             last_duration: Duration::ZERO,
             limit: u64::MAX,
+            window: WINDOW_AT_START,
+            measured: (0, 0),
         }
     }
 
@@ -58,6 +74,23 @@ impl Pacer {
 
     pub(super) fn is_at_limit(&self) -> bool {
         self.unsaved() >= self.limit
+    }
+
+    /// Returns how many entries the applier may have after the `applied` one.
+    #[inline]
+    pub(super) fn window(&mut self, applied: LogIndex) -> u64 {
+        let (index, growth) = self.measured;
+        if applied > index {
+            let entries = applied - index;
+            // A snapshot advances the index by any amount, so the window at most doubles.
+            self.window = self.window.saturating_add(entries.min(self.window));
+            if self.growth > 0 {
+                let per_entry = ((self.growth - growth) / entries).max(1);
+                self.window = self.window.min(self.threshold / per_entry).clamp(WINDOW_MIN, WINDOW_MAX);
+            }
+            self.measured = (applied, self.growth);
+        }
+        self.window
     }
 
     pub(super) fn start(&mut self, now: Instant) {
@@ -108,5 +141,22 @@ mod tests {
         pacer.finish(at(40), 300);
         assert!(!pacer.is_at_limit() && !pacer.is_checkpoint_due(at(59_999)));
         assert!(pacer.is_checkpoint_due(at(60_000)));
+    }
+
+    #[test]
+    fn the_window_shrinks_at_once_and_reopens_gradually() {
+        let mut pacer = Pacer::new(at(0), 10_000);
+        assert_eq!([0, 1_000_000].map(|applied| pacer.window(applied)), [32, 64]);
+
+        let mut applied = 1_000_000;
+        let mut growth = 0;
+        let windows = [1000, 50_000, 1, 1, 1, 1, 1, 1, 1].map(|bytes_per_entry| {
+            let entries = pacer.window(applied);
+            applied += entries;
+            growth += entries * bytes_per_entry;
+            pacer.set_growth(growth);
+            pacer.window(applied)
+        });
+        assert_eq!(windows, [10, 4, 8, 16, 32, 64, 128, 256, 256]);
     }
 }

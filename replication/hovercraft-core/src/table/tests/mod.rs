@@ -586,7 +586,7 @@ fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
     let (mut effects, mut at) = (Effects::default(), QueryContext::at(1));
     table.put(&999, &5);
     assert_eq!(table.delete(&500), Some(1));
-    for remaining in [742, 486, 230, 0] {
+    for remaining in [870, 742, 614, 486, 358, 230, 102, 0] {
         // The second call stands for a write, which finds the timer pending.
         (0..2).for_each(|_| table.migrate(&mut Context::<()>::new(at, &mut effects)));
         assert_eq!((table.remaining(), table.len(), table.get(&999)), (remaining, 999, Some(5)));
