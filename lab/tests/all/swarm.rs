@@ -180,6 +180,8 @@ fn recent_seeds_are_clean() {
         377_803_581_943,
         // A client took the unicast copies of its own large requests for a queue, and used half of its link.
         1_040_287_813_045,
+        // False alarm: after several jumps of the clocks, a router refused FEEDBACK and ran out of credits.
+        831_333_411_850,
         // False alarm: a router knew the worker only by a late registration of its predecessor.
         835_422_442_998,
         // False alarm: a removed node had stopped, and counted no ignored message.

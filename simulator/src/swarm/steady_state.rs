@@ -52,7 +52,7 @@ pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload,
     if !affected.is_empty() && options.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
     }
-    SteadyStateCheck { options, workload, is_healthy: affected.is_empty(), losing: None }.all(world)
+    SteadyStateCheck::new(options, world, workload, affected.is_empty()).all(world)
 }
 
 /// Lets each client write once, with retransmissions, so that clients and nodes learn each other's
@@ -62,7 +62,7 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
     if !options.moves && !options.nats {
         return Ok(());
     }
-    let mut steady_state = SteadyStateCheck { options, workload, is_healthy: false, losing: None };
+    let mut steady_state = SteadyStateCheck::new(options, world, workload, false);
     world.run_for(ANSWERED_WITHIN);
     for client in options.without_sessions()..world.clients().count() {
         let is_sent = steady_state.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
@@ -90,11 +90,23 @@ struct SteadyStateCheck<'a> {
     /// While retransmissions are dropped: the id of that loss rule, and the [`setbacks`] counts
     /// from when it was installed.
     losing: Option<(u64, Vec<u64>)>,
+    /// The count of [`refused_as_old`] when the check began.
+    refused_before: u64,
+}
+
+/// Number of packets that the gateway or router has refused as possible recordings.
+fn refused_as_old(world: &World) -> u64 {
+    let counters = world.seals().and_then(|seals| seals.counters(Party::Gateway));
+    counters.map_or(0, |counters| counters.packets_refused_copies)
 }
 
 type Result = std::result::Result<(), String>;
 
-impl SteadyStateCheck<'_> {
+impl<'a> SteadyStateCheck<'a> {
+    fn new(options: &'a Options, world: &World, workload: &'a mut Workload, is_healthy: bool) -> Self {
+        Self { options, workload, is_healthy, losing: None, refused_before: refused_as_old(world) }
+    }
+
     fn all(&mut self, world: &mut World) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + REST);
         if let Some(gateway) = &self.options.gateway {
@@ -256,6 +268,13 @@ impl SteadyStateCheck<'_> {
                 }
                 Some(Outcome::Expired) => {
                     has_waited_for_dead_node = lists_dead_node && world.client(client).counters().timeouts > timeouts;
+                }
+                // After several jumps of the clocks, FEEDBACK may count only from the node's next salt on.
+                // Until then its credits return at their deadline (protocol.md §3.5).
+                Some(Outcome::NotExecuted(NotExecuted::Dropped))
+                    if self.options.protector_clocks && refused_as_old(world) > self.refused_before =>
+                {
+                    return Ok(());
                 }
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
