@@ -165,7 +165,8 @@ impl Run<'_> {
         loop {
             let filled = self.subjects.iter().map(Subject::filled).fold(1.0, f64::min);
             self.bar.set_share(filled);
-            if filled >= 1.0 {
+            // A node that has fallen behind during the fill would make the first minute look expensive.
+            if filled >= 1.0 && self.subjects.iter().all(Subject::is_settled) {
                 return Ok(true);
             }
             if !self.watch()? {
