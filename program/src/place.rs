@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use hovercraft_runtime::trusted::{self, own_uid};
 
@@ -57,9 +58,13 @@ impl ClusterFiles {
 
     /// A new directory in the system's temporary directory.
     pub fn temporary() -> Result<Self, Failure> {
+        // A benchmark may run several clusters at the same time.
+        static CREATED: AtomicU32 = AtomicU32::new(0);
+
         let prefix = format!("{}-{}-", program_name(), own_uid());
         remove_orphans(&prefix);
-        Self::take(&std::env::temp_dir().join(format!("{prefix}{}", std::process::id())))
+        let number = CREATED.fetch_add(1, Ordering::Relaxed);
+        Self::take(&std::env::temp_dir().join(format!("{prefix}{}.{number}", std::process::id())))
     }
 
     /// Path of the cluster's configuration file.
@@ -102,7 +107,7 @@ impl Drop for ClusterFiles {
 fn remove_orphans(prefix: &str) {
     for entry in fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let owner = name.to_str().and_then(|name| name.strip_prefix(prefix)?.parse::<u32>().ok());
+        let owner = name.to_str().and_then(|name| name.strip_prefix(prefix)?.split_once('.')?.0.parse::<u32>().ok());
         if owner.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
             // Taking the directory removes its files.
             drop(ClusterFiles::take(&entry.path()));

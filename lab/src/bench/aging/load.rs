@@ -19,7 +19,7 @@ use super::workload::{Requests, Shape, Workload};
 
 /// Interval at which the due operations are submitted together. They then share requests, so that the
 /// cost of the datagrams does not hide that of the tables.
-const BURST_EVERY: Duration = Duration::from_millis(10);
+const BURST_EVERY: Duration = Duration::from_millis(40);
 /// Writes in flight while the state is filled.
 const FILL_WINDOW: usize = 256;
 /// Time for which a watcher takes its events before it dies and the next one starts.

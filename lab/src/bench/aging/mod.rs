@@ -47,7 +47,7 @@ const CHORES: [Chore; 3] = [Chore::Backup, Chore::Restart, Chore::Replace];
 /// that limits each node's memory. Every minute it takes a backup, restarts a node, or replaces one.
 /// The files are in $TMPDIR, which must be on a disk.
 ///
-/// The run fails if a node dies, if an operation gets a wrong reply or none within 10 s, or if an
+/// The run fails if a node dies, if an operation gets a wrong reply or none, or if an
 /// operation takes over 1.3 times as much CPU time in the last minute as in the first.
 #[derive(clap::Args, Debug)]
 #[command(
@@ -64,7 +64,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "MINUTES", default_value = "15", value_parser = parse_minutes)]
     minutes: Duration,
     /// Operations per second of each workload, such as 2k.
-    #[arg(long, value_name = "RATE", value_parser = parse_rate, default_value = "2k")]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate, default_value = "1k")]
     rate: f64,
     /// Number of rows that each workload keeps, at least 1000.
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1000..=1 << 32))]

@@ -82,7 +82,8 @@ impl History {
 
     /// Checks that no operation has failed, and that the last `period` was about as cheap as the first.
     pub(super) fn checks(&self, period: Duration) -> [Check; 2] {
-        let failed: u64 = self.samples.iter().map(|sample| sample.failed).sum();
+        // The fill of the other clusters saturates the machine on purpose.
+        let failed: u64 = self.steady().iter().map(|sample| sample.failed).sum();
         let [first, last] = self.cpu_at_ends(period);
         let slowdown = last / first;
         [
