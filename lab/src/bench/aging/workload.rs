@@ -16,8 +16,6 @@ use super::jobs::JobRequest;
 
 /// Size of a row's value in bytes.
 const VALUE_LEN: usize = 200;
-/// Size of the values of `watchers`, with which a dead watcher soon reaches the limit on events.
-const EVENT_LEN: usize = 1000;
 /// Size of a value of the data that lies beside a workload.
 pub(super) const OTHER_VALUE_LEN: usize = 16_000;
 /// Every so many operations, `history` reads its oldest rows.
@@ -102,8 +100,9 @@ impl Requests {
             (None, Workload::Queue) => encode(&JobRequest::Store("x".repeat(OTHER_VALUE_LEN))),
             (None, _) => Request::Set { key: key("other", number), value: value(OTHER_VALUE_LEN) }.encode(),
             (Some(row), Workload::Cache) => {
-                // In the steady state, the remaining lifetimes are spread out.
-                let ttl = self.ttl().mul_f64(self.rng.random());
+                // In the steady state, the ages of the values are exponential, and some have expired.
+                let age = -self.rng.random::<f64>().ln();
+                let ttl = self.ttl().mul_f64((1.0 - age).max(0.0)) + Duration::from_millis(1);
                 Request::SetFor { key: key("row", row), value: value(VALUE_LEN), ttl }.encode()
             }
             (Some(row), _) => self.write(row),
@@ -141,8 +140,9 @@ impl Requests {
         match self.workload {
             Workload::Queue => encode(&JobRequest::Push("x".repeat(VALUE_LEN))),
             Workload::Cache => Request::SetFor { key, value: value(VALUE_LEN), ttl: self.ttl() }.encode(),
-            Workload::History | Workload::Uniform => Request::Set { key, value: value(VALUE_LEN) }.encode(),
-            Workload::Watchers => Request::Set { key, value: value(EVENT_LEN) }.encode(),
+            Workload::History | Workload::Uniform | Workload::Watchers => {
+                Request::Set { key, value: value(VALUE_LEN) }.encode()
+            }
         }
     }
 
