@@ -24,8 +24,8 @@ const BURST_EVERY: Duration = Duration::from_millis(40);
 const FILL_WINDOW: usize = 256;
 /// Time for which a watcher takes its events before it dies and the next one starts.
 const WATCHER_LIFE: Duration = Duration::from_secs(15);
-/// Time for which the cluster keeps the session of a dead watcher, as for `kv watch`.
-const WATCHER_EXPIRY: Duration = Duration::from_secs(60);
+/// Number of dead watchers at any time. Their sessions last for a minute, like that of `kv watch`.
+const DEAD_WATCHERS: u32 = 4;
 
 /// The operations that have ended in some interval.
 #[derive(Default)]
@@ -127,7 +127,7 @@ impl Driver {
     }
 
     fn run(&mut self, rate: f64, options: &ClientOptions) -> Result<(), BoxError> {
-        let mut watchers = (self.workload == Workload::Watchers).then(|| Watchers::new(options));
+        let mut watchers = (self.workload == Workload::Watchers).then(|| Watchers::new(options)).transpose()?;
         let mut due_times = BTreeMap::new();
         let mut burst_at = self.client.now();
         let mut owed = 0.0;
@@ -175,26 +175,41 @@ struct Watchers {
 }
 
 impl Watchers {
-    fn new(options: &ClientOptions) -> Self {
-        let options = ClientOptions { session_expiry: Some(WATCHER_EXPIRY), ..options.clone() };
-        Self { options, clients: VecDeque::new(), next_at: Instant::ZERO }
+    /// Starts with the dead watchers that the steady state has, so that the first minute is no cheaper.
+    fn new(options: &ClientOptions) -> Result<Self, BoxError> {
+        let mut watchers = Self { options: options.clone(), clients: VecDeque::new(), next_at: Instant::ZERO };
+        for lives in 1..=DEAD_WATCHERS {
+            watchers.add(WATCHER_LIFE * lives)?;
+        }
+        Ok(watchers)
+    }
+
+    /// Starts a watcher whose session expires `expiry` after its death.
+    fn add(&mut self, expiry: Duration) -> Result<(), BoxError> {
+        let options = ClientOptions { session_expiry: Some(expiry), ..self.options.clone() };
+        let mut client = PipelinedClient::<Bytes>::connect(&options)?;
+        client.submit(Kind::Write, &Request::Watch { prefix: Bytes::new() }.encode())?;
+        // Nothing polls a dead watcher later, so the watch must have begun by then.
+        while client.outstanding() > 0 {
+            for completion in client.wait(BURST_EVERY)? {
+                if !matches!(completion.outcome, Outcome::Ok(_)) {
+                    return Err(format!("a watch ended as {:?}", completion.outcome).into());
+                }
+            }
+        }
+        self.clients.push_front(client);
+        self.clients.truncate(2 + DEAD_WATCHERS as usize);
+        Ok(())
     }
 
     fn poll(&mut self, now: Instant) -> Result<(), BoxError> {
         if now >= self.next_at {
             self.next_at = now + WATCHER_LIFE;
-            let mut client = PipelinedClient::<Bytes>::connect(&self.options)?;
-            client.submit(Kind::Write, &Request::Watch { prefix: Bytes::new() }.encode())?;
-            self.clients.push_front(client);
-            self.clients.truncate(2 + WATCHER_EXPIRY.div_duration_f64(WATCHER_LIFE) as usize);
+            self.add(WATCHER_LIFE * DEAD_WATCHERS)?;
         }
 
         let alive = &mut self.clients[0];
-        for completion in alive.poll()? {
-            if !matches!(completion.outcome, Outcome::Ok(_)) {
-                return Err(format!("a watch ended as {:?}", completion.outcome).into());
-            }
-        }
+        alive.poll()?;
         while alive.poll_event().is_some() {}
         Ok(())
     }
