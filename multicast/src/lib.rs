@@ -8,7 +8,7 @@
 //! The cores read messages of nodes. For that they need only the nodes' identities ([`id`]) and a
 //! few fixed layouts ([`message`]), and no knowledge of Raft.
 
-#[macro_use(invariant, mutated, verify)]
+#[macro_use(guard, invariant, mutated, verify)]
 extern crate r2p2;
 
 pub mod aggregator;

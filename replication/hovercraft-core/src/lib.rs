@@ -13,7 +13,7 @@
 
 #![forbid(unsafe_code)]
 
-#[macro_use(invariant, verify)]
+#[macro_use(guard, invariant, verify)]
 extern crate r2p2;
 
 /// Whether the named mutation (a deliberate bug) is active; see `mutation`. Only test builds have

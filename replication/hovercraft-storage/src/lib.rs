@@ -7,7 +7,7 @@
 
 #![forbid(unsafe_code)]
 
-#[macro_use(verify)]
+#[macro_use(guard, verify)]
 extern crate r2p2;
 
 /// Whether the deliberately injected bug of this name is active; see `hovercraft_core::mutation`.

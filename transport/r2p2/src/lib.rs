@@ -26,6 +26,40 @@ macro_rules! mutated {
     };
 }
 
+/// Marks a safety guard, and evaluates to its condition. The condition is true when the guard
+/// decides; see the `guard` module.
+///
+/// Without a condition, the mark belongs in the branch that is taken when the guard decides. A
+/// guard that random runs cannot reach names the test that does, as `scenario = "name"`.
+#[cfg(feature = "mutations")]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! guard {
+    ($name:literal $(, scenario = $scenario:literal)? $(,)?) => {{
+        $crate::guard!($name, true $(, scenario = $scenario)?);
+    }};
+    ($name:literal, $decides:expr $(, scenario = $scenario:literal)? $(,)?) => {{
+        static GUARD: $crate::guard::Guard =
+            $crate::guard::Guard::new($name, [$(Some($scenario),)? None][0], file!(), line!());
+        $crate::guard::inventory::submit!($crate::guard::Registration(&GUARD));
+        let decides: bool = $decides;
+        if decides {
+            GUARD.record();
+        }
+        decides
+    }};
+}
+/// Evaluates to the condition, so that a mark costs nothing without the `mutations` feature.
+#[cfg(not(feature = "mutations"))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! guard {
+    ($name:literal $(, scenario = $scenario:literal)? $(,)?) => {{}};
+    ($name:literal, $decides:expr $(, scenario = $scenario:literal)? $(,)?) => {
+        $decides
+    };
+}
+
 /// Returns an error with the formatted message from a `check` method, unless the condition holds.
 #[doc(hidden)]
 #[macro_export]
@@ -57,6 +91,8 @@ mod counters;
 mod digest;
 pub mod feedback;
 mod forward;
+#[cfg(feature = "mutations")]
+pub mod guard;
 pub mod message;
 #[cfg(feature = "mutations")]
 pub mod mutation;

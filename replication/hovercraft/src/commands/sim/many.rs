@@ -45,6 +45,10 @@ pub(super) struct Swarm {
     target: TargetArgs,
     #[command(flatten)]
     smaller: ShrinkArgs,
+    /// Count the runs in which each safety guard decides, and fail if one is too rare.
+    #[cfg(feature = "mutations")]
+    #[arg(long, conflicts_with = "json")]
+    guards: bool,
     /// Print the result as one JSON object.
     #[arg(long)]
     json: bool,
@@ -78,6 +82,10 @@ impl Swarm {
             saved = Some(Mutex::new(file));
         }
         let (summary, failed) = self.all(target, swarm_seed, &overrides, saved.as_ref())?;
+        #[cfg(feature = "mutations")]
+        if self.guards {
+            say(format!("{}\n", summary.guards.table()));
+        }
         if let Some(saved) = saved {
             let saved = saved.into_inner().expect("no thread panicked while it held the lock");
             saved.save()?;
@@ -100,6 +108,13 @@ impl Swarm {
             }
             (Some((case, _)), Some(shrunk)) => report::tell_shrunk(target, case, shrunk),
             _ => {}
+        }
+        #[cfg(feature = "mutations")]
+        if self.guards
+            && failed.is_none()
+            && let Some(shortfall) = summary.guards.shortfall()
+        {
+            return Err(Failure::new(shortfall));
         }
         Ok(match failed {
             Some((_, report)) => report::exit_code(&report.verdict),

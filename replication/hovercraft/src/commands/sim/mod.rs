@@ -8,6 +8,7 @@
 //! | `many` | `sim swarm` |
 //! | `saved` | the file of a long swarm |
 //! | `mutants` | `sim mutants`, in test builds with the feature `mutations` |
+//! | `guards` | `sim swarm --guards`, in the same builds |
 //! | `target` | the service of the simulated clusters |
 //! | `departures` | options that select a run, or change what its seed draws |
 //! | `smaller` | shrinking of a failed run |
@@ -15,6 +16,8 @@
 //! | `summary` | output for a swarm |
 
 mod departures;
+#[cfg(feature = "mutations")]
+mod guards;
 mod look;
 mod many;
 #[cfg(feature = "mutations")]

@@ -32,6 +32,8 @@ pub(super) struct Summary {
     failovers: Vec<Duration>,
     /// Seeds of runs whose history was too complex to check.
     pub(super) undecided: Vec<u64>,
+    #[cfg(feature = "mutations")]
+    pub(super) guards: super::guards::GuardCounts,
 }
 
 /// Number of occurrences, and number of runs with at least one.
@@ -59,7 +61,10 @@ impl Count {
 const FATES: [&str; 5] = ["delivered", "reordered", "lost", "duplicated", "corrupted"];
 
 impl Summary {
+    /// Adds the run that this thread has just finished.
     pub(super) fn add(&mut self, report: &Report) {
+        #[cfg(feature = "mutations")]
+        self.guards.add_run();
         self.runs += 1;
         self.failed += u64::from(report.has_failed());
         self.delivered += report.delivered;
