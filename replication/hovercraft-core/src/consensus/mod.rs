@@ -183,12 +183,14 @@ impl Consensus {
     /// Highest log index that this node may execute: the lower of its commit index and its
     /// persisted index.
     pub fn applicable(&self) -> LogIndex {
+        guard!("apply-before-persisted", self.commit() > self.persisted());
         self.commit().min(self.persisted())
     }
 
     /// Advances Raft's clock by one tick.
     pub fn tick(&mut self) {
         if self.would_win_unpersisted() {
+            guard!("timeout-alone-unpersisted");
             self.raft.election_elapsed = 0;
         }
         self.raft.tick();
@@ -282,7 +284,10 @@ impl Consensus {
     pub fn take_messages(&mut self) -> Vec<Message> {
         let messages = std::mem::take(&mut self.raft.msgs);
         for message in &messages {
-            if message.msg_type == MessageType::MsgAppendResponse && !message.reject && message.term == self.term() {
+            if message.msg_type == MessageType::MsgAppendResponse
+                && !message.reject
+                && !guard!("verified-by-earlier-term", message.term != self.term())
+            {
                 self.raise_verified(message.index);
             }
         }
@@ -388,6 +393,7 @@ impl Consensus {
         if let Some(reject) = ack.reject {
             message.reject = true;
             message.index = reject.index;
+            guard!("reject-hint-beyond-log", reject.hint > self.log().last());
             message.reject_hint = reject.hint.min(self.log().last());
             message.log_term = if reject.hint <= self.log().last() { reject.hint_term } else { 0 };
         }
@@ -441,6 +447,7 @@ impl Consensus {
     /// Highest index verified to match the log of the current term's leader: verified(term), see
     /// protocol.md §1.
     pub fn verified(&self) -> LogIndex {
+        guard!("verified-outlives-term", self.verified.0 != self.term() && self.verified.1 > 0);
         if self.verified.0 == self.term() || mutated!(VerifiedOutlivesTerm) { self.verified.1 } else { 0 }
     }
 
@@ -464,6 +471,7 @@ impl Consensus {
     /// It commits at most the part of the log that is verified to match the leader's (protocol.md
     /// §6.6). Returns whether the commit index rose.
     pub fn commit_by_notice(&mut self, commit: LogIndex) -> bool {
+        guard!("commit-beyond-verified", commit > self.verified().max(self.commit()) && commit <= self.log().last());
         self.commit_to(commit.min(self.verified()), None)
     }
 
@@ -477,7 +485,11 @@ impl Consensus {
             !self.is_leader() && self.is_voter() && self.membership.has_three_voters(),
             "two are a majority of three"
         );
-        let index = leader_persisted.min(self.verified()).min(self.persisted());
+        let (verified, persisted, commit) = (self.verified(), self.persisted(), self.commit());
+        guard!("early-commit-beyond-leader-disk", verified.min(persisted) > leader_persisted.max(commit));
+        guard!("early-commit-beyond-verified", leader_persisted.min(persisted) > verified.max(commit));
+        guard!("early-commit-beyond-own-disk", leader_persisted.min(verified) > persisted.max(commit));
+        let index = leader_persisted.min(verified).min(persisted);
         self.commit_to(index, Some(self.term()))
     }
 
@@ -486,11 +498,12 @@ impl Consensus {
     fn commit_to(&mut self, index: LogIndex, only_in_term: Option<Term>) -> bool {
         // Beyond the end of the log the crate accepts any term as a match, and panics. See
         // `tests/raft_traps/commit.rs`.
-        if index <= self.commit() || index > self.log().last() {
+        if index <= self.commit() || guard!("commit-beyond-log", index > self.log().last()) {
             return false;
         }
         let Some(term) = self.log().term_at(index) else { return false };
         if only_in_term.is_some_and(|wanted| wanted != term) {
+            guard!("early-commit-of-earlier-term");
             return false;
         }
         self.raft.raft_log.maybe_commit(index, term)
@@ -519,7 +532,9 @@ impl Consensus {
     /// whose log is not yet persisted.
     pub fn campaign(&mut self) {
         // The crate would let a learner start an election.
-        if !self.is_voter() || self.would_win_unpersisted() {
+        if guard!("campaign-by-learner", !self.is_voter())
+            || guard!("campaign-alone-unpersisted", self.would_win_unpersisted())
+        {
             return;
         }
         let _ = self.raft.step(Message { msg_type: MessageType::MsgHup, ..Message::default() });
@@ -589,6 +604,7 @@ impl Consensus {
     pub fn step_vote_reply(&mut self, from: MemberId, term: Term, reply: &VoteReply) {
         // The crate would count a late pre-vote of an earlier round in this round.
         if reply.pre && !reply.reject && term != self.term() + 1 {
+            guard!("pre-vote-of-other-round");
             return;
         }
         let msg_type =
@@ -610,6 +626,8 @@ impl Consensus {
     /// Such an election skips the pre-vote, and nodes vote in it even if they still have a leader.
     /// So only the leader of the current term may request one.
     pub fn obeys_timeout_now(&self, from: MemberId, term: Term) -> bool {
+        guard!("timeout-now-of-other-term", term != self.term() && self.leader() == Some(from));
+        guard!("timeout-now-from-non-leader", term == self.term() && self.leader() != Some(from));
         term == self.term() && self.leader() == Some(from) || mutated!(AnyTimeoutNowObeyed)
     }
 
@@ -733,6 +751,7 @@ impl Consensus {
         self.raft.raft_log.committed = index;
         // Pending messages refer to the log that was replaced, and so does the verified index.
         self.raft.msgs.clear();
+        guard!("verified-outlives-log", self.verified.0 == self.term() && self.verified.1 > 0);
         self.verified = (0, 0);
         self.remake(index);
         // The log ends with the snapshot, which is persisted.
@@ -742,6 +761,7 @@ impl Consensus {
     /// Becomes a follower without a leader in `term`, if that is later than the current term.
     fn catch_up_with_term(&mut self, term: Term) {
         if term > self.term() {
+            guard!("commit-known-in-later-term");
             self.raft.become_follower(term, INVALID_ID);
             self.after_step();
         }

@@ -294,7 +294,9 @@ impl Log {
     /// lost, and whose id another client has now (§3.7).
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
         let (index, _) = self.find_record(identity)?;
-        self.settings_at(index).cluster.agrees_with(self.settings().cluster).then_some(index)
+        let is_own = self.settings_at(index).cluster.agrees_with(self.settings().cluster);
+        guard!("copy-of-earlier-cluster", !is_own);
+        is_own.then_some(index)
     }
 
     /// Body of this request, if one of the newest entries has it. Unlike [`Self::find`], this
@@ -306,7 +308,9 @@ impl Log {
     fn find_record(&self, identity: &Digest) -> Option<(LogIndex, &LogRecord)> {
         let index = self.request_index.find(identity)?;
         // The entry may have been removed, or replaced by another leader's.
-        self.get(index).filter(|record| record.entry.request.identity == *identity).map(|record| (index, record))
+        self.get(index)
+            .filter(|record| !guard!("found-entry-was-replaced", record.entry.request.identity != *identity))
+            .map(|record| (index, record))
     }
 
     /// Number of entries in memory.
@@ -476,7 +480,8 @@ impl Log {
         let records =
             (first..self.first()).zip(records).map(|(index, record)| LogRecord::of_stored(now, index, record));
         let records: Vec<_> = records.collect::<Result<_, _>>()?;
-        if records.is_empty() || (first..).zip(&records).any(|(at, record)| self.term_at(at) != Some(record.term)) {
+        let is_other = |(at, record): (LogIndex, &LogRecord)| self.term_at(at) != Some(record.term);
+        if records.is_empty() || guard!("journal-read-of-other-term", (first..).zip(&records).any(is_other)) {
             return Err(storage::StorageError::Damaged(format!(
                 "the entries from {first} on are not those that were written"
             )));

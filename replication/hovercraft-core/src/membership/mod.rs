@@ -197,6 +197,8 @@ impl Membership {
             incoming += if member.role.is_incoming() { vote } else { 0 };
             outgoing += if member.role.is_outgoing() { vote } else { 0 };
         }
+        guard!("quorum-without-outgoing", incoming > 0 && outgoing <= 0);
+        guard!("quorum-without-incoming", outgoing > 0 && incoming <= 0);
         incoming > 0 && outgoing > 0
     }
 
@@ -299,6 +301,7 @@ impl Membership {
         if self.members.len() >= MEMBERS_MAX {
             return Err(ChangeError::Full);
         }
+        guard!("incarnation-used-before", after.0 > self.removed.get(&node).map_or(0, |incarnation| incarnation.0));
         let last = self.removed.get(&node).map_or(0, |incarnation| incarnation.0).max(after.0);
         let id = MemberId::new(node, Incarnation(last + 1));
         let mut next = self.next();
@@ -350,6 +353,7 @@ impl Membership {
             return Ok(next);
         }
         if self.incoming().all(|voter| voter == id) {
+            guard!("remove-last-voter");
             return Err(ChangeError::LastVoter(id));
         }
         if let Some(member) = next.members.get_mut(&id) {
@@ -435,6 +439,7 @@ impl Membership {
         }
         for other in heard.into_iter().filter(|other| other.node() != id.node()) {
             if !alone.was_removed(other) {
+                guard!("recovery-forgets-heard-member");
                 alone.bury(other);
             }
         }
@@ -476,7 +481,7 @@ impl Membership {
     }
 
     fn is_settled(&self) -> Result<(), ChangeError> {
-        if self.is_joint() { Err(ChangeError::UnderWay) } else { Ok(()) }
+        if guard!("change-while-joint", self.is_joint()) { Err(ChangeError::UnderWay) } else { Ok(()) }
     }
 
     fn bury(&mut self, id: MemberId) {

@@ -382,7 +382,11 @@ impl Changes<'_> {
             // The leader would otherwise lead a group to which it does not belong, and the `raft`
             // crate would panic.
             let is_leaving = next.get(self.config.me).is_none();
-            return if is_leaving { self.successor().map(Change::Transfer) } else { self.membership(&next).ok() };
+            return if guard!("leader-settles-own-removal", is_leaving) {
+                self.successor().map(Change::Transfer)
+            } else {
+                self.membership(&next).ok()
+            };
         }
         let (replicator, last) = (self.leader?.replicator(), self.raft().log().last());
         let mut learners = membership.members.iter().filter(|(_, member)| member.role == WANTS_VOTE);
@@ -419,10 +423,13 @@ impl Changes<'_> {
         self.must_lead()?;
         let is_under_way = self.raft().is_membership_uncommitted() && !mutated!(TwoChangesAtOnce);
         let knows_changes = self.raft().commit_is_current() || mutated!(ChangeBeforeOwnEntry);
-        if self.raft().is_transferring() || !self.replica.is_term_safe() || !knows_changes {
+        if guard!("change-during-transfer", self.raft().is_transferring())
+            || !self.replica.is_term_safe()
+            || guard!("change-before-own-entry", !knows_changes)
+        {
             return Err(CommandError::NotNow);
         }
-        if is_under_way { Err(ChangeError::UnderWay.into()) } else { Ok(()) }
+        if guard!("two-changes-at-once", is_under_way) { Err(ChangeError::UnderWay.into()) } else { Ok(()) }
     }
 }
 
@@ -635,7 +642,7 @@ impl Changes<'_> {
     /// Whether the leader may propose settings now. Only one change may be under way.
     fn may_propose_settings(&self, leader: &Leader) -> bool {
         let raft = self.raft();
-        raft.log().settings_since() <= raft.commit()
+        !guard!("two-settings-at-once", raft.log().settings_since() > raft.commit())
             && !raft.is_transferring()
             && leader.may_propose(self.now, self.replica)
     }

@@ -193,7 +193,7 @@ impl Follower {
         let is_possible = append.entries_term <= term || mutated!(LaterEntriesAccepted);
         out.counters_mut().appends_received += 1;
         out.counters_mut().peer_messages_ignored_unexpected += u64::from(!is_possible);
-        is_possible
+        !guard!("entries-of-later-term", !is_possible)
     }
 
     /// Whether this follower holds back a received Append, because an earlier Append or the body of
@@ -326,9 +326,9 @@ impl Follower {
         // a sessionless request would be executed twice.
         let has_body = |item: &AppendEntry, index: LogIndex| {
             let request = &item.entry.request;
-            index <= commit
-                || !item.entry.needs_body()
+            !item.entry.needs_body()
                 || bodies.len_of(&request.identity, raft.log()) == Some(request.body_len as usize)
+                || guard!("fetch-for-committed-entry", index <= commit)
         };
         let numbered = || entries.iter().zip(append.prev + 1..);
         let taken = numbered().take_while(|(item, index)| has_body(item, *index)).count();
@@ -339,6 +339,7 @@ impl Follower {
             .collect();
         let is_complete = taken == entries.len();
         if !is_complete {
+            guard!("entry-without-body");
             // Since the search, bodies have expired here or were given up, and probably not only
             // this one. Failure that this prevents: after an overload the follower fetches one body
             // in each round trip.
@@ -404,6 +405,7 @@ impl Follower {
                 && item.body.as_deref().and_then(Membership::parse).is_some_and(|next| next.was_removed(self.config.me))
         };
         if let Some(at) = append.entries.0.iter().position(removes) {
+            guard!("append-of-own-removal");
             append.entries.0.truncate(at);
         }
         append
@@ -502,6 +504,8 @@ impl Follower {
         replica: &mut Replica,
         out: &mut Outbox,
     ) {
+        guard!("notice-of-other-term", term != replica.raft().term() && replica.raft().other_leader() == Some(from));
+        guard!("notice-from-non-leader", term == replica.raft().term() && replica.raft().other_leader() != Some(from));
         // A notice is about the log of its own term. If it is dropped, the next Append or heartbeat
         // retransmits it.
         if term == replica.raft().term() && replica.raft().other_leader() == Some(from) {
@@ -531,8 +535,11 @@ impl Follower {
             return;
         }
         if !peers.is_accepted_by_leader(raft) {
+            guard!("early-commit-unaccepted", self.term.leader_persisted.min(raft.persisted()) > raft.commit());
             return;
         }
+        guard!("early-commit-not-of-three", !raft.membership().has_three_voters() && raft.is_voter());
+        guard!("early-commit-by-learner", !raft.is_voter() && raft.membership().has_three_voters());
         let is_one_of_three =
             raft.membership().has_three_voters() && (raft.is_voter() || mutated!(EarlyCommitByLearner));
         if is_one_of_three || mutated!(EarlyCommitAnySize) {
@@ -554,10 +561,13 @@ impl Follower {
     ) {
         let membership = replica.raft().membership();
         if term != replica.raft().term() {
+            guard!("agg-notice-of-other-term");
             out.counters_mut().agg_commits_ignored_other_term += 1;
             return;
         }
-        if membership.is_joint() || membership.epoch != commit.epoch {
+        if guard!("agg-notice-of-other-epoch", membership.epoch != commit.epoch)
+            || guard!("agg-notice-while-joint", membership.is_joint())
+        {
             out.counters_mut().agg_commits_ignored_other_epoch += 1;
             return;
         }
@@ -582,11 +592,15 @@ impl Follower {
         let leader = raft.leader().filter(|_| self.term.leader_persisted >= said.commit);
         let has_stored = |id| {
             let figures = said.members.iter().find(|figures| figures.id == id && figures.matched >= said.commit);
-            leader == Some(id) || figures.is_some_and(|figures| peers.is_genuine(said.arm, figures, raft))
+            leader == Some(id)
+                || figures.is_some_and(|figures| {
+                    !guard!("agg-notice-forged-figures", !peers.is_genuine(said.arm, figures, raft))
+                })
         };
         // A majority commits only an entry of the present term (Raft paper, §5.4.2).
         let log = raft.log();
-        log.term_at(said.commit.min(log.last())) == Some(raft.term()) && raft.membership().is_quorum(has_stored)
+        !guard!("agg-notice-of-earlier-entry", log.term_at(said.commit.min(log.last())) != Some(raft.term()))
+            && !guard!("agg-notice-without-quorum", !raft.membership().is_quorum(has_stored))
     }
 }
 
@@ -651,7 +665,7 @@ impl Follower {
             return None;
         }
         // A stale store may have stored entries before it was refused, and must not count for them.
-        if cx.raft.other_leader().is_none() || peers.stale_store().is_some() {
+        if cx.raft.other_leader().is_none() || guard!("ack-by-stale-store", peers.stale_store().is_some()) {
             // The next leader rebuilds the queues of the repliers from its log.
             self.forget_reports();
             return None;
@@ -724,6 +738,9 @@ impl Follower {
         self.term.ack_due = false;
         self.term.unreported = 0;
         self.term.unreported_since = None;
+        guard!("ack-before-term-persisted", !replica.is_term_safe() && raft.verified().min(raft.persisted()) > 0);
+        guard!("ack-beyond-verified", replica.is_term_safe() && raft.persisted() > raft.verified());
+        guard!("ack-beyond-persisted", replica.is_term_safe() && raft.verified() > raft.persisted());
         // Until the term is persisted, a restart could take this node back to an earlier term,
         // whose leader could then replace entries that were acknowledged.
         let matched = if replica.is_term_safe() { raft.verified().min(raft.persisted()) } else { 0 };
@@ -758,11 +775,12 @@ impl Follower {
         let raft = cx.raft;
         let arm = self.term.arm;
         let membership = raft.membership();
-        if arm == 0 || cx.out.aggregator().is_none() || membership.is_joint() {
+        if arm == 0 || cx.out.aggregator().is_none() || guard!("folded-ack-while-joint", membership.is_joint()) {
             return false;
         }
         // The aggregator checks only the boot id, which a stale store has too.
         if !peers.is_accepted_by_leader(raft) {
+            guard!("folded-ack-unaccepted");
             return false;
         }
         let epoch = membership.epoch;
@@ -831,7 +849,9 @@ impl Follower {
             return false;
         }
         if raft.commit() >= min {
-            if let Some((leader, installed)) = Self::installed(raft).filter(|_| replica.is_term_safe()) {
+            if let Some((leader, installed)) =
+                Self::installed(raft).filter(|_| !guard!("installed-before-term-persisted", !replica.is_term_safe()))
+            {
                 cx.send(leader, &installed);
             }
             return false;
@@ -847,7 +867,8 @@ impl Follower {
     pub(super) fn installed(raft: &Consensus) -> Option<(NodeId, Message)> {
         let index = raft.commit();
         let (leader, term) = (raft.other_leader()?, raft.log().term_at(index)?);
-        (index > 0 && index <= raft.persisted()).then(|| (leader.node(), Message::Installed(Installed { index, term })))
+        (index > 0 && !guard!("installed-beyond-persisted", index > raft.persisted()))
+            .then(|| (leader.node(), Message::Installed(Installed { index, term })))
     }
 
     /// Tells the leader, in a ForwardIds message, which client requests have waited on this
@@ -883,10 +904,11 @@ impl Follower {
             .unordered()
             .in_arrival_order()
             .take_while(|waiting| now.since(waiting.at) >= after)
-            .filter(|waiting| !waiting.is_ordered && now.since(waiting.at) >= wait(waiting.body.len()))
+            .filter(|waiting| now.since(waiting.at) >= wait(waiting.body.len()))
+            .filter(|waiting| !guard!("forward-id-of-ordered", waiting.is_ordered))
             .filter(|waiting| now < waiting.arrival.deadline)
             .filter(|waiting| !waiting.is_delivered(cx.raft.term()))
-            .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after))
+            .filter(|waiting| !guard!("forward-id-from-lag", behind.is_some_and(|behind| waiting.at <= behind + after)))
             .filter(|waiting| waiting.is_retransmitted || is_after_marks(waiting.at))
             .take(crate::message::ITEMS_MAX)
             .map(|waiting| waiting.head.identity)
@@ -930,7 +952,7 @@ fn after_commit(append: Append, raft: &Consensus) -> Append {
     let (commit, log) = (raft.commit(), raft.log());
     let overlaps = append.prev < commit && commit < append.last();
     // If the terms are equal, it is the same entry, and so are all entries before it.
-    if overlaps && log.term_at(commit) == Some(append.entries_term) {
+    if overlaps && !guard!("overlap-of-other-term", log.term_at(commit) != Some(append.entries_term)) {
         return rest_of(&append, (commit - append.prev) as usize);
     }
     append
@@ -942,8 +964,9 @@ fn after_commit(append: Append, raft: &Consensus) -> Append {
 fn take_inline_body(now: Instant, item: &AppendEntry, log: &Log, bodies: &mut Bodies) -> Option<Digest> {
     let head = item.entry.request;
     let body = item.body.as_ref()?;
-    let is_new =
-        item.entry.needs_body() && !bodies.has(&head.identity, log) && bodies.identity_of(&head, body) == head.identity;
+    let is_new = item.entry.needs_body()
+        && !bodies.has(&head.identity, log)
+        && !guard!("inline-body-not-genuine", bodies.identity_of(&head, body) != head.identity);
     if is_new {
         bodies.insert_needed(now, head, body.clone());
     }

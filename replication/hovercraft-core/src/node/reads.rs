@@ -205,7 +205,10 @@ impl Reads {
         // The reply to the last question of a process answers all earlier ones too.
         match self.questions.iter_mut().find(|last| last.node == node) {
             Some(last) if last.process == process => last.number = last.number.max(number),
-            Some(last) => *last = ReadIndex { node, process, number },
+            Some(last) => {
+                guard!("question-of-other-process");
+                *last = ReadIndex { node, process, number };
+            }
             None => self.questions.push(ReadIndex { node, process, number }),
         }
     }
@@ -264,10 +267,14 @@ impl Reads {
         let Some(reply) = replies.iter().find(|reply| reply.node == me) else { return };
         // The reply to a question of an earlier process of this node would be too old for the
         // reads of this process.
-        if reply.process != self.config.process() {
+        if guard!("read-index-of-earlier-process", reply.process != self.config.process()) {
             return out.counters_mut().read_indexes_outdated += 1;
         }
-        while self.asked.front().is_some_and(|asked| asked.question <= reply.number) {
+        while self
+            .asked
+            .front()
+            .is_some_and(|asked| !guard!("read-index-of-earlier-question", asked.question > reply.number))
+        {
             let reads = self.asked.pop_front().map_or_else(Vec::new, |asked| asked.reads);
             self.set_read_index((append.last(), append.entries_term), reads);
         }
@@ -282,12 +289,14 @@ impl Reads {
         let before = self.dispatched.len();
         for placed in std::mem::take(&mut self.placed) {
             if placed.index > behind {
+                guard!("read-before-its-index");
                 self.placed.push(placed);
                 continue;
             }
             // If another leader's entry is at that index, writes may have been acknowledged that
             // the leader asked did not know of. The reads need another read index.
             if cx.raft.log().term_at(placed.index) != Some(placed.term) {
+                guard!("read-index-displaced");
                 cx.counters().direct_reads_displaced += placed.reads.len() as u64;
                 self.fresh.extend(placed.reads);
                 continue;
@@ -313,6 +322,7 @@ impl Reads {
     /// former leader will not answer them. The reads that waited for an answer are queued for a
     /// request to the next leader.
     pub(super) fn forget_questions(&mut self) {
+        guard!("question-outlives-term", !self.questions.is_empty());
         self.questions.clear();
         (self.proposed, self.given) = (0, 0);
         self.fresh.extend(self.asked.drain(..).flat_map(|asked| asked.reads));

@@ -416,6 +416,7 @@ impl Timekeeper {
         // An entry that is not executed yet may have changed the agreed time.
         let is_current = applied >= self.agreed_from;
         if verdict != Verdict::Keep && !is_current {
+            guard!("clock-verdict-before-applied");
             return None;
         }
         if let Some(seconds) = self.obey(now, verdict) {

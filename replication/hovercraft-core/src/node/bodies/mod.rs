@@ -132,8 +132,8 @@ impl Bodies {
         // are a new request, even if the log still has the old one.
         let known = if head.session.is_some() {
             cx.raft.log().find(&head.identity).map_or(Known::No, Known::Logged)
-        } else if self.was_ordered(now, head)
-            || !cx.raft.is_leader() && self.sessionless.take_expected(now, &head.identity)
+        } else if guard!("sessionless-copy-was-ordered", self.was_ordered(now, head))
+            || !cx.raft.is_leader() && guard!("late-copy-of-read", self.sessionless.take_expected(now, &head.identity))
         {
             Known::Copy
         } else {
@@ -296,7 +296,9 @@ impl Bodies {
         out.counters_mut().unordered_requests_expired += self.unordered.expire_older(now, Duration::ZERO) as u64;
         self.sessionless = sessionless;
         for record in replaced {
-            if record.entry.is_request() && !self.was_ordered(now, &record.entry.request) {
+            if record.entry.is_request()
+                && !guard!("put-back-in-snapshot", self.was_ordered(now, &record.entry.request))
+            {
                 self.unordered.put_back(record.at, record.entry.request, record.body);
             }
         }
@@ -333,10 +335,10 @@ impl Bodies {
     pub(super) fn take_piece(&mut self, now: Instant, from: MemberId, piece: Piece, out: &mut Outbox) -> Option<Bytes> {
         let (head, is_whole) = (piece.head, piece.is_whole());
         // A short body is checked first, so that a damaged reply does not end the questions for it.
-        let is_damaged = is_whole && !self.is_genuine(&head, &piece.bytes);
+        let is_damaged = is_whole && guard!("short-body-not-genuine", !self.is_genuine(&head, &piece.bytes));
         match if is_damaged { Fetched::Unwanted } else { self.fetcher.received(now, from, piece) } {
             Fetched::Part => {}
-            Fetched::Whole(body) if is_whole || self.is_genuine(&head, &body) => {
+            Fetched::Whole(body) if is_whole || !guard!("long-body-not-genuine", !self.is_genuine(&head, &body)) => {
                 out.counters_mut().bodies_fetched += 1;
                 return Some(body);
             }

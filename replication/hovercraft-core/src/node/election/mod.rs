@@ -343,7 +343,7 @@ impl Election {
     pub(super) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
         let is_mine = (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process());
         out.counters_mut().peer_messages_ignored_process_ended += u64::from(!is_mine);
-        is_mine
+        !guard!("vote-for-earlier-process", !is_mine)
     }
 
     /// Whether this node should campaign now: its scheduled time has come, and it knows no leader.
@@ -364,6 +364,7 @@ impl Election {
         let is_transfer = campaign.is_transfer;
         // The first requests wait until the term is persisted, and have not been sent yet.
         if !replica.is_term_safe() {
+            guard!("vote-request-again-before-disk");
             return;
         }
         let Some((term, vote)) = raft.request_for_votes(is_transfer) else { return };

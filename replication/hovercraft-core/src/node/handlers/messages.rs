@@ -37,6 +37,10 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
         parts.election.note_packet(parts.now, from, &mut parts.replica);
     }
     let cx = context!(parts);
+    guard!(
+        "installed-of-other-term",
+        !is_present && parts.leader.is_some() && matches!(message, Message::Installed(_))
+    );
     match (message, parts.leader.as_mut().filter(|_| is_present)) {
         (Message::Heartbeat(heartbeat), _) => handle_heartbeat(parts, from, term, &heartbeat),
         (Message::CommitNotice(notice), _) => {
@@ -146,6 +150,7 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
                 take_fetched(parts, head, body);
             }
         } else if !parts.bodies.is_genuine(&head, &piece.bytes) {
+            guard!("session-update-not-genuine");
             cx.counters().bodies_unexpected += 1;
         } else if parts.leader.is_some() {
             parts.time.take_update(Via::Group, head, piece.bytes, cx);
@@ -175,7 +180,7 @@ fn take_fetched(parts: &mut Parts, head: RequestHead, body: Bytes) {
         Some(_) if is_known && !parts.bodies.is_old_operation(now, &head, parts.raft().log()) => {
             replication::take_request(parts, ClientRequest::at(now, head, body));
         }
-        Some(_) if !parts.bodies.was_ordered(now, &head) => {
+        Some(_) if !guard!("fetched-request-was-ordered", parts.bodies.was_ordered(now, &head)) => {
             let queued = parts.intake.insert(ClientRequest::at(now, head, body), &mut parts.bodies, context!(parts));
             replication::enqueue(parts, queued, true);
         }
@@ -189,9 +194,14 @@ fn handle_repair_fetch(parts: &mut Parts, from: MemberId, term: Term, fetch: Rep
     let raft = parts.raft();
     let has_entry = raft.log().term_at(fetch.index) == Some(fetch.term);
     if raft.is_leader() && term > raft.term() {
+        guard!("repair-fetch-of-later-term");
         // The member drops an entry only for the log of a leader that is not behind its term.
         parts.step(|raft| raft.step_ack(from, term, &AppendAck::default()));
-    } else if fetch.ends_snapshot && has_entry && raft.leader().is_none() && fetch.index > raft.commit() {
+    } else if fetch.ends_snapshot
+        && raft.leader().is_none()
+        && fetch.index > raft.commit()
+        && !guard!("repair-commit-of-other-entry", !has_entry)
+    {
         // Otherwise this node could take no snapshot for the member, whose vote a leader may need.
         parts.step(|raft| raft.commit_known(fetch.index, term));
     }

@@ -253,12 +253,15 @@ pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> b
         return false;
     }
     if term == ours && parts.leader.is_some() {
+        guard!("second-leader-of-term");
         parts.out.counters_mut().peer_messages_ignored_unexpected += 1;
         return false;
     }
     if term != ours || parts.raft().leader() != Some(from) {
         parts.step(|raft| raft.step_heartbeat(from, term));
     }
+    guard!("append-from-earlier-term", term < ours && parts.raft().leader() == Some(from));
+    guard!("append-from-non-leader", term >= ours && parts.raft().leader() != Some(from));
     let is_accepted = term >= ours && parts.raft().leader() == Some(from);
     if is_accepted {
         parts.peers.heard_leader(parts.now);
@@ -333,10 +336,12 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     parts.out.counters_mut().acks_received += 1;
     let (ours, commit) = (parts.raft().term(), parts.raft().commit());
     if term > ours {
+        guard!("ack-of-later-term");
         // This node's term has ended. The numbers in the acknowledgement are about another leader's
         // log.
         return parts.step(|raft| raft.step_ack(from, term, &AppendAck::default()));
     }
+    guard!("ack-of-earlier-term", term < ours && parts.leader.is_some());
     let Some(leader) = parts.leader.as_mut().filter(|_| term == ours) else { return };
     let in_step = leader.replicator().in_step();
     let Some(counted) = leader.note_ack(from, ack, context!(parts)) else { return };

@@ -101,16 +101,21 @@ fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let (SnapshotInfo { index, term, .. }, raft, out) = (info, parts.replica.raft(), &mut parts.out);
     let divergence = parts.execution.divergence();
     let is_usable = !divergence.is_repair_held() && index >= divergence.trusted_from();
+    guard!("install-on-leader", raft.is_leader() && index > raft.commit() && is_usable);
+    guard!("install-behind-commit", !raft.is_leader() && index <= raft.commit() && is_usable);
+    guard!("install-untrusted-snapshot", !raft.is_leader() && index > raft.commit() && !is_usable);
     if raft.is_leader() || index <= raft.commit() || !is_usable {
         return out.counters_mut().snapshots_outdated += 1;
     }
     if raft.log().term_at(index) == Some(term) {
+        guard!("install-over-matching-log");
         // The log has the last entry of the snapshot already, so it stays as it is. The entries behind
         // that may have been acknowledged and counted, and must not be lost.
         out.counters_mut().snapshots_outdated += 1;
         return parts.step(|raft| raft.commit_known(index, meta.known_in));
     }
     if !parts.execution.can_execute(&meta.settings.service, out) {
+        guard!("install-of-unfit-service");
         return;
     }
     tracing::info!(node = %parts.config.me.node(), index, term, len = info.len, "goes on from a snapshot");
@@ -121,6 +126,7 @@ fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     let replaced = parts.replica.restore(meta.log_after(&parts.config.membership), meta.known_in);
     out.counters_mut().entries_replaced += replaced.len() as u64;
     let remembered = meta.remembered(parts.now, parts.config.limits.plain);
+    guard!("put-back-from-before-restart", replaced.len() as u64 > own);
     parts.bodies.restore(parts.now, remembered, replaced.into_iter().take(own as usize), out);
     parts.follower.drop_pending();
     parts.snapshots.log_replaced();

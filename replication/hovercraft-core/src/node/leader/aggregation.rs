@@ -211,12 +211,14 @@ impl Aggregation {
         let is_off = matches!(self.state, State::Off { .. });
         if !may_arm {
             if !is_off {
+                guard!("armed-during-change");
                 cx.counters().aggregator_disarmed_for_membership += 1;
                 self.disarm(now);
                 return true;
             }
             return false;
         }
+        guard!("armed-for-earlier-epoch", !is_off && self.epoch != epoch && self.heard == heard);
         if !is_off && (self.epoch, self.heard) != (epoch, heard) {
             // The aggregator does not know the boot id of the new member, so that member counts
             // only after the next arming.
@@ -284,6 +286,8 @@ impl Aggregation {
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
         let is_asked = matches!(self.state, State::Asked { .. });
         let is_reply = is_asked && armed.request == self.request;
+        guard!("armed-of-other-term", term != cx.raft.term() && is_reply);
+        guard!("armed-of-other-request", term == cx.raft.term() && !is_reply);
         if (term != cx.raft.term() || !is_reply) && !mutated!(AnyArmedAccepted) {
             cx.counters().aggregator_arms_confirmed_late += 1;
             return;
@@ -395,10 +399,13 @@ impl Aggregation {
         let raft = cx.raft;
         let counters = cx.counters();
         if term != raft.term() {
+            guard!("agg-commit-of-other-term", self.arm() == Some(commit.arm));
             counters.agg_commits_ignored_other_term += 1;
             return false;
         }
-        if self.arm() != Some(commit.arm) || raft.membership().epoch != commit.epoch {
+        if guard!("agg-commit-of-other-arm", self.arm() != Some(commit.arm))
+            || guard!("agg-commit-of-other-epoch", raft.membership().epoch != commit.epoch)
+        {
             counters.agg_commits_ignored_other_arm += 1;
             return false;
         }
@@ -417,11 +424,13 @@ impl Aggregation {
     pub(crate) fn takes_figures(&mut self, arm: u64, member: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let last = cx.raft.log().last();
         if member.matched > last || member.applied > last {
+            guard!("figures-beyond-log");
             cx.counters().agg_commit_indexes_ignored_beyond_log += 1;
             return false;
         }
         let known = self.figures.get(&member.id).map_or(0, |known| known.0);
         if member.matched > known && !peers.is_genuine(arm, member, cx.raft) {
+            guard!("figures-forged");
             cx.counters().agg_commit_indexes_ignored_unproved += 1;
             return false;
         }

@@ -163,7 +163,7 @@ impl Leader {
     /// persisted. If it crashed then, it would lead the same term again, with other entries at the
     /// same indices.
     pub(super) fn may_propose(&self, now: Instant, replica: &Replica) -> bool {
-        replica.is_term_safe() && self.has_quorum(now, replica.raft())
+        !guard!("propose-before-term-persisted", !replica.is_term_safe()) && self.has_quorum(now, replica.raft())
     }
 
     /// Whether the leader may propose an entry that is not a client request, and the window of
@@ -180,10 +180,11 @@ impl Leader {
     /// also false if the log has set a newer service version or data format than this program
     /// knows. In that case the node stops when it executes the entry with that setting.
     pub(super) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
-        peers.has_own_settings(replica.raft())
-            && replica.raft().settings().service_version() <= self.config.service.version()
-            && replica.raft().settings().service.format() <= self.config.service.own().format()
-            && replica.is_term_safe()
+        let (settings, service) = (replica.raft().settings(), &self.config.service);
+        !guard!("order-before-founding", !peers.has_own_settings(replica.raft()))
+            && !guard!("order-for-later-version", settings.service_version() > service.version())
+            && !guard!("order-for-later-format", settings.service.format() > service.own().format())
+            && !guard!("order-before-term-persisted", !replica.is_term_safe())
     }
 
     /// Updates the leader after a membership change. It now replicates its log to `members`, and
@@ -332,7 +333,7 @@ impl Leader {
             // When no node remembers a sessionless request any more, the same bytes are a new one.
             // No node remembers a read, but the ForwardIds may be older than the follower's entry.
             let is_copy = bodies.was_ordered(now, &record.entry.request);
-            return !is_copy && (has_applied || !record.entry.read_only);
+            return !guard!("forwarded-id-was-ordered", is_copy) && (has_applied || !record.entry.read_only);
         }
         // The entry has left the follower's log, and its client still retransmits. A ForwardIds
         // message about a young entry does not show that: the follower may have sent it just before
@@ -356,7 +357,8 @@ impl Leader {
         let (mut room, mut unacknowledged) = (self.config.limits.replier_queue_max, BTreeMap::new());
         for (index, record) in recent.filter_map(|index| Some((index, log.get(index)?))) {
             let (entry, head) = (&record.entry, record.entry.request);
-            if room == 0 || !log.settings_at(index).cluster.agrees_with(cluster) {
+            if room == 0 || guard!("inherit-from-earlier-cluster", !log.settings_at(index).cluster.agrees_with(cluster))
+            {
                 break;
             }
             let is_answered =
@@ -383,7 +385,7 @@ impl Leader {
         loop {
             let (head, body) = self.inherited.first_entry().filter(|first| *first.key() <= applied)?.remove();
             // A sessionless client could take the reply for that to another request.
-            if head.session.is_some() {
+            if !guard!("inherit-sessionless", head.session.is_none()) {
                 out.counters_mut().replies_taken_over += 1;
                 return Some((head, body));
             }
@@ -442,6 +444,7 @@ impl Leader {
     pub(super) fn note_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> Option<AppendAck> {
         let now = cx.now;
         if ack.matched.max(ack.applied) > cx.raft.log().last() {
+            guard!("ack-beyond-log");
             cx.counters().acks_ignored_beyond_log += 1;
             return None;
         }
@@ -479,8 +482,10 @@ impl Leader {
             return Some(AppendAck { matched: installed.index, applied, ..AppendAck::default() });
         }
         if installed.index < cx.raft.log().oldest() {
+            guard!("installed-before-log");
             self.replicator.send_behind(from, cx);
         } else {
+            guard!("installed-of-other-entry");
             cx.counters().snapshot_reports_ignored += 1;
         }
         None

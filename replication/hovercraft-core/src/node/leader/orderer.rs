@@ -275,9 +275,10 @@ impl Orderer {
         if now + needed >= waiting.arrival.deadline {
             Some(Unorderable::Late)
         } else if raft.settings().revokes(waiting.head.key) {
+            guard!("order-with-revoked-key");
             Some(Unorderable::Revoked)
         } else {
-            bodies.is_old(now, waiting.at).then_some(Unorderable::Old)
+            guard!("order-old-request", bodies.is_old(now, waiting.at)).then_some(Unorderable::Old)
         }
     }
 

@@ -108,7 +108,7 @@ impl Replicator {
         let within = self.config.timing.election_min();
         self.followers.iter().map(move |follower| {
             let is_fresh = follower.is_fresh(now, within);
-            (follower.member.node(), follower.program.filter(|_| is_fresh))
+            (follower.member.node(), follower.program.filter(|_| !guard!("offer-of-silent-member", !is_fresh)))
         })
     }
 
@@ -605,6 +605,7 @@ impl Replicator {
         for at in 0..self.followers.len() {
             let Some(prev) = self.followers[at].probe_due.take() else { continue };
             if prev == 0 && self.snapshot_min(raft, None) > 0 {
+                guard!("probe-before-needed-snapshot");
                 continue;
             }
             let appends = appends(

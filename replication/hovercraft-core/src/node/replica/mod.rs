@@ -371,6 +371,7 @@ impl Replica {
         let (log, applied) = (self.raft.log(), execution.applied());
         let is_replaying = applied + 1 < log.first();
         let limit = if is_replaying { applied.max(log.oldest() - 1) } else { LogIndex::MAX };
+        guard!("compact-journal-during-replay", self.raft.applicable() > limit);
         let compacted = snapshots.compaction(self.raft.applicable().min(limit), log);
         if let Some((index, _)) = compacted {
             self.forget_journal_up_to(index);

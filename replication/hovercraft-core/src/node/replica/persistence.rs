@@ -240,6 +240,7 @@ impl Persistence {
     /// no longer matter.
     pub(super) fn log_replaced(&mut self) {
         self.changed = None;
+        guard!("persisted-of-replaced-log", !self.in_flight.is_empty());
         self.in_flight.clear();
         self.await_new_base();
     }
@@ -267,6 +268,7 @@ impl Persistence {
         if self.is_term_safe() || mutated!(PromiseBeforeDisk) {
             out.send(to, term, &message);
         } else if self.promises.len() < PROMISES_MAX {
+            guard!("promise-before-disk");
             self.promises.push_back(Promise { after: self.hard_state_in, to, term, message });
         } else {
             out.counters_mut().votes_dropped += 1;
@@ -277,7 +279,9 @@ impl Persistence {
     /// persisted. If `may_promise` is false, drops those messages instead.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
         while self.promises.front().is_some_and(|promise| promise.after <= self.persisted) {
-            if let Some(Promise { to, term, message, .. }) = self.promises.pop_front().filter(|_| may_promise) {
+            if let Some(Promise { to, term, message, .. }) =
+                self.promises.pop_front().filter(|_| !guard!("promise-by-stale-store", !may_promise))
+            {
                 out.send(to, term, &message);
             }
         }
@@ -377,7 +381,7 @@ impl Persistence {
         // new ones are persisted.
         let replaced = self.in_flight.iter().map(|written| written.first).chain(self.changed).min();
         match replaced {
-            Some(first) if first <= last => Some((first - 1, None)),
+            Some(first) if guard!("persisted-but-replaced", first <= last) => Some((first - 1, None)),
             _ => Some((last, Some(term))),
         }
     }

@@ -58,12 +58,14 @@ impl Restoration {
             sessionless = meta.remembered(now, config.limits.plain);
             // The node may have received the snapshot without having heard of that term.
             if meta.known_in > stored.hard_state.term {
+                guard!("restart-behind-snapshot-term");
                 stored.hard_state = HardState { term: meta.known_in, vote: None };
             }
         }
         // The entries behind the snapshot belong to the same log only if the journal has the last entry
         // of the snapshot too.
         let is_replaced = stored.log.is_replaced_by((log.last(), log.last_term()));
+        guard!("restart-with-replaced-journal", is_replaced && stored.log.last() > log.last());
         let last = if is_replaced { log.last() } else { stored.log.last() };
         let log = if config.durable { log.with_journal(true).with_earlier(&stored.log) } else { log };
         let wal = Wal::new(&stored.log, stored.snapshot.as_ref().map(|(info, _)| *info));
@@ -142,6 +144,7 @@ impl Restoration {
             let Some(Needed::Entry(index, term)) = self.needed() else { break };
             // A record of another term was replaced by one that is lost.
             if record.term != term {
+                guard!("restart-with-replaced-record");
                 break;
             }
             let (before, current) = (self.log().last_term(), self.stored.hard_state.term);
