@@ -201,6 +201,7 @@ impl Head {
             return Err(Bad::Damaged("the flag for the state hash is neither 0 nor 1").into());
         }
         if applied < applied_min {
+            guard!("snapshot-older-than-applied");
             return Err(RestoreError::Stale { found: applied, applied: applied_min });
         }
         let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?);

@@ -419,6 +419,7 @@ impl Replicated {
         }
         settings.revoked.iter().for_each(|key| self.sessions.revoke(*key));
         if settings.timeline.begins_at(index) && !mutated!(SessionsOutliveTimeline) {
+            _ = guard!("sessions-outlive-restore", !self.sessions.is_empty());
             self.sessions.end_all();
         }
         self.numbering.follow(self.applied, self.settings.timeline, settings.timeline);
@@ -469,7 +470,10 @@ impl Replicated {
     pub(super) fn admit(&mut self, entered: Option<Handle>, entry: &Entry) -> Admission {
         match (entry.request.session, entered) {
             (Some(Session { seq, .. }), Some(session)) => self.sessions.admit_in(session, seq, entry.read_only),
-            (Some(_), None) => Admission::Expired,
+            (Some(_), None) => {
+                guard!("request-of-ended-session");
+                Admission::Expired
+            }
             (None, _) => Admission::Execute,
         }
     }
@@ -544,7 +548,7 @@ impl Replicated {
             let body = Some(body).filter(|body| body.len() <= self.settings.reply_max);
             counters.messages_too_long += u64::from(body.is_none());
             // A client of an earlier version might misread the message, so it misses it instead.
-            let body = body.filter(|_| self.sessions.compatibility(client).fits());
+            let body = body.filter(|_| !guard!("message-to-unfit-client", !self.sessions.compatibility(client).fits()));
             let bytes_max = super::message_bytes_max(self.settings.reply_max);
             counters.messages_dropped += self.unacknowledged.push(client, index, body, bytes_max);
             // The client may acknowledge the message before the next digest.

@@ -248,6 +248,7 @@ impl Search {
         }
         // A cluster without a leader may be a node that was restored alone.
         if !theirs.is_complete() || report.leader.is_none() {
+            guard!("client-joins-leaderless-cluster");
             return false;
         }
         if ours != 0 {
@@ -258,6 +259,7 @@ impl Search {
             let is_gone = self.own_heard <= since;
             let is_replaced = unserved_for >= SILENCES_WITHOUT_LEADER * silence;
             if silent_for < 2 * silence || !(is_gone || is_replaced) {
+                guard!("client-leaves-live-cluster");
                 return false;
             }
             tracing::warn!(cluster = %theirs, "another cluster has taken the place of the former one");

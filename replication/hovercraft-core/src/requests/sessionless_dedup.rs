@@ -108,7 +108,11 @@ impl SessionlessDedup {
     /// that already has a log entry.
     pub fn knows(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
         self.forget(now);
-        !mutated!(PlainCopyOrdered) && self.known.get(identity).is_some_and(|number| self.is_recent(client, *number))
+        !mutated!(PlainCopyOrdered)
+            && self
+                .known
+                .get(identity)
+                .is_some_and(|number| guard!("sessionless-copy-already-ordered", self.is_recent(client, *number)))
     }
 
     /// Notes that this follower has received a read's log entry before the client's own datagram

@@ -345,12 +345,20 @@ impl SessionTable {
     pub(crate) fn admit_in(&mut self, handle: Handle, seq: u64, read_only: bool) -> Admission {
         let session = self.sessions.get_mut(handle);
         match session.window.place(seq) {
-            Place::Below => Admission::BelowWindow,
-            Place::Above => Admission::AboveWindow,
-            Place::Inside if session.window.contains(seq) => Admission::Duplicate(self.remembered(handle, seq)),
+            Place::Below => {
+                guard!("seq-below-window");
+                Admission::BelowWindow
+            }
+            Place::Above => {
+                guard!("seq-above-window");
+                Admission::AboveWindow
+            }
+            Place::Inside if guard!("write-already-executed", session.window.contains(seq)) => {
+                Admission::Duplicate(self.remembered(handle, seq))
+            }
             Place::Inside => {
                 // The bytes of a client that does not fit may be a write in its own version.
-                let fits = session.compatibility.fits();
+                let fits = !guard!("request-of-unfit-client", !session.compatibility.fits());
                 if !read_only || !fits || mutated!(ReadChangesState) {
                     session.window.insert(seq);
                     self.sum = self.sum.wrapping_add(executed_hash(session.client, seq));
@@ -556,9 +564,9 @@ impl SessionTable {
     /// service version may have refused it as incompatible, and that refusal remains the reply.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
         let Some(Session { client, seq, .. }) = request.session else { return true };
-        self.find(client, request.key)
-            .map(|handle| self.sessions.get(handle))
-            .is_some_and(|session| session.compatibility.fits() && !session.window.contains(seq))
+        self.find(client, request.key).map(|handle| self.sessions.get(handle)).is_some_and(|session| {
+            session.compatibility.fits() && !guard!("direct-read-of-executed-seq", session.window.contains(seq))
+        })
     }
 
     /// Whether the session `client` is open and anonymous: its client has asked that the replicated
@@ -629,6 +637,7 @@ impl SessionTable {
         assert!(limits.sessions_max >= 1 && limits.seq_window >= 1, "the limits must be at least 1");
         let is_same_window = limits.seq_window == self.limits.seq_window;
         self.limits = limits;
+        _ = guard!("sessions-outlive-window-change", !is_same_window && !self.is_empty());
         let sessions_max = if is_same_window { limits.sessions_max } else { 0 };
         while self.sessions.len() > sessions_max {
             let Some(least_recently_used) = self.sessions.front() else { break };
@@ -659,7 +668,8 @@ impl SessionTable {
     /// authentication key with the number `owner`.
     fn find(&self, client: u64, owner: u32) -> Option<Handle> {
         let handle = *self.by_client.get(&client)?;
-        (self.sessions.get(handle).owner == owner || mutated!(SessionsOfOthersUsed)).then_some(handle)
+        (!guard!("session-of-other-key", self.sessions.get(handle).owner != owner) || mutated!(SessionsOfOthersUsed))
+            .then_some(handle)
     }
 
     /// Marks a session as used by the entry at `index`. Forgets its executed operations and cached

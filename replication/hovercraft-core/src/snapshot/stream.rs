@@ -163,6 +163,7 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> Joined<F> {
             && let Some(identity) = self.identity.take()
             && identity.finish(self.info.len) != self.info.id
         {
+            guard!("snapshot-content-not-its-id");
             return Err(damaged("its chunks belong to another snapshot"));
         }
         self.bytes = bytes;

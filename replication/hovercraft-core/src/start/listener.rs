@@ -196,9 +196,11 @@ impl<'a, H: Host> Listener<'a, H> {
     fn init(&mut self, boot_ids: &BTreeMap<NodeId, u64>) -> Result<(), String> {
         let StartConfig { node, ref first, .. } = *self.config;
         if let Some(state) = &self.unusable_data {
+            guard!("init-over-unusable-data");
             return Err(format!("no cluster begins with {node}, because {state}"));
         }
         if self.hears_data {
+            guard!("init-beside-node-with-data");
             return Err(format!("no cluster begins with {node}, because it hears a node with data"));
         }
         let Some(membership) = first.of_processes(boot_ids) else {

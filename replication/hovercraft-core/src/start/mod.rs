@@ -235,7 +235,8 @@ impl StartConfig {
     /// this process.
     fn identity_in(&self, cluster: ClusterId, membership: &Membership) -> Option<Identity> {
         let (member, _) = membership.of_node(self.node)?;
-        let is_mine = membership.boot_ids.get(&member) == Some(&self.boot_id) || mutated!(AnyIdentityTaken);
+        let is_mine = !guard!("identity-of-other-process", membership.boot_ids.get(&member) != Some(&self.boot_id))
+            || mutated!(AnyIdentityTaken);
         is_mine.then(|| self.identity(member, cluster, membership.clone()))
     }
 
@@ -318,6 +319,7 @@ impl<'a, H: Host> Start<'a, H> {
                 self.replace_damaged(owner.max(mark.map(|(old, _)| old)), what).await
             }
             (_, Some((old, _))) => {
+                guard!("start-from-marked-data");
                 self.replace_damaged(Some(old), "an earlier process has begun to set it aside".to_owned()).await
             }
             (_, None) => {

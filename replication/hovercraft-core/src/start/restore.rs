@@ -34,7 +34,9 @@ impl BackupPlace {
     /// then have the higher index.
     fn supersedes(&self, old: &Self) -> bool {
         let is_earlier = self.written_us.zip(old.written_us).is_some_and(|(new, old)| new < old);
-        self.index > old.index && (self.cluster == old.cluster && !is_earlier || mutated!(BackupsOrderedByIndex))
+        self.index > old.index
+            && (!guard!("backup-of-other-timeline", self.cluster != old.cluster || is_earlier)
+                || mutated!(BackupsOrderedByIndex))
     }
 }
 
@@ -111,6 +113,7 @@ impl Restored {
         let (meta, membership, known_in) =
             for_new_group(meta, &|old| old.for_new_group(nodes())).ok_or(RestoreRefusal::Version)?;
         let (member, _) = membership.of_node(node).ok_or(RestoreRefusal::NoMember)?;
+        _ = guard!("restore-below-known-term", known_in > info.term);
         Ok(Self { member, membership, meta, term: known_in.max(info.term) })
     }
 }

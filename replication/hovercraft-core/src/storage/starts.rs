@@ -69,7 +69,7 @@ impl Starts {
     pub fn has_batch(&self, process: u32, number: u64) -> bool {
         let loaded = self.0.back().map_or(0, |newest| newest.loaded);
         let writer = self.0.iter().rev().find(|start| start.loaded < number);
-        number <= loaded && writer.is_none_or(|writer| writer.process == process)
+        number <= loaded && writer.is_none_or(|writer| !guard!("batch-of-other-process", writer.process != process))
     }
 }
 

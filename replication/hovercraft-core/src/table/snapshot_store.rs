@@ -179,7 +179,7 @@ impl SnapshotStore for DurableSnapshotStore {
         }
         let Some(Incoming { reception, hasher, target, .. }) = self.incoming.take() else { return self.files.seal() };
         let info = reception.info();
-        let is_announced = hasher.finish(info.len) == info.id;
+        let is_announced = !guard!("tables-not-as-announced", hasher.finish(info.len) != info.id);
         let (Target::Tables(meta, import), true) = (target, is_announced) else { return Ok(Sealed::Another) };
         match self.store.finish_import(*import, &SnapshotWanted { index: info.index, term: info.term, meta }, info.id) {
             Err(StorageError::Damaged(_)) => Ok(Sealed::Another),

@@ -162,6 +162,7 @@ impl Store {
         self.check()?;
         let _committing = lock(&self.committing);
         if self.generation() != generation {
+            guard!("checkpoint-of-replaced-state");
             return Ok(None);
         }
         let live = self.state().live.clone();

@@ -376,7 +376,7 @@ impl Scheduler {
     /// Returns `false` if an earlier log entry that is still in the scheduler could cause `request`
     /// to be refused, for example as a duplicate. Returns `true` otherwise.
     fn leaves_alone(&self, request: Session) -> bool {
-        !self.fences.exclude(request) || mutated!(CopiesOvertake)
+        !guard!("copy-overtakes-original", self.fences.exclude(request)) || mutated!(CopiesOvertake)
     }
 
     /// Whether `work` is a log entry that must wait, because its index or time is too far ahead of
@@ -401,7 +401,8 @@ impl Scheduler {
             _ => return None,
         };
         let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);
-        let may_expire = self.last.1.max(committed.entry.time) >= expiry && !mutated!(ExpiryOvertaken);
+        let may_expire = guard!("job-overtakes-expiry", self.last.1.max(committed.entry.time) >= expiry)
+            && !mutated!(ExpiryOvertaken);
         if may_expire || lender.health.skips(committed.index) {
             return None;
         }
@@ -419,6 +420,7 @@ impl Scheduler {
             EntryKind::SessionOpen
                 if lender.sessions.len() + self.window.len() >= lender.sessions.limits().sessions_max =>
             {
+                guard!("job-overtakes-eviction");
                 return None;
             }
             EntryKind::SessionOpen => call_back(committed.index, None)?,
@@ -498,7 +500,9 @@ impl Scheduler {
         let mut found = false;
         for slot in self.window.range(position..) {
             let waits = matches!(slot.state, State::Waiting) || position == 0 && matches!(slot.state, State::InOrder);
-            found = waits && !slot.claim.conflicts_with(earlier) && self.may_start(lender, slot);
+            found = waits
+                && !guard!("job-overtakes-conflict", slot.claim.conflicts_with(earlier))
+                && self.may_start(lender, slot);
             if found {
                 break;
             }
@@ -571,7 +575,9 @@ impl Scheduler {
         };
         let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.1);
         let has_own_timer = || slot.claim.partitions().iter().any(|number| is_due(lender.service.next_timer(number)));
-        is_admitted && (!has_own_timer() || mutated!(TimersOvertaken)) && !is_due(lender.service.next_timer_across())
+        is_admitted
+            && (!guard!("job-overtakes-timer", has_own_timer()) || mutated!(TimersOvertaken))
+            && !guard!("job-overtakes-shared-timer", is_due(lender.service.next_timer_across()))
     }
 
     /// Whether the oldest scheduled request should run on the calling thread instead of a worker

@@ -197,7 +197,7 @@ impl Divergence {
     /// Records a hash of this replica's state, for comparison with the other replicas. Ignores it
     /// and returns false if a snapshot has replaced the state since it was computed.
     pub(super) fn add_own(&mut self, hash: StateHash) -> bool {
-        let is_open = hash.index >= self.open_from;
+        let is_open = !guard!("own-hash-outdated", hash.index < self.open_from);
         if is_open {
             self.digests.add(self.config.me, hash);
         }
@@ -284,6 +284,7 @@ impl Divergence {
                 return Some((hash, Outcome::Confirmed));
             }
             (index, Verdict::Diverged) => {
+                guard!("state-differs-from-majority");
                 let other = self.digests.other_program(me, index, members);
                 let difference = self.explain(other);
                 self.is_repair_held = other.is_some() && !self.defers;
@@ -354,7 +355,8 @@ impl Divergence {
         let Some(leader) = raft.other_leader().filter(|_| self.defers) else { return };
         // A leader that has given up its own state has no hash from its term. So two replicas never
         // wait for each other's state.
-        let is_current = |index: &LogIndex| raft.log().term_at(*index) == Some(raft.term());
+        let is_current =
+            |index: &LogIndex| !guard!("leader-hash-of-earlier-term", raft.log().term_at(*index) != Some(raft.term()));
         if let Some(index) = self.digests.newest_difference(self.config.me, leader).filter(is_current) {
             tracing::warn!(
                 node = %self.config.me.node(), leader = %leader.node(), index,

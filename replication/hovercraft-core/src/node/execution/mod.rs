@@ -346,6 +346,7 @@ impl Execution {
         }
         let ahead_max = self.config.limits.window_entries_max as u64;
         let compared = self.replay.next().unwrap_or(LogIndex::MAX);
+        _ = guard!("replay-past-stored-hash", compared < raft.applicable().min(self.applied + ahead_max).min(limit));
         let applicable = raft.applicable().min(self.applied + ahead_max).min(compared).min(limit);
         while self.dispatched < applicable && !self.is_window_full() {
             let index = self.dispatched + 1;
@@ -368,6 +369,7 @@ impl Execution {
             if !log.settings().skipped.is_empty() {
                 let parts = raft.committed_settings().skip(index);
                 if !parts.covers(log.settings().skip(index)) {
+                    guard!("skip-not-committed");
                     return; // The latest decision about this entry is not committed yet.
                 }
                 if raft.committed_settings().skips(index) {
@@ -389,6 +391,7 @@ impl Execution {
             self.reached = self.reached.max(index);
             let is_mine = committed.entry.replier == self.config.me.node();
             let operations = committed.entry.request.operations();
+            _ = guard!("reply-to-recovered-entry", is_mine && is_inherited && index > self.restored);
             if is_mine && !replayed && is_new {
                 self.owed.push_back((index, operations));
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
@@ -463,6 +466,7 @@ impl Execution {
         // limit a replay from the journal.
         let snapshot = self.trusted(kept).filter(|info| info.index < at && info.index + 1 >= log.first()).last();
         if snapshot.is_none() && log.first() > 1 {
+            guard!("skip-without-earlier-state");
             cx.out.stop(StopReason::CannotSkip { index: at });
             return false;
         }
@@ -489,8 +493,10 @@ impl Execution {
         let Some((&executed, _)) = begins else { return true };
         if executed > self.applied {
             // The applier has the entry, and has not reported yet whether the service panics on it.
+            guard!("skip-of-entry-in-flight");
             return false;
         }
+        guard!("skip-of-executed-entry");
         out.stop(StopReason::HasExecuted { index: executed });
         false
     }
@@ -551,7 +557,7 @@ impl Execution {
         kept: I,
     ) -> impl Iterator<Item = SnapshotInfo> + use<I> {
         let trusted_from = self.divergence.trusted_from();
-        kept.filter(move |info| info.index >= trusted_from)
+        kept.filter(move |info| !guard!("snapshot-from-before-repair", info.index < trusted_from))
     }
 
     /// Registers the state hashes that were `stored` before a restart, so that replaying `log` can
@@ -683,6 +689,7 @@ impl Execution {
     ) -> Option<LogIndex> {
         let raft = cx.raft;
         if self.divergence.is_repair_held() {
+            guard!("repair-of-held-state");
             return None;
         }
         let trusted_from = self.divergence.trusted_from();
@@ -690,7 +697,9 @@ impl Execution {
             return self.divergence.may_repair(cx.now).then_some(trusted_from);
         };
         // The version may have changed among the entries that this node has not executed.
-        if info.index <= raft.applicable() && self.can_execute(&raft.log().settings_at(info.index).service, cx.out) {
+        if !guard!("repair-ahead-of-log", info.index > raft.applicable())
+            && self.can_execute(&raft.log().settings_at(info.index).service, cx.out)
+        {
             self.divergence.begin_repair(cx.now);
             // The snapshot also revives a service that has panicked.
             self.revived = self.halted().map(|at| skip_decision(at, raft));

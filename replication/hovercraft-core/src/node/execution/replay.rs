@@ -103,6 +103,7 @@ impl Replay {
             // An option that stays in a unit file must not hide the next difference.
             let is_meant = |at| (equal_at + 1..=index).contains(&at);
             if !self.config.accept_changed_replies.is_some_and(is_meant) {
+                guard!("replay-changes-replies");
                 return Comparison::Changed(ChangedReplies::new(equal_at, index, stored.program, own.program));
             }
             tracing::warn!(

@@ -223,6 +223,7 @@ impl Intake {
         let session = message.extensions.session;
         let key = message.extensions.key.map_or(0, |key| key.number);
         if cx.raft.settings().revokes(key) {
+            guard!("request-with-revoked-key");
             cx.counters().requests_refused_revoked += 1;
             // A gateway knows no revocations, and has given the request a credit.
             self.forwarders.finished(&RequestHead { client: from, rid: message.rid, ..RequestHead::NONE });
@@ -279,7 +280,7 @@ impl Intake {
             && self.config.mode != Mode::Unreplicated
             && message.extensions.session.is_some_and(|session| session.client != 0)
             && message.extensions.forwarded.is_none()
-            && (self.is_read(head, &message.body) || mutated!(PolicyBelieved))
+            && (!guard!("write-sent-as-direct-read", !self.is_read(head, &message.body)) || mutated!(PolicyBelieved))
     }
 
     /// Whether the service classifies the request as a read. A request with several operations is a
@@ -446,7 +447,9 @@ impl Intake {
             Known::No => true,
             Known::Copy => false,
             Known::Logged(index) => {
-                let is_awaited = cx.raft.is_leader() && index <= applied && cx.now < arrival.deadline;
+                let is_awaited = cx.raft.is_leader()
+                    && cx.now < arrival.deadline
+                    && !guard!("leader-answers-unapplied-copy", index > applied);
                 is_awaited && self.answer_again(&request, index, cx)
             }
         };
@@ -487,7 +490,9 @@ impl Intake {
     /// itself.
     pub(super) fn applied_as_follower(head: &RequestHead, raft: &Consensus, applied: LogIndex) -> Option<LogIndex> {
         let may_answer = head.session.is_some() && !raft.is_leader();
-        may_answer.then(|| raft.log().find(&head.identity))?.filter(|index| *index <= applied)
+        may_answer
+            .then(|| raft.log().find(&head.identity))?
+            .filter(|index| !guard!("follower-answers-unapplied-copy", *index > applied))
     }
 
     /// Handles a retransmitted request whose log entry this node has already applied. Returns

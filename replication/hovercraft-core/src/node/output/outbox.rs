@@ -160,7 +160,9 @@ impl Outbox {
     /// the node suspends execution, for example because its state has diverged.
     #[inline]
     pub(crate) fn apply(&mut self, work: Work) {
-        if !(self.withholds_work || self.withholds_replies && work.is_optional()) {
+        if !(guard!("work-for-diverged-state", self.withholds_work)
+            || guard!("reply-from-unverified-replay", self.withholds_replies && work.is_optional()))
+        {
             self.push(Output::Apply(work));
         }
     }

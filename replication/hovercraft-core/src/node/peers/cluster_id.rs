@@ -91,8 +91,10 @@ impl Belonging {
     /// not, counts the message, and logs at most one warning for each foreign group and cluster.
     pub(super) fn admits(&mut self, from: Address, envelope: &Envelope, out: &mut Outbox) -> bool {
         if envelope.group != self.config.group && !mutated!(AnyGroupAccepted) {
+            guard!("peer-of-other-group");
             out.counters_mut().peer_messages_ignored_other_group += 1;
         } else if !self.id.agrees_with(envelope.cluster) && !mutated!(OtherClusterHeard) {
+            guard!("peer-of-other-cluster");
             out.counters_mut().peer_messages_ignored_other_cluster += 1;
         } else {
             return true;

@@ -487,6 +487,7 @@ impl Peers {
             Message::MembersQuery(_) => {
                 self.tell_members(from.node(), cx);
                 self.peer_hellos.owe_peer_hello_ack(from);
+                _ = guard!("peer-hello-ack-before-stored", !replica.are_starts_safe());
                 self.send_peer_hello_acks(replica, cx.out);
             }
             Message::Members(membership) => {
@@ -559,6 +560,7 @@ impl Peers {
     /// election timeout. A node whose data has proved stale ignores further kinds of messages.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
         if matches!(message, Message::Vote(_) | Message::VoteReply(_)) && !self.has_confirmed_data(now) {
+            guard!("vote-with-unconfirmed-data");
             out.counters_mut().votes_unconfirmed += 1;
             return false;
         }
@@ -652,6 +654,7 @@ impl Peers {
     fn handle_refusal(&mut self, from: MemberId, refused: Refused, cx: &mut Context<'_>) {
         if refused.boot_id != self.config.boot_id && !mutated!(AnyRefusalObeyed) {
             // The refusal is for another process with the same identity.
+            guard!("refusal-for-other-boot-id");
             cx.counters().peer_messages_ignored_unexpected += 1;
             return;
         }
@@ -680,6 +683,7 @@ impl Peers {
         // An old membership proves nothing, not even that this node was removed. It may be from
         // before this node was a member, or from another group in which this node id was used.
         if told.epoch <= self.roster.latest_committed(cx.raft.committed_membership()).epoch {
+            _ = guard!("removal-by-old-membership", told.was_removed(me));
             return;
         }
         if told.was_removed(me) {
@@ -804,6 +808,7 @@ impl Peers {
     fn handle_peer_hello_ack(&mut self, from: MemberId, peer_hello_ack: PeerHelloAck, out: &mut Outbox) -> Received {
         let is_mine = (peer_hello_ack.boot_id, peer_hello_ack.process) == (self.config.boot_id, self.config.process());
         if !is_mine {
+            guard!("peer-hello-ack-for-other-process");
             out.counters_mut().peer_messages_ignored_process_ended += 1;
             return Received::Nothing;
         }

@@ -213,6 +213,7 @@ impl Moves {
         if roster.boot_id(member).is_some_and(|known| known != boot_id) {
             // A new container has the member's name, but not its state. It has to join again
             // (§7.5).
+            guard!("move-by-other-process");
             cx.counters().peer_messages_ignored_other_process += 1;
             let refused = Message::Refused(Refused { reason: Refusal::OtherProcess, boot_id, process, stored: 0 });
             return cx.out.send_to(Destination::Peer { node: member.node(), at: from }, 0, &refused);

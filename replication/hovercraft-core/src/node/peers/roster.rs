@@ -283,14 +283,21 @@ impl Roster {
             Entry::Occupied(entry) => entry.into_mut(),
         };
         if heard.boot_id != boot_id {
+            guard!("peer-with-other-boot-id");
             return Process::Other;
         }
         if let Some(before) = heard.process.filter(|before| *before != process && heard.stored > 0) {
             // A process whose start is not stored yet has no batch that this node could remember.
             match starts.filter(|_| stored > 0) {
-                None => return Process::NoPeerHello,
+                None => {
+                    guard!("restart-without-peer-hello");
+                    return Process::NoPeerHello;
+                }
                 Some(starts) if starts.has_batch(before, heard.stored) || mutated!(StaleStoreAccepted) => {}
-                Some(_) => return Process::Outdated { stored: heard.stored },
+                Some(_) => {
+                    guard!("peer-with-stale-store");
+                    return Process::Outdated { stored: heard.stored };
+                }
             }
             heard.stored = 0;
         }
@@ -372,6 +379,7 @@ impl Roster {
         // would accept a stale store.
         let is_removed = |id: &MemberId| self.told.iter().chain([committed]).any(|known| known.was_removed(*id));
         let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) = departed.iter().copied().partition(is_removed);
+        _ = guard!("unlisted-member-forgotten", !unlisted.is_empty());
         for id in removed.iter().chain(unlisted.iter().skip(UNLISTED_MAX)) {
             self.heard.remove(id);
         }

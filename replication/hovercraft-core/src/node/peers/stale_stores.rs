@@ -82,11 +82,15 @@ impl StaleStores {
         let Some(outdated) = self.outdated else { return true };
         match message {
             Message::Append(_) | Message::Heartbeat(_) => {
+                guard!("stale-store-hears-leader");
                 self.stop(outdated.proof, out);
                 false
             }
             Message::Refused(_) | Message::Members(_) | Message::MembersQuery(_) | Message::PeerHelloAck(_) => true,
-            _ => false,
+            _ => {
+                guard!("stale-store-takes-part");
+                false
+            }
         }
     }
 
@@ -100,6 +104,7 @@ impl StaleStores {
         let proof = StaleStore { by, stored };
         self.outdated = Some(Outdated { proof, since: cx.now, ticks: 0, is_reported: false });
         if cx.raft.is_leader() {
+            guard!("stale-store-leads");
             return self.stop(proof, cx.out);
         }
         tracing::warn!(

@@ -149,7 +149,9 @@ impl Repair {
         out: &mut Outbox,
     ) -> bool {
         let unsafe_batches = self.last_batch.saturating_sub(replica.persisted_batch());
-        let Some(needed) = self.restoration.needed() else { return self.reading.is_none() && unsafe_batches == 0 };
+        let Some(needed) = self.restoration.needed() else {
+            return self.reading.is_none() && !guard!("repair-not-persisted", unsafe_batches > 0);
+        };
         match (&mut self.search, needed) {
             (Some(search), _) => {
                 if search.ask_if_due(now, peers.sources(), replica.raft().term(), out) {
@@ -279,11 +281,13 @@ impl Repair {
     /// node has acknowledged nothing to a later leader.
     fn is_outdated_by(&self, holding: &Holding) -> bool {
         let Holding::Absent { last_term, .. } = *holding else { return false };
-        last_term > self.stored().log.last_term() && last_term >= self.stored().hard_state.term
+        last_term > self.stored().log.last_term()
+            && !guard!("damaged-tail-outdated-by-old-term", last_term < self.stored().hard_state.term)
     }
 
     fn may_drop(&self) -> bool {
-        matches!(self.restoration.needed(), Some(Needed::Entry(index, _)) if index > self.restoration.confirmed())
+        let Some(Needed::Entry(index, _)) = self.restoration.needed() else { return false };
+        !guard!("drop-of-confirmed-entry", index <= self.restoration.confirmed())
     }
 
     /// Restarts the repair of this node's damaged storage from a snapshot that it has received.
@@ -297,7 +301,7 @@ impl Repair {
         info: SnapshotInfo,
         meta: Bytes,
     ) -> Result<(), StorageError> {
-        if info.index > self.stored().snapshot_index() {
+        if !guard!("repair-snapshot-not-newer", info.index <= self.stored().snapshot_index()) {
             let stored = Stored { snapshot: Some((info, meta)), ..self.stored().clone() };
             self.restoration = Restoration::new(now, &self.config, stored)?;
             (self.search, self.last_source) = (None, None);

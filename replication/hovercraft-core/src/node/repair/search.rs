@@ -149,6 +149,7 @@ impl Search {
         membership: &Membership,
     ) -> Option<Outcome> {
         if fetch != self.next_fetch() {
+            guard!("repair-reply-to-earlier-fetch");
             return None;
         }
         if let Holding::Records(bytes) = holding {
@@ -157,6 +158,7 @@ impl Search {
         if matches!(holding, Holding::Absent { has_leader: false, .. }) {
             self.lacking.insert(from);
         } else {
+            _ = guard!("damaged-entry-absent-under-leader", matches!(holding, Holding::Absent { .. }));
             self.lacking.remove(&from);
             self.polls = 0;
         }
@@ -164,10 +166,13 @@ impl Search {
         // Learners count, because a lost entry may have made one of them a voter. All others commit
         // only together with a voter from before, unless this node was a quorum alone.
         let mut others = membership.members.keys().filter(|member| **member != self.me);
-        if !membership.is_quorum(|member| member == self.me) && others.all(|member| self.lacking.contains(member)) {
+        if others.all(|member| self.lacking.contains(member))
+            && !guard!("damaged-entry-of-sole-voter", membership.is_quorum(|member| member == self.me))
+        {
             self.lacking.clear();
             (self.fetch.poll, self.polls) = (self.fetch.poll.wrapping_add(1), self.polls.saturating_add(1));
             if self.polls < POLLS {
+                guard!("damaged-entry-polled-once");
                 self.ask_at = now;
             }
         }

@@ -490,6 +490,13 @@ impl Snapshots {
             Some(held) if !self.wal.is_damaged() => held.max(log.oldest() - 1),
             _ => LogIndex::MAX,
         };
+        _ = guard!(
+            "compaction-to-damaged-snapshot",
+            self.catalog
+                .damaged()
+                .iter()
+                .any(|info| self.catalog.newest_index() < info.index && info.index <= limit.min(held))
+        );
         self.wal.compact(limit.min(held).min(self.catalog.newest_index()))
     }
 
@@ -668,6 +675,7 @@ impl Snapshots {
         cx: &mut Context<'_>,
     ) {
         if info.index < execution.divergence().trusted_from() {
+            guard!("chunk-of-diverged-state");
             return self.refuse_chunk(to, info.id, cx);
         }
         self.reads = self.reads.saturating_sub(1);
@@ -731,7 +739,11 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
     // A snapshot removes the entries from which the previous program could restore the state.
     // The metadata needs the entries around the index, which a replay may not have in memory.
     let is_in_memory = index + 1 >= log.first();
-    is_in_memory && execution.is_sound() && execution.is_verified() && knows_skips && !log.precedes_version(index)
+    is_in_memory
+        && !guard!("snapshot-of-unsound-state", !execution.is_sound())
+        && !guard!("snapshot-of-unverified-replay", !execution.is_verified())
+        && !guard!("snapshot-before-skip-decision", !knows_skips)
+        && !guard!("snapshot-before-version-change", log.precedes_version(index))
 }
 
 /// Builds the metadata for a snapshot at the log index `index`. A node needs this metadata to
@@ -748,7 +760,9 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
         .map(|record| record.entry.request.identity)
         .collect();
     let ordered = bodies.sessionless().newest(now, SESSIONLESS_MAX);
-    let is_later = |identity: &_| later.contains(identity) && !mutated!(SnapshotRemembersLater);
+    let is_later = |identity: &_| {
+        guard!("snapshot-remembers-later-request", later.contains(identity)) && !mutated!(SnapshotRemembersLater)
+    };
     Meta {
         index,
         term,

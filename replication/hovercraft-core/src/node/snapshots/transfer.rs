@@ -116,6 +116,7 @@ impl Transfer {
         cx: &mut Context<'_>,
     ) {
         if execution.keeps_state() {
+            guard!("transfer-over-kept-state");
             return;
         }
         // The next transfer waits until the last snapshot is installed. Otherwise the applier would
@@ -218,7 +219,10 @@ impl Transfer {
         }
         let (is_new, is_of_source) = (receiver.chunks.is_none(), receiver.source() == Some(from));
         if is_new {
-            if info.index < receiver.min.max(useful_from) || !is_of_source || !is_readable {
+            if !is_of_source
+                || !is_readable
+                || guard!("offered-snapshot-too-old", info.index < receiver.min.max(useful_from))
+            {
                 cx.counters().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
@@ -240,7 +244,9 @@ impl Transfer {
             self.change_source(now, true, cx.out);
             return;
         }
-        if chunks.info != info || !chunks.window.awaits(number) && !chunks.again.remove(&number) {
+        if guard!("chunk-of-other-snapshot", chunks.info != info)
+            || !chunks.window.awaits(number) && !chunks.again.remove(&number)
+        {
             cx.counters().snapshot_chunks_ignored_unexpected += 1;
             return;
         }

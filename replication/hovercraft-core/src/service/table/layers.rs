@@ -158,7 +158,9 @@ impl Layers {
                         old.bytes.overwrite(value);
                         old.hash = hash;
                     }
-                    (_, None) if !has_row(lower, self.base.as_ref(), bytes) => _ = entry.remove(),
+                    (_, None) if !guard!("deletion-uncovers-older-row", has_row(lower, self.base.as_ref(), bytes)) => {
+                        _ = entry.remove()
+                    }
                     (change, _) => *change = new(),
                 }
             }
@@ -392,6 +394,7 @@ fn has_row(layers: &[Arc<Layer>], base: Option<&Base>, key: &[u8]) -> bool {
 #[inline(never)]
 fn fill_gap(gaps: &mut Arc<Gaps>, key: &[u8]) {
     if gaps.containing(key).is_some() {
+        guard!("row-hidden-by-gap");
         Arc::make_mut(gaps).fill(key);
     }
 }

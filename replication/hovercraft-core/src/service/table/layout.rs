@@ -374,6 +374,7 @@ pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) ->
 
 #[inline(never)]
 fn decode_older_row<V: Message>(bytes: &[u8], mapping: &Mapping) -> V {
+    guard!("row-lacks-added-field");
     decode_older(bytes, mapping).unwrap_or_else(|why| undecodable::<V>(&why))
 }
 

@@ -78,7 +78,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
             self.old.remove(&key);
             self.new.store(&decode_key::<K>(&key), &New::from(row));
             // A failed transaction would bring the pair back, and leave this field as it is.
-            if !undo::is_recording() {
+            if !guard!("migration-step-in-transaction", undo::is_recording()) {
                 self.last = Some(key.into());
             }
         }

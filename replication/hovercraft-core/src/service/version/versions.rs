@@ -287,6 +287,7 @@ impl Versions {
         let is_other =
             || to.migrates(from) != (executor(from) != executor(to.version())) || moves_later_rows() == Some(true);
         if is_change && is_other() {
+            guard!("change-with-other-migration");
             return Err(Incompatibility::Migration { from, to: to.version() });
         }
         Ok(())
