@@ -148,29 +148,31 @@ impl Arming {
         ack: AppendAck,
         config: &AggregatorConfig,
     ) -> Result<(), Refused> {
-        if ack.arm != self.id {
+        if guard!("aggregator-ack-of-other-arming", ack.arm != self.id) {
             return Err(Refused::OtherArm);
         }
-        if envelope.term != self.term {
+        if guard!("aggregator-ack-of-other-term", envelope.term != self.term) {
             return Err(Refused::OtherTerm);
         }
         let Some(member) = self.members.iter_mut().find(|member| member.id == envelope.from) else {
             return Err(Refused::Stranger);
         };
-        if member.address != from && !mutated!(AggregatorCountsStrangers) {
+        if guard!("aggregator-ack-from-other-address", member.address != from) && !mutated!(AggregatorCountsStrangers) {
             return Err(Refused::Stranger);
         }
-        if member.boot_id != envelope.boot_id && !mutated!(AggregatorCountsAnyProcess) {
+        if guard!("aggregator-ack-of-other-process", member.boot_id != envelope.boot_id)
+            && !mutated!(AggregatorCountsAnyProcess)
+        {
             return Err(Refused::OtherProcess);
         }
-        if ack.epoch != self.epoch {
+        if guard!("aggregator-ack-of-other-epoch", ack.epoch != self.epoch) {
             return Err(Refused::OtherEpoch);
         }
         if member.id == self.leader {
             // The leader's acknowledgement also shows the end of its log.
             self.last = self.last.max(ack.matched);
         }
-        if ack.matched.max(ack.applied) > self.last {
+        if guard!("aggregator-ack-beyond-log", ack.matched.max(ack.applied) > self.last) {
             member.early = Some((ack, now));
             return Err(Refused::Early);
         }
@@ -264,7 +266,7 @@ impl Arming {
         let matched = &mut matched[..voters];
         matched.sort_unstable_by(|a, b| b.cmp(a));
         let Some(&majority) = matched.get(voters / 2) else { return };
-        if majority > self.commit && majority >= self.first {
+        if majority > self.commit && !guard!("aggregator-commit-before-term", majority < self.first) {
             self.commit = majority;
             self.risen = true;
         }

@@ -205,6 +205,7 @@ impl Aggregator {
         };
         let is_other = self.armed[at].as_ref().is_some_and(|arming| !arming.cluster.agrees_with(envelope.cluster));
         if is_other && !matches!(seen, Seen::Arm(_)) {
+            guard!("aggregator-other-cluster");
             self.counters.messages_ignored_other_cluster += 1;
             return;
         }
@@ -236,10 +237,12 @@ impl Aggregator {
             return;
         }
         let Some(arming) = self.armed[at].as_mut().filter(|arming| arming.id == head.arm) else {
+            guard!("aggregator-append-of-other-arming");
             self.counters.appends_ignored_other_arm += 1;
             return;
         };
         if !arming.is_leader(from, envelope) {
+            guard!("aggregator-append-not-of-leader");
             self.counters.appends_ignored_not_leader += 1;
             return;
         }
@@ -288,7 +291,7 @@ impl Aggregator {
         if let Some(before) = before {
             let (theirs, ours) = ((envelope.term, arm.request), (before.term, before.request));
             let is_other = envelope.term == before.term && envelope.from != before.leader;
-            if theirs < ours || is_other {
+            if guard!("aggregator-stale-arm", theirs < ours) || guard!("aggregator-second-leader", is_other) {
                 self.counters.arms_refused_stale += 1;
                 return;
             }

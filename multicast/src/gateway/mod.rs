@@ -280,6 +280,7 @@ impl Gateway {
             return;
         }
         if header.extensions.cluster.is_some_and(|cluster| !self.directory.serves(cluster)) {
+            guard!("gateway-other-cluster");
             self.counters.packets_refused_other_cluster += 1;
             return;
         }
@@ -310,6 +311,7 @@ impl Gateway {
                 self.counters.credits_charged_again += u64::from(self.charge(now, rpc, operation));
             }
         } else if self.refused.get(&operation).is_some() && !mutated!(GatewayTearsMessages) {
+            guard!("gateway-rest-of-refused-request");
             self.counters.packets_after_refusal += 1;
             return;
         } else if !self.admit(now, rpc, operation) {
@@ -399,6 +401,7 @@ impl Gateway {
         let nodes = Nodes::of(packet);
         let has_moved = matches!(&nodes, Ok(Some(nodes)) if self.directory.has_moved(now, from, nodes));
         if !self.directory.is_node(from) && !has_moved && !mutated!(GatewayBelievesStrangers) {
+            guard!("gateway-feedback-of-stranger");
             self.counters.feedback_ignored_unknown_sender += 1;
             return;
         }

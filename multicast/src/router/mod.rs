@@ -267,6 +267,7 @@ impl Router {
         {
             // This is another packet or a copy of a request that a worker has.
             self.counters.packets_of_known_requests += 1;
+            guard!("router-request-at-worker");
             self.pass_on(rpc, worker, bytes);
             return;
         }

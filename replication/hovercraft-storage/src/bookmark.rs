@@ -75,7 +75,9 @@ impl Bookmark {
         let file = files.open(&bookmark_path(path), Access::Read).ok()?;
         let mut bytes = vec![0; file.size().ok().filter(|len| *len <= LEN_MAX)? as usize];
         file.read_exact_at(&mut bytes, 0).ok()?;
-        let (from, _) = bytes.split_last_chunk().filter(|(rest, sum)| codec::checksum(rest).to_be_bytes() == **sum)?;
+        let (from, _) = bytes
+            .split_last_chunk()
+            .filter(|(rest, sum)| !guard!("bookmark-damaged", codec::checksum(rest).to_be_bytes() != **sum))?;
         let from = &mut &*from;
         let [_, _, next, last_at, count] = words(from).filter(|head| head[..2] == [VERSION.into(), boot_id])?;
         let segment = |[number, first, salt, end, highest]: [u64; 5]| {

@@ -123,7 +123,10 @@ impl Cursor {
 
     /// Fails with the read error of the last unreadable page, if that page ends after `offset`.
     pub(super) fn check_readable_from(&self, offset: u64) -> Result<(), StorageError> {
-        self.unreadable.as_ref().filter(|(end, ..)| *end > offset).map_or(Ok(()), |(.., error)| Err(error.clone()))
+        self.unreadable
+            .as_ref()
+            .filter(|(end, ..)| guard!("wal-unreadable-end", *end > offset))
+            .map_or(Ok(()), |(.., error)| Err(error.clone()))
     }
 
     /// Loads the next journal record into the buffer, and returns the length that its header

@@ -59,7 +59,7 @@ impl HighWater {
             let words = [self.written, derive(self.salt, self.written)].map(u64::to_be_bytes);
             file.write_all_at(words.as_flattened(), self.at)?;
         }
-        if end > self.safe {
+        if guard!("wal-write-beyond-high-water", end > self.safe) {
             file.sync_data()?;
             self.synced();
         }

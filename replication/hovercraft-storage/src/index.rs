@@ -194,6 +194,7 @@ impl IndexWriter {
                 continue;
             }
             while points.back().is_some_and(|replaced| replaced.first >= point.first) {
+                guard!("wal-index-of-replaced-entries");
                 points.pop_back();
             }
             points.push_back(point);

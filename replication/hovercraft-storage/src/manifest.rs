@@ -106,6 +106,7 @@ impl Manifest {
             .split_last_chunk()
             .filter(|(value, sum)| value.len() >= NUMBER_END && codec::checksum(value) == u64::from_be_bytes(**sum));
         let Some((mut value, _)) = intact else {
+            guard!("store-register-damaged");
             return Err(StorageError::Damaged(format!("the register `{key}` does not match its checksum")));
         };
         match value.get_u16() {

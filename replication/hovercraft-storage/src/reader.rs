@@ -143,6 +143,7 @@ impl DiskJournal {
             };
             let batch = batch.batch.into_owned();
             if batch.first > gathered.next && !batch.records.is_empty() {
+                guard!("wal-read-skips-entry");
                 let missing = || StorageError::Damaged(format!("entry {} is missing from the journal", gathered.next));
                 return Err(skipped.unwrap_or_else(missing));
             }
@@ -190,7 +191,11 @@ impl Journal for DiskJournal {
                 }
                 // If the segment is removed, the entry is compacted or a later segment has it.
                 let is_removed = self.index.segment(span.segment.header.number).is_none();
-                return if is_removed { self.read(first, bytes_max) } else { Err(error) };
+                return if guard!("wal-read-of-removed-segment", is_removed) {
+                    self.read(first, bytes_max)
+                } else {
+                    Err(error)
+                };
             }
         }
         Ok(gathered.records)

@@ -110,7 +110,7 @@ impl SegmentHeader {
         }
         let header =
             Self { number: from.get_u64(), first: from.get_u64(), boot_id: from.get_u64(), salt: from.get_u64() };
-        if header.boot_id != boot_id {
+        if guard!("wal-segment-of-another-store", header.boot_id != boot_id) {
             return Err(StorageError::Damaged(format!("segment {number} belongs to another store")));
         }
         if header.number == number { Ok(header) } else { Err(damaged()) }
@@ -177,7 +177,8 @@ impl<'a> Record<'a> {
         }
         let (sum, len) = (head.get_u32(), head.get_u32() as usize);
         let record = bytes.get(..RECORD_HEADER_LEN.checked_add(len)?)?;
-        let is_whole = len.is_multiple_of(ALIGNMENT) && (checksum(record) == sum || mutated!(RecordUnchecked));
+        let is_whole = len.is_multiple_of(ALIGNMENT)
+            && (!guard!("wal-checksum-mismatch", checksum(record) != sum) || mutated!(RecordUnchecked));
         is_whole.then(|| Self { number: head.get_u64(), safe: head.get_u64(), batch: &record[RECORD_HEADER_LEN..] })
     }
 

@@ -65,6 +65,7 @@ impl Replay {
             return Ok(());
         }
         if lost.is_some() && self.unknown_since.is_none() && !self.contents.skip_to(payload.before) {
+            guard!("wal-lost-revision");
             self.unknown_since = lost;
         }
         if self.unknown_since.is_some() {
@@ -80,6 +81,7 @@ impl Replay {
         }
         let follows = batch.is_repair || (log.base().0 + 1..=log.last() + 1).contains(&batch.first);
         if !follows && !batch.records.is_empty() {
+            guard!("wal-batch-leaves-hole");
             return Err(StorageError::Damaged(format!(
                 "batch {number} continues at entry {}, but the log before it ends with entry {}",
                 batch.first,
@@ -107,7 +109,8 @@ impl Replay {
     /// [`StorageError::Damaged`] if no remaining record shows what a lost batch has changed.
     pub(super) fn finish(mut self, safe: u64) -> Result<(Contents, u64), StorageError> {
         self.apply_registered(u64::MAX);
-        match self.unknown_since.or((self.next < safe).then_some(self.next)) {
+        _ = guard!("wal-lost-revision-unrecovered", self.unknown_since.is_some());
+        match self.unknown_since.or_else(|| guard!("wal-lost-end-unrecovered", self.next < safe).then_some(self.next)) {
             Some(lost) if !mutated!(LostRevisionIgnored) => Err(StorageError::Damaged(format!(
                 "batch {lost} of the journal is missing or does not match its checksum, and it may have changed the \
                  node's term or vote"

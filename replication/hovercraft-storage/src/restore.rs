@@ -56,6 +56,7 @@ pub fn restore(
     (config, tables): (&StoreConfig, &TablesIn<'_>),
 ) -> Result<SnapshotInfo, RestoreError> {
     if has_data(config.files(), path, group, node).map_err(RestoreError::Storage)? && !mutated!(RestoreOverwrites) {
+        guard!("restore-over-data");
         return Err(RestoreError::HasData);
     }
     let Restored { member, membership, meta, term } =

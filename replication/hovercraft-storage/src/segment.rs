@@ -93,6 +93,7 @@ impl Segment {
         if let Some(mut mark) = high_water.take_if(|_| config.safety() == Safety::Written)
             && high_water::read(&*file, salt).is_some()
         {
+            guard!("wal-high-water-without-syncs");
             mark.raise_for(&*file, u64::MAX)?;
         }
         Ok(Self {

@@ -37,7 +37,7 @@ pub fn free_at_start(
         return Ok(None);
     }
     // A node that has lost its state keeps all its files.
-    if stored.has_lost_state() {
+    if guard!("store-freeing-after-lost-state", stored.has_lost_state()) {
         return Ok(None);
     }
     let Some((newest, _)) = stored.snapshot else {
@@ -47,7 +47,7 @@ pub fn free_at_start(
 
     // A received snapshot may replace the whole log. That can change the term, so it is left to the core.
     let mut batch = None;
-    if stored.log.term_at(newest.index) == Some(newest.term) {
+    if !guard!("store-freeing-of-other-log", stored.log.term_at(newest.index) != Some(newest.term)) {
         batch = Some(wal.compact_now((newest.index, newest.term))?);
         stored.log.compact((newest.index, newest.term));
         stored.hashes.remove_up_to(newest.index);

@@ -74,6 +74,7 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     file.read_exact_at(&mut head, 0).map_err(unreadable)?;
     let u64_at = |bytes: &[u8], at: usize| bytes[at..at + 8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
     if !head.starts_with(MAGIC) || u64_at(&head, HEADER_LEN - 8) != checksum(&head[..HEADER_LEN - 8]) {
+        guard!("snapshot-file-header-damaged");
         return Err(damaged("has an invalid header"));
     }
     let version = u16::from_be_bytes([head[8], head[9]]);
@@ -84,6 +85,7 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     file.read_exact_at(&mut tail, len - TRAILER_LEN as u64).map_err(unreadable)?;
     let (name, rest) = tail.split_first_chunk::<{ SnapshotInfo::LEN }>().ok_or_else(|| damaged("is too short"))?;
     if u64_at(rest, 0) != checksum(name) {
+        guard!("snapshot-file-trailer-damaged");
         return Err(damaged("has an invalid trailer"));
     }
     let info = SnapshotInfo::parse(name);

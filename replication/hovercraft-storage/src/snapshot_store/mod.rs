@@ -195,7 +195,10 @@ impl FileSnapshotStore {
         self.sync_directory().inspect_err(|_| {
             _ = self.discard(&file_name(&info));
         })?;
-        for name in std::mem::take(&mut self.damaged).into_iter().filter(|name| *name != file_name(&info)) {
+        for name in std::mem::take(&mut self.damaged)
+            .into_iter()
+            .filter(|name| !guard!("snapshot-file-replaces-damaged", *name == file_name(&info)))
+        {
             // After a failure, the next process tries again.
             _ = self.discard(&name);
         }
@@ -243,7 +246,7 @@ impl FileSnapshotStore {
         let mut identity = SnapshotHasher::new(info.index, info.term);
         for number in 0..info.chunks() {
             let chunk = read_chunk(&*receiving.file, &info, number).map_err(io_error)?;
-            if chunk_checksum(number, &chunk.bytes) != chunk.checksum {
+            if guard!("snapshot-file-received-damaged", chunk_checksum(number, &chunk.bytes) != chunk.checksum) {
                 return Err(StorageError::Damaged(format!(
                     "chunk {number} of a received snapshot does not match its checksum"
                 )));
@@ -269,6 +272,7 @@ impl FileSnapshotStore {
 
     fn seal_file(&mut self, receiving: &Receiving) -> Result<Sealed, StorageError> {
         if !Self::is_as_announced(receiving)? {
+            guard!("snapshot-file-not-as-announced");
             self.discard(RECEIVING)?;
             return Ok(Sealed::Another);
         }
@@ -308,6 +312,7 @@ fn checked_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> Result<Ch
     if chunk_checksum(number, &chunk.bytes) == chunk.checksum || mutated!(ChunkUnchecked) {
         return Ok(chunk);
     }
+    guard!("snapshot-file-chunk-damaged");
     let name = file_name(info);
     Err(StorageError::Damaged(format!("chunk {number} of the snapshot {name} does not match its checksum")))
 }
@@ -404,6 +409,7 @@ impl SnapshotStore for FileSnapshotStore {
     fn seal(&mut self) -> Result<Sealed, StorageError> {
         let Some(receiving) = self.receiving.take() else { return Ok(Sealed::NothingBegun) };
         if let Some(missing) = receiving.reception.missing(0) {
+            guard!("snapshot-file-incomplete");
             self.receiving = Some(receiving);
             return Ok(Sealed::Missing(missing));
         }

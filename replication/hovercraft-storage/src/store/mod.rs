@@ -262,14 +262,14 @@ impl DiskStorage {
         let is_incomplete =
             segments.is_empty() || segments == [FIRST_SEGMENT] && !is_used(files, path, FIRST_SEGMENT, None)?;
         let lost = || StorageError::Damaged("the store's manifest, which contains its identity, is missing".to_owned());
-        if !has_manifest || !is_incomplete {
+        if guard!("store-used-without-identity", !is_incomplete) || guard!("store-without-manifest", !has_manifest) {
             return Err(lost());
         }
         let snapshots = path.join(SNAPSHOTS);
-        if !names_in(files, &snapshots)?.is_empty() {
+        if guard!("store-interrupted-restore", !names_in(files, &snapshots)?.is_empty()) {
             // Only a restore writes a snapshot before the store. A new store would lack its term.
             Err(StorageError::NotAStore(path.to_owned()))
-        } else if has(SNAPSHOTS) {
+        } else if guard!("store-loaded-without-identity", has(SNAPSHOTS)) {
             // A node creates this directory after it has loaded its store, so the store was
             // complete.
             Err(lost())
@@ -343,16 +343,19 @@ impl DiskStorage {
         // A segment becomes part of the journal only with its first batch.
         let (mut known_safe, mut written) = (safe.max(header.first + 1), 0);
         // A mark before the end is one whose later values the disk has lost.
-        high_water::read(cursor.file(), header.salt).filter(|mark| *mark >= at).inspect(|mark| cursor.limit(*mark));
+        high_water::read(cursor.file(), header.salt)
+            .filter(|mark| !guard!("wal-high-water-before-end", *mark < at))
+            .inspect(|mark| cursor.limit(*mark));
         while let Some(record) = cursor.find(header.salt)? {
             known_safe = known_safe.max(record.safe);
             written = written.max(record.number.wrapping_add(1));
         }
         if at <= SEGMENT_HEADER_LEN as u64 && written == 0 && header.first == 0 {
+            guard!("wal-last-segment-blank");
             cursor.check_readable_from(0)?;
             return Err(missing());
         }
-        let has_gap = known_safe > replay.next();
+        let has_gap = guard!("wal-safe-batch-missing-at-end", known_safe > replay.next());
         let at = if has_gap {
             let mut cursor = Cursor::open(self.files(), &self.path, last, at..u64::MAX)?;
             self.read_records(&header, &mut cursor, known_safe, &mut replay)?
@@ -372,9 +375,12 @@ impl DiskStorage {
         let (is_torn, has_bookmark) = (has_head && is_broken || written > self.next, marked.is_some());
         // Complete batches must not appear after new ones. Each incomplete one must lose its checksum,
         // because a torn write of this process may have just the bytes that it lacks.
-        let last_header = cursor.last_header().filter(|header| *header > at).or(is_broken.then_some(at));
+        let last_header = cursor
+            .last_header()
+            .filter(|header| guard!("wal-header-behind-end", *header > at))
+            .or_else(|| guard!("wal-torn-batch", is_broken).then_some(at));
         let headers = last_header.map_or(0, |header| header + RECORD_HEADER_LEN as u64 - at);
-        let leftover = if written > self.next { u64::MAX } else { headers };
+        let leftover = if guard!("wal-whole-batch-behind-end", written > self.next) { u64::MAX } else { headers };
         Ok(JournalEnd { salt: header.salt, at, is_torn, leftover, safe, unregistered, has_bookmark, has_gap })
     }
 
@@ -388,7 +394,11 @@ impl DiskStorage {
         // A power loss without syncs may keep the bookmark, and take the batches before it.
         let mut cursor =
             Cursor::open(self.files(), &self.path, marked.header.number, bookmark.last_at..marked.end).ok()?;
-        cursor.take(marked.header.salt, |number| number.wrapping_add(1) == bookmark.next && begins_in_time).ok()??;
+        let is_last = |number: u64| number.wrapping_add(1) == bookmark.next && begins_in_time;
+        if cursor.take(marked.header.salt, is_last).ok()?.is_none() {
+            guard!("bookmark-ahead-of-journal");
+            return None;
+        }
         for (Extent { header, end }, highest) in bookmark.segments {
             self.index.add_segment(header, end);
             self.sealed.push_back(SealedSegment { number: header.number, highest });
@@ -443,6 +453,7 @@ impl DiskStorage {
         if SegmentHeader::is_intact(&bytes) {
             SegmentHeader::parse(&bytes, number, boot_id)
         } else {
+            guard!("wal-header-damaged");
             Ok(SegmentHeader { number, first: 0, boot_id, salt: derive(self.secret, number) })
         }
     }
@@ -466,7 +477,7 @@ impl DiskStorage {
             };
             let Some(record) = record else { return Ok(end) };
             let (number, place, len) = (record.number, record.place(), record.len() as u64);
-            if place < next || number == SAFETY_MARKER && place == next {
+            if guard!("wal-record-out-of-order", place < next) || number == SAFETY_MARKER && place == next {
                 continue;
             }
             let (payload, offsets) = (record.payload()?, cursor.at() - len..cursor.at());
@@ -497,6 +508,7 @@ impl DiskStorage {
             self.read_journal()?;
         // It may name batches that are lost, and later ones will have their numbers and their places.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
+            guard!("bookmark-stale");
             remove_file(self.files(), &bookmark_path(&self.path))?;
         }
         (self.safe, self.known_safe) = (self.next, self.next);
@@ -508,6 +520,7 @@ impl DiskStorage {
         // syncing it. After a power loss it must not include a segment that is removed below. Without
         // syncs, only damage is worth it, because the manifest names batches that the disk may lack.
         if has_gap { self.manifest.sync() } else { self.manifest.make_safe() }?;
+        _ = guard!("wal-recovery-unsynced", has_gap && self.safety() == Safety::Written);
         self.registered = (self.contents.position().revision, self.safe);
         // Batches at the end may be lost.
         self.index.interrupt();
@@ -556,6 +569,7 @@ impl DiskStorage {
         numbers.retain(|number| !(first..=last).contains(number));
         for &number in &numbers {
             if number > last && is_used(self.files(), &self.path, number, Some(self.identity.boot_id))? {
+                guard!("wal-unregistered-segment");
                 return Err(StorageError::Damaged(format!(
                     "segment {number} contains batches, but the manifest does not include it"
                 )));
@@ -676,7 +690,7 @@ impl DiskStorage {
     /// durable. Does nothing if some batch is not durable yet, or if the log already records that
     /// they all are.
     fn write_marker(&mut self) -> Result<(), StorageError> {
-        if self.safe != self.next || self.known_safe == self.safe {
+        if self.known_safe == self.safe || guard!("wal-marker-before-sync", self.safe != self.next) {
             return Ok(());
         }
         let safe = self.safe;
@@ -695,7 +709,11 @@ impl DiskStorage {
         let (revision, safe) = self.registered;
         let is_behind =
             revision != self.contents.position().revision || self.safety() == Safety::Synced && safe < self.safe;
-        if self.safe == self.next && is_behind { self.register_summary() } else { Ok(()) }
+        if is_behind && !guard!("wal-register-before-sync", self.safe != self.next) {
+            self.register_summary()
+        } else {
+            Ok(())
+        }
     }
 
     /// Creates segment `number`. Its first batch is a summary, which repeats the store's whole
@@ -780,7 +798,8 @@ impl DiskStorage {
         }
         verify!(self.safe == self.next, "only a safe compaction removes a segment");
         let base = self.log().base().0;
-        let count = self.sealed.iter().take_while(|sealed| sealed.highest <= base).count();
+        let count =
+            self.sealed.iter().take_while(|sealed| !guard!("wal-segment-still-needed", sealed.highest > base)).count();
         if count == 0 {
             return Ok(());
         }
@@ -848,7 +867,7 @@ impl DiskStorage {
         if batch.starts_afresh || self.current_mut().len() >= self.config.segment_bytes() {
             self.begin_next()?;
         }
-        if self.is_summary_due() {
+        if guard!("wal-revision-stored-once", self.is_summary_due()) {
             self.put_mark()?;
         }
         let (payload, number, safe, at) =
@@ -881,7 +900,7 @@ impl DiskStorage {
     fn note_records(&mut self, batch: &Persist, offsets: Range<u64>) {
         self.index.add_batch(batch, offsets);
         let Some(more) = batch.records.len().checked_sub(1) else { return };
-        if !batch.is_repair {
+        if !guard!("wal-repair-replaces-nothing", batch.is_repair) {
             self.replace_from(batch.first);
         }
         self.highest = self.highest.max(batch.first + more as u64);
@@ -939,7 +958,7 @@ impl Drop for DiskStorage {
         // Wait for the jobs, so that the next process does not find a half-written file.
         _ = self.prepared.take().map(Task::join);
         _ = self.removing.take().map(Task::join);
-        if self.current.is_some() && !self.has_failed && !std::thread::panicking() {
+        if self.current.is_some() && !std::thread::panicking() && !guard!("wal-close-after-failure", self.has_failed) {
             // A failure is harmless, because the store is then in the same state as after a crash.
             let closed = self.sync().and_then(|()| self.register_summary());
             if let Err(error) = closed {
@@ -1004,6 +1023,7 @@ fn check_owner(path: &Path, identity: &Identity, group: GroupId, node: NodeId) -
     if identity.group == group && identity.member.node() == node {
         return Ok(());
     }
+    guard!("store-of-another-node");
     Err(StorageError::Foreign {
         path: path.to_owned(),
         found: identity.member,

@@ -10,7 +10,7 @@ use std::ops::Range;
 use ahash::RandomState;
 use bytes::{Buf, Bytes};
 use r2p2::wire::{Answered, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet, SEAL_LEN};
-use r2p2::{Address, mutated, verify};
+use r2p2::{Address, guard, mutated, verify};
 
 use crate::attempts::Attempts;
 use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
@@ -401,7 +401,7 @@ impl PacketProtector {
             (Purpose::Aggregation, rules) => rules.as_ref().is_some_and(|rules| (rules.opens)(&packet[range.clone()])),
             _ => is_at_proved_address || body == MEMBERS || body.is_empty() && sealed.header_len < HEADER_LEN_MAX,
         };
-        if !is_permitted {
+        if guard!("seal-message-beyond-key", !is_permitted) {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
         }
         // The reply may be a recorded one, so only a challenge replaces a token.
@@ -423,10 +423,12 @@ impl PacketProtector {
             }
         }
         if name.expiry != 0 && arrival.now / (60 * SECOND) >= u64::from(name.expiry) {
+            guard!("seal-key-expired");
             return refuse(&mut self.counters.packets_refused_expired);
         }
         let socket = self.sockets.get(arrival.socket);
         if seal.receiver() != 0 && !socket.is_some_and(|socket| socket.receivers.contains(&seal.receiver())) {
+            guard!("seal-other-receiver");
             return refuse(&mut self.counters.packets_refused_other_receiver);
         }
         // The owner of a shared secret could derive a key that names a client.
@@ -469,13 +471,16 @@ impl PacketProtector {
                 known.source = Some(from);
             }
             if known.source.is_some_and(|source| source != from) {
+                guard!("seal-copy-from-other-source");
                 return refuse(&mut self.counters.packets_refused_copies);
             }
         }
         // A request may have waited in a router while its client proved itself. A challenge gets it
         // retransmitted.
-        let is_overtaken = sealed.forwarded.is_some() && seal.number() < known.proved_at;
+        let is_overtaken =
+            guard!("seal-forwarded-before-proof", sealed.forwarded.is_some() && seal.number() < known.proved_at);
         if !is_overtaken && !known.window.is_new(seal.number().into()) {
+            guard!("seal-replay");
             return refuse(&mut self.counters.packets_refused_copies);
         }
         if !may_answer || is_overtaken {
@@ -485,7 +490,10 @@ impl PacketProtector {
             Some(traffic) => sealed.open(traffic, packet),
             None => sealed.passes(known.gate).then_some(0..packet.len()),
         };
-        let Some(range) = opened else { return refuse(&mut self.counters.packets_refused_forged) };
+        let Some(range) = opened else {
+            guard!("seal-forged");
+            return refuse(&mut self.counters.packets_refused_forged);
+        };
         known.window.insert(seal.number().into());
         verify!(!known.window.is_new(seal.number().into()), "an accepted number is used up");
         Some(range)
@@ -510,14 +518,16 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_forged);
         }
         if seal.has(PROOF) && !self.challenges.is_proof(now, seal) {
+            guard!("seal-invalid-proof");
             return refuse(&mut self.counters.packets_refused_unproved);
         }
         if name.purpose == Purpose::Feedback && !self.windows.is_plausible(now, seal.salt()) {
+            guard!("seal-old-feedback");
             return refuse(&mut self.counters.packets_refused_copies);
         }
         let demands_proof = seal.has(PROOF) || name.purpose.demands_proof(*kind);
         let is_doubtful = demands_proof && !self.windows.is_fresh(now, seal.salt());
-        if !may_answer || is_doubtful && !seal.has(CHALLENGE | PROOF) {
+        if !may_answer || guard!("seal-unproved-salt", is_doubtful && !seal.has(CHALLENGE | PROOF)) {
             // Seals that a gateway invents must not make those of their client look like copies.
             let is_forwarder = self.forwarder().is_some_and(|at| at.ip() == arrival.from.ip());
             let source = (is_forwarder, seal.token() == fingerprint(arrival.from));
@@ -634,7 +644,7 @@ impl Challenges {
     }
 
     fn follow_clock(&mut self, now: WallTime) {
-        let is_set_back = now + CLOCK_TOLERANCE < self.latest;
+        let is_set_back = guard!("seal-clock-set-back", now + CLOCK_TOLERANCE < self.latest);
         self.setbacks += u64::from(is_set_back);
         self.latest = if is_set_back { now } else { now.max(self.latest) };
     }

@@ -388,6 +388,7 @@ impl Client {
             return;
         }
         if before != 0 && !mutated!(SessionCarriedOver) {
+            guard!("client-session-of-replaced-cluster");
             tracing::debug!(?now, before, cluster, in_flight = self.requests.in_flight(), "another cluster");
             for id in self.requests.select(|request| request.role().has_session()) {
                 self.end_request(id, &Outcome::ClusterReplaced);
@@ -430,6 +431,7 @@ impl Client {
     pub fn end_key_change(&mut self, owns_session: bool) {
         (self.is_changing_key, self.refusal) = (false, None);
         if !owns_session && !mutated!(SessionOutlivesKey) {
+            _ = guard!("client-session-of-replaced-key", self.session().is_some());
             self.abandon_session();
         }
     }
@@ -1191,7 +1193,9 @@ impl Client {
         } else if !(extensions.admin && self.paths.probe_answered(header, from)) {
             let was_sent =
                 |named: wire::Session| self.sessions.get(named.client).is_some_and(|s| s.has_taken(named.seq));
-            match self.requests.find_rid(header.rid, |_| Some(0)) {
+            let same_rid = self.requests.find_rid(header.rid, |_| Some(0));
+            _ = guard!("client-reply-to-other-operation", is_of_cluster && same_rid.is_some());
+            match same_rid {
                 None if self.requests.was_issued(header.rid) => self.counters.responses_late += 1,
                 None => self.counters.responses_unknown += 1,
                 Some(_) if extensions.session.is_some_and(was_sent) => self.counters.responses_late += 1,
@@ -1273,7 +1277,8 @@ impl Client {
     /// alone cannot show that: another cluster, or one that has replaced this cluster, may use the
     /// same id.
     fn is_of_cluster(&self, message: &Extensions) -> bool {
-        self.cluster == 0 || message.cluster.map_or(self.config.nonce_seed.is_none(), |cluster| cluster == self.cluster)
+        let is_other = message.cluster.map_or(self.config.nonce_seed.is_some(), |cluster| cluster != self.cluster);
+        self.cluster == 0 || !guard!("client-packet-of-other-cluster", is_other)
     }
 
     /// Processes a complete reply to the request `id`. `arrived` is the arrival time of the reply's
@@ -1414,10 +1419,10 @@ impl Client {
             Role::Session { client, .. } => {
                 self.answered = Some(now);
                 // The reply to a direct read may arrive after its retransmission to all nodes.
-                if let Some(seq) = ordered.filter(|_| !was_direct) {
+                if let Some(seq) = ordered.filter(|_| !guard!("client-direct-read-not-ordered", was_direct)) {
                     self.sessions.ordered(client, seq, sent);
                 }
-                if has_expired && self.session() == Some(client) {
+                if has_expired && !guard!("client-expiry-of-earlier-session", self.session() != Some(client)) {
                     tracing::debug!(?now, client, "the session has expired on the servers");
                     self.counters.sessions_expired += 1;
                     self.lose_session(client);
@@ -1517,8 +1522,9 @@ impl Client {
     /// any reply.
     fn handle_event(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
         let is_of_cluster = self.is_of_cluster(&header.extensions);
-        let session =
-            header.extensions.session.filter(|session| is_of_cluster && Some(session.client) == self.session());
+        let session = header.extensions.session.filter(|session| {
+            is_of_cluster && !guard!("client-event-of-other-session", Some(session.client) != self.session())
+        });
         let Some(session) = session else {
             self.counters.messages_ignored += 1;
             return;
@@ -1629,7 +1635,7 @@ impl Client {
         match self.sessions.current() {
             Current::Opening(_) => return,
             // The end of the last session empties the inbox, which must not hit the next session.
-            Current::Closed if self.updates.is_closing() => return,
+            Current::Closed if guard!("client-opening-while-closing", self.updates.is_closing()) => return,
             Current::Closed => {}
             // Leases may depend on the session, and only the servers know whether it has ended.
             // [Keep-alives take effect and their replies are lost, and the client drops its locks.]

@@ -77,7 +77,7 @@ impl Session {
         let seq = self.first_unacked + self.ended.len() as u64;
         if let Some(unfenced) = &mut self.unfenced
             && unfenced.by.is_none()
-            && unfenced.given_up < self.first_unacked
+            && !guard!("client-fence-behind-open-operation", unfenced.given_up >= self.first_unacked)
         {
             unfenced.by = Some(seq);
         }
@@ -293,7 +293,9 @@ impl Sessions {
     /// copies of that operation.
     pub(super) fn may_skip_log(&self, now: Instant, role: Role, session_idle: Duration) -> bool {
         let Role::Session { client, .. } = role else { return false };
-        self.get(client).is_some_and(|session| now.since(session.used) <= session_idle / 2 && !session.is_unfenced())
+        self.get(client).is_some_and(|session| {
+            now.since(session.used) <= session_idle / 2 && !guard!("client-direct-read-unfenced", session.is_unfenced())
+        })
     }
 
     /// Checks that the sessions agree with `roles`, which describes every operation in flight. Each

@@ -265,7 +265,11 @@ impl Reassembler {
     fn check_digest(&self, extensions: &Extensions, body: &[u8]) -> Result<(), Reject> {
         let Some(stated) = extensions.digest else { return Ok(()) };
         let session = extensions.session.map(|session| (session.client, session.seq));
-        if digest(&self.digest_key, session, body) == stated { Ok(()) } else { Err(Reject::DigestMismatch) }
+        if guard!("r2p2-digest-mismatch", digest(&self.digest_key, session, body) != stated) {
+            Err(Reject::DigestMismatch)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns whether `piece` is the first packet of a new message that reuses the request id of
@@ -276,7 +280,8 @@ impl Reassembler {
             return false;
         };
         let differs = slot.has_first() && !slot.too_long && !slot.has_same_first(piece);
-        differs || now.since(slot.started) > COPY_AGE_MAX
+        guard!("r2p2-stale-partial-message", now.since(slot.started) > COPY_AGE_MAX)
+            || guard!("r2p2-other-first-packet", differs)
     }
 
     /// Creates a slot for a new message.
@@ -315,7 +320,7 @@ impl Reassembler {
         if slot.too_long {
             return Err(Reject::RestOfTooLong);
         }
-        slot.check(piece)?;
+        slot.check(piece).inspect_err(|_| guard!("r2p2-contradicting-packet"))?;
         slot.advance_first_unacked(piece.header);
         if slot.has(piece) {
             self.counters.copies += 1;

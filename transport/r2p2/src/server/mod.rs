@@ -340,6 +340,7 @@ impl Server {
             None => from,
             Some(forwarded) if self.config.forwarders.contains(&from) => forwarded.client,
             Some(_) => {
+                guard!("r2p2-unknown-forwarder");
                 self.counters.packets_refused_unknown_forwarder += 1;
                 return;
             }
@@ -432,6 +433,7 @@ impl Server {
             None => &mut self.counters.packets_refused_without_cluster,
         };
         *counter += 1;
+        guard!("r2p2-request-for-other-cluster");
         self.misdirected = Some(Misdirected { from, cluster });
         false
     }
