@@ -139,7 +139,7 @@ impl Contents {
     pub(super) fn skip_to(&mut self, position: Position) -> bool {
         let is_same = position.revision == self.revision;
         if is_same && !mutated!(LostEntriesForgotten) {
-            _ = guard!("wal-lost-entries", position.last > self.stored.log.last());
+            guard!("wal-lost-entries", position.last > self.stored.log.last());
             self.stored.log.extend_to(position.last, self.stored.log.last_term());
         }
         is_same

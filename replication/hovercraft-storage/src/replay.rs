@@ -109,7 +109,7 @@ impl Replay {
     /// [`StorageError::Damaged`] if no remaining record shows what a lost batch has changed.
     pub(super) fn finish(mut self, safe: u64) -> Result<(Contents, u64), StorageError> {
         self.apply_registered(u64::MAX);
-        _ = guard!("wal-lost-revision-unrecovered", self.unknown_since.is_some());
+        guard!("wal-lost-revision-unrecovered", self.unknown_since.is_some());
         match self.unknown_since.or_else(|| guard!("wal-lost-end-unrecovered", self.next < safe).then_some(self.next)) {
             Some(lost) if !mutated!(LostRevisionIgnored) => Err(StorageError::Damaged(format!(
                 "batch {lost} of the journal is missing or does not match its checksum, and it may have changed the \

@@ -55,9 +55,10 @@ macro_rules! guard {
 #[macro_export]
 macro_rules! guard {
     ($name:literal $(, scenario = $scenario:literal)? $(,)?) => {{}};
-    ($name:literal, $decides:expr $(, scenario = $scenario:literal)? $(,)?) => {
-        $decides
-    };
+    ($name:literal, $decides:expr $(, scenario = $scenario:literal)? $(,)?) => {{
+        let decides: bool = $decides;
+        decides
+    }};
 }
 
 /// Returns an error with the formatted message from a `check` method, unless the condition holds.

@@ -732,7 +732,7 @@ impl Applier {
                 Response::empty(None, Some(ReplyStatus::Expired))
             }
             Lookup::NotExecuted | Lookup::BelowWindow | Lookup::NoSession => {
-                _ = guard!("unopened-session-called-expired", matches!(lookup, Lookup::NoSession));
+                guard!("unopened-session-called-expired", matches!(lookup, Lookup::NoSession));
                 return self.count(Effect::NoCachedReply);
             }
         };

@@ -57,7 +57,7 @@ impl Numbering {
             let (index, token) = next.beginning();
             let number = index + (self.last - applied);
             let reached = if self.timeline == former && number == index { 0 } else { self.timeline.token(number) };
-            _ = guard!("token-falls-in-new-timeline", reached > token);
+            guard!("token-falls-in-new-timeline", reached > token);
             next.with_beginning((number, token.max(reached)))
         };
     }

@@ -419,7 +419,7 @@ impl Replicated {
         }
         settings.revoked.iter().for_each(|key| self.sessions.revoke(*key));
         if settings.timeline.begins_at(index) && !mutated!(SessionsOutliveTimeline) {
-            _ = guard!("sessions-outlive-restore", !self.sessions.is_empty());
+            guard!("sessions-outlive-restore", !self.sessions.is_empty());
             self.sessions.end_all();
         }
         self.numbering.follow(self.applied, self.settings.timeline, settings.timeline);

@@ -637,7 +637,7 @@ impl SessionTable {
         assert!(limits.sessions_max >= 1 && limits.seq_window >= 1, "the limits must be at least 1");
         let is_same_window = limits.seq_window == self.limits.seq_window;
         self.limits = limits;
-        _ = guard!("sessions-outlive-window-change", !is_same_window && !self.is_empty());
+        guard!("sessions-outlive-window-change", !is_same_window && !self.is_empty());
         let sessions_max = if is_same_window { limits.sessions_max } else { 0 };
         while self.sessions.len() > sessions_max {
             let Some(least_recently_used) = self.sessions.front() else { break };

@@ -113,7 +113,7 @@ impl Restored {
         let (meta, membership, known_in) =
             for_new_group(meta, &|old| old.for_new_group(nodes())).ok_or(RestoreRefusal::Version)?;
         let (member, _) = membership.of_node(node).ok_or(RestoreRefusal::NoMember)?;
-        _ = guard!("restore-below-known-term", known_in > info.term);
+        guard!("restore-below-known-term", known_in > info.term);
         Ok(Self { member, membership, meta, term: known_in.max(info.term) })
     }
 }

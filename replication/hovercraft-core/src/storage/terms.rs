@@ -93,7 +93,7 @@ impl Terms {
         }
         let before = r2p2::verify::is_on().then(|| self.clone());
         if index == self.last || self.is_replaced_by((index, term)) {
-            _ = guard!("journal-tail-diverges-from-snapshot", index < self.last);
+            guard!("journal-tail-diverges-from-snapshot", index < self.last);
             *self = Self::after((index, term));
         } else {
             self.base = (index, term);

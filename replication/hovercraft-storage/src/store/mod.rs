@@ -520,7 +520,7 @@ impl DiskStorage {
         // syncing it. After a power loss it must not include a segment that is removed below. Without
         // syncs, only damage is worth it, because the manifest names batches that the disk may lack.
         if has_gap { self.manifest.sync() } else { self.manifest.make_safe() }?;
-        _ = guard!("wal-recovery-unsynced", has_gap && self.safety() == Safety::Written);
+        guard!("wal-recovery-unsynced", has_gap && self.safety() == Safety::Written);
         self.registered = (self.contents.position().revision, self.safe);
         // Batches at the end may be lost.
         self.index.interrupt();

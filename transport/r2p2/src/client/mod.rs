@@ -431,7 +431,7 @@ impl Client {
     pub fn end_key_change(&mut self, owns_session: bool) {
         (self.is_changing_key, self.refusal) = (false, None);
         if !owns_session && !mutated!(SessionOutlivesKey) {
-            _ = guard!("client-session-of-replaced-key", self.session().is_some());
+            guard!("client-session-of-replaced-key", self.session().is_some());
             self.abandon_session();
         }
     }
@@ -1194,7 +1194,7 @@ impl Client {
             let was_sent =
                 |named: wire::Session| self.sessions.get(named.client).is_some_and(|s| s.has_taken(named.seq));
             let same_rid = self.requests.find_rid(header.rid, |_| Some(0));
-            _ = guard!("client-reply-to-other-operation", is_of_cluster && same_rid.is_some());
+            guard!("client-reply-to-other-operation", is_of_cluster && same_rid.is_some());
             match same_rid {
                 None if self.requests.was_issued(header.rid) => self.counters.responses_late += 1,
                 None => self.counters.responses_unknown += 1,

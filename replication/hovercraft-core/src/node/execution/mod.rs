@@ -346,7 +346,7 @@ impl Execution {
         }
         let ahead_max = self.config.limits.window_entries_max as u64;
         let compared = self.replay.next().unwrap_or(LogIndex::MAX);
-        _ = guard!("replay-past-stored-hash", compared < raft.applicable().min(self.applied + ahead_max).min(limit));
+        guard!("replay-past-stored-hash", compared < raft.applicable().min(self.applied + ahead_max).min(limit));
         let applicable = raft.applicable().min(self.applied + ahead_max).min(compared).min(limit);
         while self.dispatched < applicable && !self.is_window_full() {
             let index = self.dispatched + 1;
@@ -391,7 +391,7 @@ impl Execution {
             self.reached = self.reached.max(index);
             let is_mine = committed.entry.replier == self.config.me.node();
             let operations = committed.entry.request.operations();
-            _ = guard!("reply-to-recovered-entry", is_mine && is_inherited && index > self.restored);
+            guard!("reply-to-recovered-entry", is_mine && is_inherited && index > self.restored);
             if is_mine && !replayed && is_new {
                 self.owed.push_back((index, operations));
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {

@@ -487,7 +487,7 @@ impl Peers {
             Message::MembersQuery(_) => {
                 self.tell_members(from.node(), cx);
                 self.peer_hellos.owe_peer_hello_ack(from);
-                _ = guard!("peer-hello-ack-before-stored", !replica.are_starts_safe());
+                guard!("peer-hello-ack-before-stored", !replica.are_starts_safe());
                 self.send_peer_hello_acks(replica, cx.out);
             }
             Message::Members(membership) => {
@@ -683,7 +683,7 @@ impl Peers {
         // An old membership proves nothing, not even that this node was removed. It may be from
         // before this node was a member, or from another group in which this node id was used.
         if told.epoch <= self.roster.latest_committed(cx.raft.committed_membership()).epoch {
-            _ = guard!("removal-by-old-membership", told.was_removed(me));
+            guard!("removal-by-old-membership", told.was_removed(me));
             return;
         }
         if told.was_removed(me) {

@@ -379,7 +379,7 @@ impl Roster {
         // would accept a stale store.
         let is_removed = |id: &MemberId| self.told.iter().chain([committed]).any(|known| known.was_removed(*id));
         let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) = departed.iter().copied().partition(is_removed);
-        _ = guard!("unlisted-member-forgotten", !unlisted.is_empty());
+        guard!("unlisted-member-forgotten", !unlisted.is_empty());
         for id in removed.iter().chain(unlisted.iter().skip(UNLISTED_MAX)) {
             self.heard.remove(id);
         }

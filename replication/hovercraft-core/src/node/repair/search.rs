@@ -158,7 +158,7 @@ impl Search {
         if matches!(holding, Holding::Absent { has_leader: false, .. }) {
             self.lacking.insert(from);
         } else {
-            _ = guard!("damaged-entry-absent-under-leader", matches!(holding, Holding::Absent { .. }));
+            guard!("damaged-entry-absent-under-leader", matches!(holding, Holding::Absent { .. }));
             self.lacking.remove(&from);
             self.polls = 0;
         }

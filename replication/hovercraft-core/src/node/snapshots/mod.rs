@@ -490,7 +490,7 @@ impl Snapshots {
             Some(held) if !self.wal.is_damaged() => held.max(log.oldest() - 1),
             _ => LogIndex::MAX,
         };
-        _ = guard!(
+        guard!(
             "compaction-to-damaged-snapshot",
             self.catalog
                 .damaged()

@@ -82,7 +82,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
             }
             if let Some(layouts) = &mut self.layouts {
                 if self.pairs.put(buffer, &layouts.encode((key, buffer), row)).is_none() {
-                    _ = guard!("row-stays-in-earlier-layout", layouts.delete_earlier(buffer).is_some());
+                    guard!("row-stays-in-earlier-layout", layouts.delete_earlier(buffer).is_some());
                 }
             } else {
                 let key_len = buffer.len();

@@ -32,8 +32,8 @@ impl UndoLog {
         while let Some((mut table, key, old)) =
             LOG.with_borrow_mut(|log| (log.len() > self.start).then(|| log.pop())?)
         {
-            _ = guard!("rollback-of-changed-row", old.is_some());
-            _ = guard!("rollback-of-inserted-row", old.is_none());
+            guard!("rollback-of-changed-row", old.is_some());
+            guard!("rollback-of-inserted-row", old.is_none());
             match old {
                 Some(old) => table.set(&key, &old),
                 None => _ = table.delete(&key),
