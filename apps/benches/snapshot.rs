@@ -72,7 +72,7 @@ fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
     let before = measure(&mut client, &mut rng, pairs, |elapsed| elapsed >= BEFORE)?;
     let status = statuses(&mut operator, config)?;
     for entry in &config.nodes {
-        operator.command_to(entry.requests, &AdminCommand::Snapshot { enough: 0 }, TIMEOUT)?;
+        operator.command_to(entry.requests, &AdminCommand::Snapshot(0), TIMEOUT)?;
     }
     let all_taken = Arc::new(AtomicBool::new(false));
     let watcher = {

@@ -19,6 +19,12 @@ impl NodeId {
     pub const MAX: u16 = 255;
 }
 
+impl From<NodeId> for u32 {
+    fn from(node: NodeId) -> Self {
+        node.0.into()
+    }
+}
+
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}", self.0)
@@ -74,7 +80,7 @@ impl fmt::Debug for MemberId {
 
 /// Replication group. Its id is in every internal message, so one host can run nodes of several
 /// groups.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct GroupId(pub u32);
 
 /// Identity of a cluster: one replicated log and its members (protocol.md §3.4). Everything that

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StopReason;
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::node::{NodeError, StartError};
 use hovercraft_runtime::storage::describe_full_disk;
 use r2p2_udp::Clock;
@@ -98,6 +98,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         _ => &app.start,
     };
     let (clock, mut repairs) = (Clock::new(), Vec::new());
+    let is_durable = config.durability() != Durability::Memory;
     // Keeps systemd from ending the starts that follow the first one.
     let mut timeout = None;
     loop {
@@ -113,6 +114,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             // The next start joins as a new member.
             Err(NodeError::Stopped(StopReason::StaleStore { .. })) => {}
+            Err(NodeError::Stopped(StopReason::OtherIncarnation { by, .. })) if is_durable => {
+                tracing::warn!(node = id, %by, "this data directory is superseded, so the node asks to be admitted again");
+                timeout = Some(Watchdog::waiting()?);
+            }
             Err(NodeError::Start(StartError::DataAppeared(_))) => {
                 tracing::info!(node = id, "the data directory has got data, with which the node starts again");
                 timeout = Some(Watchdog::waiting()?);

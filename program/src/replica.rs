@@ -70,6 +70,11 @@ impl Replica {
         reply
     }
 
+    /// Forgets how many tokens the callbacks of a parallel service have taken.
+    pub(crate) fn reset_tokens(&mut self) {
+        self.effects.tokens = Default::default();
+    }
+
     /// Writes the state as a node does for a snapshot.
     pub(crate) fn snapshot(&self) -> Result<Snapshot, String> {
         let mut state = Vec::new();
@@ -84,7 +89,7 @@ impl Replica {
     }
 
     /// Switches the service to the version `to`, as the log entry of an upgrade does.
-    pub(crate) fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
-        self.machine.upgrade(to)
+    pub(crate) fn upgrade(&mut self, to: &Descriptor, at: &QueryContext) -> Result<(), String> {
+        self.machine.upgrade(to, at)
     }
 }

@@ -131,7 +131,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                  this configuration does not list.");
         }
     }
-    let split = crate::health::two_clusters(&reports);
+    let split = crate::health::other_group(&config, &reports).or_else(|| crate::health::two_clusters(&reports));
     if let Some(finding) = &split {
         tell(format_args!("error: {}\n{}", finding.what, finding.todo));
     }

@@ -12,10 +12,11 @@
 //! - A replaced cluster acknowledges only writes that one of its own nodes has executed.
 //! - A client learns that its session has ended, before another timeline answers it.
 //! - All fencing tokens of a timeline are above those of earlier timelines.
+//! - No seed repeats, in any timeline.
 //! - A timeline lets no lease begin while a lease of the previous timeline may last.
 //! - The agreed time of day keeps pace with log time, unless an operator sets it back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +31,8 @@ use simulator::streams::scramble;
 
 /// Length of the leases that the service could grant. It is longer than the phase.
 const LEASE: Duration = Duration::from_secs(60);
+/// Delay of the timer that some writes set. It is often pending when a timeline ends.
+const TIMER: Duration = Duration::from_millis(3);
 /// Maximum time by which clock corrections may set back the time of day on which the replicas agree
 /// (protocol.md §3.6, *Bound*).
 const CORRECTION_MAX: Duration = Duration::from_millis(200);
@@ -55,6 +58,7 @@ struct Appended {
     #[serde(skip)]
     index: LogIndex,
     token: u64,
+    seed: u64,
     /// The first fencing token of the timeline (the log of one cluster, up to a restore or
     /// recovery). It identifies the timeline.
     first_token: u64,
@@ -84,12 +88,20 @@ impl StateMachine for Ledger {
             position: self.lines.len(),
             index: 0,
             token,
+            seed: context.seed(),
             first_token: timeline.first_token(),
             lease_wait: timeline.earlier_leases_end(LEASE).since(context.now()),
             offset: Duration::from_nanos(context.wall_clock().as_nanos().saturating_sub(context.now().as_nanos())),
         }));
         self.lines.push((write, token));
         self.hash = scramble(self.hash ^ write) ^ token;
+        if write.is_multiple_of(3) {
+            _ = context.set_timer(0, context.now() + TIMER);
+        }
+    }
+
+    fn timer(&mut self, _: u64, context: &mut Context<'_>) {
+        self.hash = scramble(self.hash ^ context.token()) ^ context.seed();
     }
 
     fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
@@ -117,6 +129,8 @@ pub(super) struct Audit {
     /// current timeline.
     timelines: Vec<Timeline>,
     clients: Vec<Client>,
+    /// The seeds of all acknowledged writes.
+    seeds: BTreeSet<u64>,
     /// The last entry that a node of the previous timeline has executed.
     previous_end: LogIndex,
 }
@@ -150,7 +164,12 @@ struct Client {
 impl Audit {
     /// Creates an audit for `clients` clients, starting with the cluster's first timeline.
     pub(super) fn new(clients: usize) -> Self {
-        Self { timelines: vec![Timeline::default()], clients: vec![Client::default(); clients], previous_end: 0 }
+        Self {
+            timelines: vec![Timeline::default()],
+            clients: vec![Client::default(); clients],
+            seeds: BTreeSet::new(),
+            previous_end: 0,
+        }
     }
 
     /// Returns the number of the current timeline, which is the number of restores and recoveries
@@ -220,6 +239,9 @@ impl Audit {
             return Err(format!("timeline {number} acknowledges entry {}, which it has not executed", appended.index));
         }
         self.timelines[number].add(now, appended).map_err(|what| format!("timeline {number} {what}"))?;
+        if !self.seeds.insert(appended.seed) {
+            return Err(format!("write {write} has the seed of an earlier one"));
+        }
         let tokens: Vec<_> = self.timelines.iter().filter_map(Timeline::tokens).collect();
         match tokens.windows(2).find(|two| two[1].0 <= two[0].1) {
             Some(two) => Err(format!("a timeline has the token {}, but an earlier one had {}", two[1].0, two[0].1)),

@@ -3,6 +3,8 @@
 //! Each partition keeps a hash of all its writes, timers and session callbacks, with everything that
 //! their contexts offer. Each reply contains that hash. So a request that overtakes any other call
 //! of its partition gets another reply, and so does one that sees another time of day.
+//!
+//! Only the service sees the tokens and ids of its partitions, so a witness also checks that they rise.
 
 use std::time::Duration;
 
@@ -30,6 +32,10 @@ const LOSES_TIMERS: u64 = 1 << 62;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Witness {
     hash: u64,
+    /// The token, the seed and the id of the last call that could change this partition.
+    token: u64,
+    seed: u64,
+    id: (u64, u64),
     reminders: Reminders,
     /// Whether session callbacks set timers and send messages. Becomes `true` with the first write
     /// that does so.
@@ -54,7 +60,7 @@ impl Witness {
         if tag & LOSES_TIMERS != 0 {
             self.reminders.permit_losses();
         }
-        self.hash = self.hash_after(tag, context);
+        self.record(tag, context);
         let client = context.client().filter(|_| tag & REMINDS != 0)?;
         self.callbacks_remind = true;
         self.reminders.act(client, tag, context)
@@ -62,16 +68,33 @@ impl Witness {
 
     /// Handles a timer. Returns the id and the time of a timer that it has set.
     pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
-        self.hash = self.hash_after(id, context);
+        self.record(id, context);
         self.reminders.fire(id, context)
     }
 
     /// Handles the start of `client`'s session if `end` is `None`, and otherwise its end.
     pub(super) fn call_back(&mut self, client: ClientId, end: Option<SessionEnd>, context: &mut Context<'_>) {
-        self.hash = self.hash_after(client.0 << 2 | end.map_or(3, |end| end as u64), context);
+        self.record(client.0 << 2 | end.map_or(3, |end| end as u64), context);
         if self.callbacks_remind {
             self.reminders.act(client, self.hash, context);
         }
+    }
+
+    /// Adds a call that can change the partition to the hash.
+    fn record(&mut self, input: u64, context: &mut Context<'_>) {
+        let [first, second] = [context.new_id(), context.new_id()].map(|id| ((id >> 64) as u64, id as u64));
+        assert!(self.id < first && first < second, "the ids {first:?} and {second:?} follow {:?}", self.id);
+        assert_ne!(context.seed(), self.seed, "two calls share a seed");
+        self.id = second;
+        self.seed = context.seed();
+        self.see_token(context.token());
+
+        self.hash = self.hash_after(input ^ second.1, context);
+    }
+
+    fn see_token(&mut self, token: u64) {
+        assert!(self.token < token && token < 1 << 53, "the token {token} follows {}", self.token);
+        self.token = token;
     }
 
     fn hash_after(&self, input: u64, context: &QueryContext) -> u64 {
@@ -103,6 +126,7 @@ pub(super) fn across<S>(
     if let Some((id, at)) = timer {
         parts.set_timer(context, id, at).expect("there are few timers");
     }
+    parts.iter_mut().skip(1).for_each(|other| witness(other).see_token(context.token()));
     parts.iter_mut().map(witness).fold(0, |before, witness| {
         witness.hash = scramble(witness.hash ^ before);
         witness.hash

@@ -20,7 +20,7 @@ pub(super) const RECORD: u8 = 1;
 pub(super) const HEAD_LEN: usize = 9;
 /// Upper bound in bytes on an encoded [`Place`], the recorded context of a service call. This much
 /// room is reserved for it in a reply.
-const PLACE_LEN_MAX: usize = 130;
+const PLACE_LEN_MAX: usize = 140;
 
 /// The context in which a node called the service: log index, time, version, seed and client. A
 /// replay repeats the call with it.
@@ -30,6 +30,7 @@ pub(super) struct Place {
     now: u64,
     version: u32,
     seed: u64,
+    token: u64,
     client: Option<ClientId>,
     /// The replicated wall clock during the recorded call of the service, as the fields `zero` and
     /// `floor` of [`AgreedClock`]. `zero` is the time of day at which the timestamps in log entries
@@ -42,12 +43,15 @@ impl Place {
     fn of(at: &QueryContext) -> Self {
         let clock = (at.clock().zero, at.clock().floor);
         let (index, now, version, seed) = (at.index(), at.now().as_nanos(), at.version(), at.seed());
-        Self { index, now, version, seed, client: at.client(), clock, timeline: at.timeline() }
+        Self { index, now, version, seed, token: at.token(), client: at.client(), clock, timeline: at.timeline() }
     }
 
     pub(super) fn context(self) -> QueryContext {
         let (zero, floor) = self.clock;
-        let at = QueryContext::at(self.index).with_time(Instant::from_nanos(self.now)).with_timeline(self.timeline);
+        let at = QueryContext::at(self.index)
+            .with_time(Instant::from_nanos(self.now))
+            .with_timeline(self.timeline)
+            .with_token(self.token);
         let at = at.with_version(self.version).with_seed(self.seed).with_clock(AgreedClock { zero, floor });
         self.client.map_or(at, |client| at.with_client(client))
     }

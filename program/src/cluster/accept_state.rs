@@ -57,14 +57,14 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::new("no replica waits for a decision about its state, so nothing was changed")
             .todo("`hovercraft cluster status` shows which replicas differ."));
     }
-    let transfer = AdminCommand::Transfer { to: Some(node) };
+    let transfer = AdminCommand::Transfer(node.into());
     contact.operator.carry_out(&transfer, contact.timeout, |report| report.leader == Some(node))?;
     let silent = loop {
         let (mut differ, mut silent) = (Vec::new(), Vec::new());
         for (id, member) in &membership.members {
             let (address, timeout) = (member.addresses.requests, MEMBER_TIMEOUT.min(end.since(clock.now())));
             // The status shows whether a member that has refused or missed the command needs it.
-            _ = contact.operator.command_to(address, &AdminCommand::AcceptState { node }, timeout);
+            _ = contact.operator.command_to(address, &AdminCommand::AcceptState(node.into()), timeout);
             match contact.operator.status(address, timeout) {
                 Ok(report) if report.disputed_at.or(report.diverged_at).is_none() => {}
                 Err(error) if id.node() != node => silent.push(format!("{}: {error}", id.node())),

@@ -44,7 +44,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let (mut reports, mut silent) = (Vec::new(), Vec::new());
         for (id, member) in &membership.members {
             let (address, timeout) = (member.addresses.requests, MEMBER_TIMEOUT.min(end.since(clock.now())));
-            let accepted = contact.operator.command_to(address, &AdminCommand::AcceptTime, timeout);
+            let accepted = contact.operator.command_to(address, &AdminCommand::AcceptTime(()), timeout);
             match accepted.and_then(|_| contact.operator.status(address, timeout)) {
                 Ok(report) => reports.push(report),
                 Err(error) => silent.push(format!("{}: {error}", id.node())),

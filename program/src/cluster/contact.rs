@@ -68,7 +68,7 @@ impl From<OperatorError> for Failure {
             OperatorError::NoReply { .. } => failure
                 .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
                 .todo("Start the cluster, or add a current member to the configuration."),
-            OperatorError::Refused { refusal, .. } => match refusal.reason {
+            OperatorError::Refused(refusal) => match refusal.reason {
                 RefusalReason::InvalidCommand => Self::usage(failure.what()),
                 RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),
                 RefusalReason::Busy | RefusalReason::NotLeader => failure

@@ -99,7 +99,13 @@ mod tests {
         let (_, membership) = Membership::of_voters(voters)
             .with_learner(NodeId(3), addresses(7420), true, Incarnation(1))
             .expect("node id 3 is free");
-        MembersReport { cluster: hovercraft_core::id::ClusterId(7), membership, leader: Some(NodeId(2)), term: 1 }
+        MembersReport {
+            cluster: hovercraft_core::id::ClusterId(7),
+            membership,
+            leader: Some(NodeId(2)),
+            term: 1,
+            ..Default::default()
+        }
     }
 
     #[test]

@@ -67,7 +67,7 @@ fn has_applied(node: &Activity, quota: QuotaStatus) -> bool {
 /// Sets the quota, or with `None` returns to the default, and waits until that is committed.
 pub(crate) fn set(operator: &mut Operator, bytes: Option<u64>, timeout: Duration) -> Result<QuotaStatus, Failure> {
     let mut quota = QuotaStatus::default();
-    operator.settle(&AdminCommand::Quota { bytes }, timeout, |status| {
+    operator.settle(&bytes.map_or(AdminCommand::DefaultQuota(()), AdminCommand::Quota), timeout, |status| {
         quota = status.quota.unwrap_or_default();
         quota.is_explicit.then_some(quota.bytes) == bytes
     })?;

@@ -26,7 +26,7 @@ use crate::output::{Failure, tell};
 /// `hovercraft cluster init` begins an empty cluster.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the node refuses: it still hears from a leader, so there is nothing to recover.\n\n\
+    after_help = "Exit code 1 if any node of the group still reports a leader, so there is nothing to recover.\n\n\
     Examples:\n  \
         hovercraft cluster recover 1 --lose-what-others-acknowledged"
 )]

@@ -40,7 +40,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let (undo, mut revoked) = (args.undo, Vec::new());
     for key in keys {
-        contact.operator.settle(&AdminCommand::Revoke { key, undo }, contact.timeout, |status| {
+        let command = if undo { AdminCommand::Reinstate(key) } else { AdminCommand::Revoke(key) };
+        contact.operator.settle(&command, contact.timeout, |status| {
             revoked.clone_from(&status.revoked);
             revoked.contains(&key) != undo
         })?;

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::admin::{AdminCommand, Setting};
 use serde_json::json;
 
 use super::contact::{Contact, Options};
@@ -29,7 +29,7 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let (name, value) = &args.setting;
-    let command = AdminCommand::Set { name: name.clone(), value: *value };
+    let command = AdminCommand::Set(Setting { name: name.clone(), value: *value });
     contact.operator.settle(&command, contact.timeout, |status| {
         status.settings.iter().any(|setting| setting.name == *name && setting.value == *value)
     })?;

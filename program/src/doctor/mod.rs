@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::catalog::{Catalog, catalog};
 use crate::health::Severity::{self, Advice, Critical, Warning};
-use crate::health::{Finding, Interval, Observer, diagnose};
+use crate::health::{Finding, Interval, Observer, diagnose, other_group};
 use crate::output::{Failure, counted, say, terminal_width, wrapped};
 use crate::place::find_config;
 
@@ -133,6 +133,9 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
 fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -> Result<Vec<Finding>, Failure> {
     let mut observer = Observer::new(config)?;
     let first = observer.observe()?;
+    if let Some(finding) = other_group(config, first.nodes.iter().map(|node| &node.now)) {
+        return Ok(vec![finding]);
+    }
     if first.nodes.is_empty() {
         let mut findings = diagnose(&first);
         findings.push(Advice.of("cluster", "to check a machine before its node runs, use --before-start"));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use hovercraft_core::Mode;
 use hovercraft_core::node::{MissingRoom, StatusReport};
 use hovercraft_core::storage::DiskSpace;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;
@@ -81,6 +82,17 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     findings.extend(silent_roles.map(|(name, _)| down(format!("the {name}"))));
     findings.sort_by_key(|finding| finding.severity);
     findings
+}
+
+/// Reports a problem if the addresses in `config` lead to a node of another group.
+pub(crate) fn other_group<'a>(
+    config: &ClusterConfig,
+    reports: impl IntoIterator<Item = &'a StatusReport>,
+) -> Option<Finding> {
+    let StatusReport { node, group, .. } = reports.into_iter().find(|report| report.group != config.group)?;
+    let what = format!("n{node} belongs to group {group}, but this file is for group {}", config.group);
+    let todo = "Correct `group` or the addresses. Clients and commands with this file ignore that node.";
+    Some(Critical.of("configuration", what).todo(todo))
 }
 
 /// Reports a problem if nodes from the same configuration belong to different clusters.

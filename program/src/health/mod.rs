@@ -12,7 +12,7 @@ mod outage;
 
 pub use diagnosis::{OVERLOADED, diagnose, waits};
 pub(crate) use diagnosis::{
-    SYNC_MAX, is_nearly_full, missing_room, overload_of, quota_too_large, two_clusters, unsafe_rollback,
+    SYNC_MAX, is_nearly_full, missing_room, other_group, overload_of, quota_too_large, two_clusters, unsafe_rollback,
 };
 pub use finding::{Finding, Severity};
 pub use interval::{Activity, Interval};

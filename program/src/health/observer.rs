@@ -74,7 +74,10 @@ impl Observer {
         if leader.epoch == self.epoch && !interval.silent.iter().any(is_reached_by_leader) {
             return false;
         }
-        let asked = self.nodes.get_mut(&leader.node).map(|(_, operator)| operator.members(TIMEOUT));
+        let asked = self.nodes.get_mut(&leader.node).map(|(_, operator)| {
+            operator.forget_cluster();
+            operator.members(TIMEOUT)
+        });
         let Some(Ok(report)) = asked else { return false };
         self.epoch = report.membership.epoch;
         // An address that works is kept: behind NAT, the one in the membership may not.

@@ -141,6 +141,7 @@ impl Log<'_> {
         self.now = self.next_time();
         while let Some((_, id)) = self.next_timer().filter(|(at, _)| *at <= self.now) {
             steps.push(self.execute(None, Call::Timer(id), String::new())?);
+            self.index += 1;
         }
         let number = self.rng.random_range(0..CLIENTS);
         steps.push(match self.sessions[number] {

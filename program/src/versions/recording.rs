@@ -69,8 +69,7 @@ pub(super) struct Part {
 /// One call of the service, with its results.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Step {
-    /// Index of the log entry that caused this call to the service. For a timer, it is the index of
-    /// the entry before which the timer fired.
+    /// Number of the call, from which its index, token and seed derive.
     pub(super) index: u64,
     pub(super) now: Instant,
     /// The client that sent the request. `None` for a timer or a session callback.
@@ -96,10 +95,7 @@ impl Step {
     /// Returns the context that the service gets for this call while `version` is its active
     /// version.
     pub(super) fn context(&self, version: u32) -> QueryContext {
-        let at = QueryContext::at(self.index).with_time(self.now).with_version(version);
-        let at = at.with_seed(hash(&self.index.to_le_bytes()));
-        let at = at.with_clock(AgreedClock { zero: FOUNDED, floor: FOUNDED });
-        let at = at.with_timeline(Timeline::default().next(1, Instant::ZERO, FOUNDED));
+        let at = context_at(self.index, self.now, version);
         self.client.map_or(at, |client| at.with_client(client))
     }
 
@@ -136,6 +132,15 @@ impl Step {
     }
 }
 
+fn context_at(index: u64, now: Instant, version: u32) -> QueryContext {
+    QueryContext::at(index)
+        .with_time(now)
+        .with_version(version)
+        .with_seed(hash(&index.to_le_bytes()))
+        .with_clock(AgreedClock { zero: FOUNDED, floor: FOUNDED })
+        .with_timeline(Timeline::default().next(1, Instant::ZERO, FOUNDED))
+}
+
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sender = self.client.map_or(0, |client| client.0);
@@ -155,6 +160,14 @@ impl fmt::Display for Step {
 }
 
 impl Recording {
+    /// Returns the context of an upgrade to `version` at the end of the history.
+    pub(super) fn upgrade_context(&self, version: u32) -> QueryContext {
+        match self.parts.iter().flat_map(|part| &part.steps).next_back() {
+            Some(last) => context_at(last.index.saturating_add(1), last.now, version),
+            None => context_at(1, Instant::ZERO, version),
+        }
+    }
+
     /// Returns a text that counts the recorded requests (by enum variant, if they have one), timers
     /// and sessions. It also names the request variants that were never recorded.
     pub(super) fn summary(&self) -> String {

@@ -198,7 +198,8 @@ impl Comparison<'_> {
     /// they differ. Returns a snapshot of the resulting state.
     fn upgraded(&self, mut replica: Replica) -> Result<Snapshot, String> {
         if self.recording.descriptor.version() != self.own.version() {
-            catch(|| replica.upgrade(self.own))??;
+            let context = self.recording.upgrade_context(self.own.version());
+            catch(|| replica.upgrade(self.own, &context))??;
         }
         write(&replica)
     }

@@ -20,16 +20,32 @@ use crate::requests::unordered::UnorderedLimits;
 use crate::service::Versions;
 use crate::storage::DiskSpace;
 
-/// Evidence that a node runs on a stale store: a data directory that has returned to an earlier
-/// state.
+/// Evidence that a node runs on a stale store: a data directory that lacks what the node has stored
+/// since.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct StaleStore {
-    /// The member that has detected the rollback. It knows that this node once stored newer data
-    /// than its data directory now contains.
-    pub by: NodeId,
-    /// Sequence number of the last batch of writes that the node had stored in its write-ahead log
-    /// before it lost data.
-    pub stored: u64,
+pub enum StaleStore {
+    /// The directory has returned to an earlier state.
+    RolledBack {
+        /// The member that has detected this.
+        by: NodeId,
+        /// Sequence number of the last WAL batch that the node had stored, as `by` remembers it.
+        stored: u64,
+    },
+    /// The group has admitted the node again with another directory, for example because its machine
+    /// booted once without its volume.
+    Superseded {
+        /// The member that has reported this.
+        by: NodeId,
+    },
+}
+
+impl StaleStore {
+    /// Returns the member that has supplied the evidence.
+    pub const fn witness(self) -> NodeId {
+        match self {
+            Self::RolledBack { by, .. } | Self::Superseded { by } => by,
+        }
+    }
 }
 
 /// How requests are replicated (protocol.md §2).

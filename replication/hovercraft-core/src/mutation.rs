@@ -70,8 +70,12 @@ mutations! {
         "`cluster wait` returns between the removal of an old incarnation and the addition of the new one";
     StoppingNodeCounted "stopping-node-counted" "§7.6"
         "`cluster can-stop` counts the vote of the node that is to stop";
+    PreconditionIgnored "precondition-ignored" "§7.10"
+        "A node obeys a late command, although its cluster has changed since the command was sent";
     BackupOfAnySnapshot "backup-of-any-snapshot" "§7.10"
         "A backup copies the newest snapshot of the leader, however old it is";
+    EarlierIncarnationAnswered "earlier-incarnation-answered" "§7.5"
+        "A node that has rejoined answers the requests that were assigned to its earlier incarnation";
     StaleStoreAccepted "stale-store-accepted" "§7.5"
         "The members accept a process that continues from a stale store";
     PeerHelloAckBeforeDisk "peer-hello-ack-before-disk" "§7.5"
@@ -165,6 +169,9 @@ mutations! {
     RecoveredTailAnswered "recovered-tail-answered" "§3.7" "A node that continues alone answers uncommitted entries";
     EarlierLeasesForgotten "earlier-leases-forgotten" "§3.7"
         "A new timeline tells services that no earlier lease can be running";
+    CallbacksShareToken "callbacks-share-token" "§3.7"
+        "Timers and session callbacks get the token and the seed of the next write";
+    SeedWithoutCluster "seed-without-cluster" "§3.7" "Seeds depend only on the index, so they repeat after a restore";
     SessionsOutliveTimeline "sessions-outlive-timeline" "§3.7" "The sessions of an earlier timeline stay open";
     // Internal messages that must be refused.
     AnyGroupAccepted "any-group-accepted" "§4" "A node accepts messages of other groups";

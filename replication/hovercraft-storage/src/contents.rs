@@ -89,7 +89,9 @@ impl Contents {
         if batch.is_truncation() {
             self.stored.log.truncate(batch.first);
             self.stored.hashes.remove_from(batch.first);
-        } else if !batch.is_repair {
+        } else if !batch.is_repair && !batch.records.is_empty() {
+            // Confirmed entries are only replaced by a damaged node that continues alone.
+            self.stored.hashes.remove_from(batch.first);
             self.stored.log.put(batch.first, batch.records.iter().map(|record| record.term));
         }
         if let Some((Position { revision, last }, unstated)) = before {

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use hovercraft_core::service::audit::Mistake;
-use hovercraft_core::service::{Machine, Timers};
+use hovercraft_core::service::{Machine, PartitionTokens, Timers};
 use hovercraft_core::{ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
 
@@ -103,6 +103,7 @@ impl CallResult {
 pub(crate) struct State {
     pub(crate) service: Bytes,
     pub(crate) timers: Timers,
+    pub(crate) tokens: PartitionTokens,
     /// The service version in force. It determines the layout of the snapshot in `service`.
     pub(crate) version: u32,
 }
@@ -224,6 +225,8 @@ pub struct Executed {
     /// The state of the service right after its version has changed, and the first replica that
     /// reached this state.
     migrated: Option<(Bytes, Replica)>,
+    /// The context with which the first replica has changed its version.
+    pub(crate) upgrade: Option<QueryContext>,
     /// Requests that any replica has refused.
     refused: BTreeSet<Bytes>,
     /// For each request: all indices at which any replica has executed it.
@@ -330,10 +333,11 @@ impl Executed {
 
     /// Records the state of a replica right after the service version has changed, or the error of
     /// its failed migration.
-    pub(super) fn upgraded(&mut self, progress: &Progress, state: Result<Bytes, String>) {
+    pub(super) fn upgraded(&mut self, progress: &Progress, context: &QueryContext, state: Result<Bytes, String>) {
         if progress.has_other_log || self.finding.is_some() {
             return;
         }
+        self.upgrade.get_or_insert(*context);
         match state {
             Ok(state) => {
                 self.finding = self.compare_migrated(progress.replica, &state);

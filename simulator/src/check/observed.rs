@@ -32,6 +32,8 @@ pub(crate) struct Made {
     pub(crate) done: Done,
     /// Time and id of the timer that fires next after the call; `None` for a read.
     pub(crate) next_timer: Option<(Instant, u64)>,
+    /// Whether the call has changed a parallel service.
+    pub(crate) has_partitions: bool,
 }
 
 /// One replica of a service under test.
@@ -100,7 +102,9 @@ impl Observed {
         if is_first {
             self.check_invariants(log, &call, &done);
         }
-        self.made.get_mut().push(Made { call, done, next_timer: context.effects().timers.iter().next() });
+        let next_timer = context.effects().timers.iter().next();
+        let has_partitions = self.machine.partitions().is_some();
+        self.made.get_mut().push(Made { call, done, next_timer, has_partitions });
     }
 
     /// Checks that a `Service` refuses only requests that the version in force cannot decode. If
@@ -162,10 +166,10 @@ impl Machine for Observed {
         self.machine.follow(in_force);
     }
 
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
-        let migrated = migrate(&mut *self.machine, to);
+    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
+        let migrated = migrate(&mut *self.machine, to, context);
         if let Some(log) = &self.log {
-            lock(log).upgraded(&self.progress, migrated.clone().and_then(|()| snapshot_of(&*self.machine)));
+            lock(log).upgraded(&self.progress, context, migrated.clone().and_then(|()| snapshot_of(&*self.machine)));
         }
         migrated
     }
@@ -193,7 +197,12 @@ impl Machine for Observed {
         reporting_panics(log, &call, || self.machine.query(context, request, reply));
         let done = Done { answer: CallResult::of(reply), messages: Vec::new() };
         self.check_refusal(log, &call, &done);
-        self.made.borrow_mut().push(Made { call: call.clone(), done: done.clone(), next_timer: None });
+        self.made.borrow_mut().push(Made {
+            call: call.clone(),
+            done: done.clone(),
+            next_timer: None,
+            has_partitions: false,
+        });
         lock(log).read(&self.progress, call, done);
     }
 
@@ -274,7 +283,12 @@ impl SnapshotView for View {
 
 /// Returns the state as a snapshot contains it, or why the service cannot write it.
 pub(super) fn state_of(machine: &dyn Machine, effects: &Effects, version: u32) -> Result<State, String> {
-    Ok(State { service: snapshot_of(machine)?, timers: effects.timers.clone(), version })
+    Ok(State {
+        service: snapshot_of(machine)?,
+        timers: effects.timers.clone(),
+        tokens: effects.tokens.clone(),
+        version,
+    })
 }
 
 /// Returns the service's part of a snapshot. The error is that of the service, or its panic.
@@ -290,8 +304,8 @@ pub(super) fn restore(machine: &mut dyn Machine, from: &mut dyn Read) -> Result<
 }
 
 /// Migrates the state to the version `to`. The error is that of the service, or its panic.
-pub(super) fn migrate(machine: &mut dyn Machine, to: &Descriptor) -> Result<(), String> {
-    panics::catch(|| machine.upgrade(to))?
+pub(super) fn migrate(machine: &mut dyn Machine, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
+    panics::catch(|| machine.upgrade(to, context))?
 }
 
 /// Executes a call, and records a panic of the service in `log` before passing it on. The node

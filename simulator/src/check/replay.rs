@@ -49,7 +49,9 @@ impl<'a> ServiceCopy<'a> {
     pub(super) fn restored(plan: &'a Plan, age: Age, state: &State) -> Result<Self, String> {
         let mut copy = Self::of_version(plan, age, state.version);
         restore(&mut *copy.machine, &mut &state.service[..])?;
-        (copy.effects.timers, copy.me.is_restored) = (state.timers.clone(), true);
+        copy.effects.timers = state.timers.clone();
+        copy.effects.tokens = state.tokens.clone();
+        copy.me.is_restored = true;
         Ok(copy)
     }
 
@@ -122,7 +124,10 @@ impl<'a> ServiceCopy<'a> {
             self.hand_over(Age::New, at)?;
         }
         self.version = call.context.version();
-        let migrated = migrate(&mut *self.machine, self.plan.build(Age::New).versions().own());
+        // A node moves the partitions' offsets into the contexts of the following calls.
+        self.effects.tokens = Default::default();
+        let context = log.upgrade.unwrap_or(call.context);
+        let migrated = migrate(&mut *self.machine, self.plan.build(Age::New).versions().own(), &context);
         let found = migrated.and_then(|()| snapshot_of(&*self.machine));
         let found = found.map_err(|error| Finding::MigrationFailed { by: self.me, error })?;
         log.compare_migrated(self.me, &found).map_or(Ok(()), |finding| Err(finding.into()))

@@ -72,12 +72,19 @@ impl Trial<'_> {
         let mut copies = Vec::from_iter(ages.map(|age| ServiceCopy::new(self.plan, age)));
         self.cost += (calls.len() + 10) * copies.len();
         let (mut lines, mut opened) = (Vec::new(), BTreeSet::new());
+        let mut log = Executed::default();
+        log.upgrade = self.log.upgrade;
+        let mut token = 0;
         for &call in calls {
-            copies.iter_mut().try_for_each(|copy| copy.advance(call, &Executed::default()).ok())?;
+            copies.iter_mut().try_for_each(|copy| copy.advance(call, &log).ok())?;
             let at = call.context;
             let context = QueryContext::at(at.index()).with_time(at.now()).with_version(at.version());
-            let context = context.with_clock(at.clock()).with_timeline(at.timeline()).with_seed(at.seed());
-            let callback = |action| Call { action, context, reply_max: 0 };
+            let context = context.with_clock(at.clock()).with_timeline(at.timeline());
+            // Callbacks take the tokens between those of the recorded calls, as they did in the cluster.
+            let mut callback = |action| {
+                token += 1;
+                Call { action, context: context.with_token(token).with_seed(at.seed() ^ token), reply_max: 0 }
+            };
             while let Some(id) = copies[0].due_timer(at.now()).filter(|_| !matches!(call.action, Action::Read(_))) {
                 if self.execute(&mut copies, &callback(Action::Timer(id)), &mut lines)? {
                     return Some(lines);
@@ -93,6 +100,9 @@ impl Trial<'_> {
                 && self.log.calls.values().any(|(other, ..)| other.action == Action::SessionOpened(client))
             {
                 self.execute(&mut copies, &callback(Action::SessionOpened(client)), &mut Vec::new())?;
+            }
+            if !matches!(call.action, Action::Read(_)) {
+                token = at.token();
             }
             if self.execute(&mut copies, call, &mut lines)? {
                 return Some(lines);

@@ -5,7 +5,7 @@
 //! its own account of the time of day, the tokens, the next timer and the unacknowledged messages.
 //! It takes the sessions from [`super::session_model`], and follows the first execution of each entry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hovercraft_core::applier::{Applier, ApplyReport, Committed, Effect, MESSAGE_BYTES_MAX, MESSAGE_COST};
@@ -50,9 +50,10 @@ pub struct Calls {
     /// Index and log time of the first entry of the current timeline (the part of the log that this
     /// cluster has written).
     began: Option<(LogIndex, Instant)>,
-    /// The value of `token() - index()` in the context of a call, which must be constant within a
-    /// timeline. `None` until the timeline's first call.
-    token_offset: Option<u64>,
+    /// The token of the last call that could change the state.
+    token: u64,
+    /// The seeds of all such calls.
+    seeds: BTreeSet<u64>,
     /// Time and id of the timer that fires next.
     timer: Option<(Instant, u64)>,
     /// Numbers of the last acknowledged and of the last sent message of each open session.
@@ -72,7 +73,7 @@ impl Calls {
             return Ok(());
         }
         if applier.settings().timeline.begins_at(index) {
-            (self.began, self.token_offset) = (Some((index, sessions.time())), None);
+            self.began = Some((index, sessions.time()));
         }
         // The checker knows nothing of the state that a timeline inherits, so it begins behind the
         // first entry.
@@ -142,6 +143,7 @@ impl Calls {
         let found = made.call.context.client().map(|client| client.0);
         invariant!(found == client, "the service sees the client {client:?}, not {found:?}");
         if !matches!(made.call.action, Action::Read(_)) {
+            self.check_token(made, execution)?;
             self.timer = made.next_timer;
         }
         for (client, message) in made.done.messages.iter().filter(|(client, _)| sessions.is_announced(client.0)) {
@@ -151,18 +153,34 @@ impl Calls {
         Ok(())
     }
 
+    /// Checks that a call which can change the state has its own token and seed. The calls of a parallel
+    /// service only get theirs inside its partitions, where the swarm's services check them.
+    fn check_token(&mut self, made: &Made, execution: &Execution<'_>) -> Holds {
+        let context = &made.call.context;
+        if self.began.is_some() {
+            let first_token = execution.applier.settings().timeline.first_token();
+            invariant!(context.token() >= first_token, "a call takes a token of the current timeline");
+        }
+        if made.has_partitions {
+            return Ok(());
+        }
+
+        let last = std::mem::replace(&mut self.token, context.token());
+        invariant!(context.token() > last, "each call has a higher token than the one before");
+        invariant!(self.seeds.insert(context.seed()), "each call has its own seed");
+        Ok(())
+    }
+
     fn check_context(&mut self, context: &QueryContext, execution: &Execution<'_>, now: Instant) -> Holds {
         let Execution { operation: Committed { index, entry, part, .. }, applier, apply_report, .. } = *execution;
         invariant!(context.now() == now, "the service sees the log time of the entry");
         invariant!(context.wall_clock() == self.time_of_day(now), "the service sees the agreed time of day");
         // The calls of a settings entry see the former settings or the new ones.
         let Some((first, began)) = self.began.filter(|_| entry.kind != EntryKind::Settings) else { return Ok(()) };
-        let (timeline, token) = (applier.settings().timeline, context.token());
+        let timeline = applier.settings().timeline;
         invariant!(context.version() == applier.settings().service_version(), "the service sees the version in force");
-        let offset = token.wrapping_sub(context.index());
-        invariant!(*self.token_offset.get_or_insert(offset) == offset, "each operation takes one token");
-        let is_counted = token == timeline.first_token() + (index - first) + apply_report.token_surplus;
-        invariant!(is_counted || !part.is_last, "the leader learns how far the tokens have come");
+        let reported = timeline.first_token() + (index - first) + apply_report.token_surplus;
+        invariant!(context.token() <= reported || !part.is_last, "the leader learns how far the tokens have come");
         let end = began + LEASE.max(Duration::from_secs(timeline.lease_wait_s()));
         let found = context.timeline().earlier_leases_end(LEASE);
         invariant!(found == end, "the leases of earlier timelines end at {end:?}, not at {found:?}");

@@ -191,6 +191,7 @@ impl Acknowledged {
                 continue;
             }
             self.lost.retain(|lost| *lost < index);
+            stored.hashes.remove_from(index);
             stored.log.put(index, [record.term]);
             self.journal.put_record(index, record);
         }

@@ -65,7 +65,8 @@ mod tests {
         checker.set_stale_store(member, true);
         assert_eq!(checker.starts(&stored), Err(Violation::StaleStoreForgotten { member }));
         assert_eq!(
-            checker.starts(&Startup { stale_store: Some(StaleStore { by: NodeId(1), stored: 9 }), ..stored }),
+            checker
+                .starts(&Startup { stale_store: Some(StaleStore::RolledBack { by: NodeId(1), stored: 9 }), ..stored }),
             Ok(())
         );
     }

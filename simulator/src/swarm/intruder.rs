@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::admin::{AdminCommand, Setting};
 use hovercraft_core::log::entry::{Bundling, EntryKind, RequestHead};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
@@ -56,12 +56,19 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     let mut rid = None;
     let (extensions, body) = match choice {
         0 => {
-            let command = AdminCommand::Revoke { key: KEY.number, undo: log.settings().revoked.contains(&KEY.number) };
-            (Extensions { admin: true, key: None, ..of_intruder }, command.encode())
+            let command = if log.settings().revoked.contains(&KEY.number) {
+                AdminCommand::Reinstate(KEY.number)
+            } else {
+                AdminCommand::Revoke(KEY.number)
+            };
+            (
+                Extensions { admin: true, key: None, ..of_intruder },
+                command.encode_with(node.members_report().precondition()),
+            )
         }
         1 => {
-            let command = AdminCommand::Set { name: "timing.lease_wait_s".to_owned(), value: LEASE_WAIT_S };
-            (Extensions { admin: true, ..of_intruder }, command.encode())
+            let command = AdminCommand::Set(Setting { name: "timing.lease_wait_s".to_owned(), value: LEASE_WAIT_S });
+            (Extensions { admin: true, ..of_intruder }, command.encode_with(node.members_report().precondition()))
         }
         6.. if own.is_none() => {
             let nonce = Session { client: 0, seq: rng.random_range(1..1 << 40), first_unacked: TERMS.to_word() };

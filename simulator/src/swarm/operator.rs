@@ -540,7 +540,7 @@ impl Operator {
 fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
     use RefusalReason::{Conflict, LastVoter, NoQuorum, Other, UnknownNode};
     let is_final = |reason| matches!(reason, Conflict | LastVoter | NoQuorum | Other | UnknownNode);
-    if !matches!(error, OperatorError::Refused { refusal, .. } if is_final(refusal.reason)) {
+    if !matches!(error, OperatorError::Refused(refusal) if is_final(refusal.reason)) {
         world.report(Violation::RecipeFails { what: format!("a command fails before its time limit: {error}") });
     }
     false

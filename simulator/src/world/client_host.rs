@@ -234,6 +234,7 @@ fn contacts(world: &WorldConfig) -> Contacts {
         Receivers::Multicast(GROUP)
     };
     Contacts {
+        group_id: world.node.group,
         epoch: 1,
         nodes: (1..=world.nodes).map(|id| (NodeId(id), request_address(id))).collect(),
         group,

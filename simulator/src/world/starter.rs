@@ -144,7 +144,8 @@ impl Starter {
         let known = nodes.clone().map(|(id, _)| id).collect();
         // With the highest epoch, the endpoint does not search for the members itself.
         let group = Receivers::Unicast(Vec::new());
-        let contacts = Contacts { epoch: u64::MAX, nodes: nodes.collect(), group, group_stays: false };
+        let contacts =
+            Contacts { group_id: config.group, epoch: u64::MAX, nodes: nodes.collect(), group, group_stays: false };
         let link = Link(Rc::new(RefCell::new(Shared {
             launch,
             now,

@@ -9,7 +9,7 @@ use std::{env, fs};
 
 use bytes::Bytes;
 use hovercraft::command::from_hex;
-use hovercraft_core::admin::{AdminCommand, AdminReply};
+use hovercraft_core::admin::{AdminMessage, AdminReply};
 use hovercraft_core::message::Message;
 use hovercraft_multicast::message::{MessageError, VERSION};
 use hovercraft_runtime::config::{ClusterConfig, Durability};
@@ -145,7 +145,7 @@ fn describe(layer: &str, bytes: &Bytes, scratch: &Scratch) -> String {
         "message" => {
             Message::parse(bytes).map(|(head, body)| (format!("{body:?} {head:?}"), body.emit(&head).into())).unwrap()
         }
-        "command" => AdminCommand::decode(bytes).map(|command| (format!("{command:?}"), command.encode())).unwrap(),
+        "command" => AdminMessage::decode(bytes).map(|command| (format!("{command:?}"), command.encode())).unwrap(),
         "reply" => AdminReply::decode(bytes).map(|reply| (format!("{reply:?}"), reply.encode())).unwrap(),
         "sealed" => {
             let address: Address = "127.0.0.1:7400".parse().unwrap();

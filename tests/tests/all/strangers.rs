@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_cli::kv::Request;
-use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::admin::{AdminCommand, Query};
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_multicast::fan_out::TTL_DEFAULT;
+use hovercraft_runtime::client::Operator;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
 use hovercraft_runtime::keys::create_client;
 use hovercraft_runtime::metrics::{MetricsServer, Subject};
@@ -73,6 +74,8 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
     let addresses = Addresses { peers: own, requests: own, group_requests: None };
     let mine = Membership { epoch: 1 << 40, ..Membership::of_voters([(me, addresses)]) };
     let term = before.iter().max().copied().unwrap_or(0) + 5;
+    let mut operator = Operator::connect(&config.client_options()).unwrap();
+    let seen = operator.members_by_leader(Duration::from_secs(30)).unwrap().precondition();
     let mut sent = 0;
     for entry in &config.nodes {
         let removed = Membership { removed: [(entry.node(), Incarnation(1))].into(), ..mine.clone() };
@@ -83,15 +86,15 @@ fn a_stranger_changes_nothing_and_gets_no_reply() {
             sent += socket.send_to(&packet, entry.peers).expect("the datagram can be sent");
         }
         let admin = Extensions { admin: true, ..Extensions::default() };
-        let commands = [
-            AdminCommand::Status,
-            AdminCommand::Members,
-            AdminCommand::Snapshots,
-            AdminCommand::Remove { node: NodeId(3), up_to: None },
-            AdminCommand::Recover { node: entry.node() },
+        let requests = [
+            Query::Status.encode(),
+            Query::Members.encode(),
+            Query::Snapshots.encode(),
+            AdminCommand::Remove(3).encode_with(seen),
+            AdminCommand::Recover(entry.node().into()).encode_with(seen),
         ];
         let mut packets: Vec<Bytes> =
-            commands.map(|command| packet(MessageType::Request, Policy::Fixed, admin, &command.encode())).to_vec();
+            requests.map(|request| packet(MessageType::Request, Policy::Fixed, admin, &request)).to_vec();
         let write = Request::Set { key: "balance".into(), value: "stolen".into() }.encode();
         for client in 0..40 {
             let session = Some(Session { client, seq: 1, first_unacked: 1 });

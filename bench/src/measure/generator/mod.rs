@@ -57,8 +57,17 @@ impl Target {
             Self::Server { address, give_up } => {
                 let config = ClientConfig { sessions: false, give_up, ..ClientConfig::default() };
                 let group = Receivers::Unicast(vec![address]);
-                let core =
-                    Endpoint::new(config, Contacts { epoch: 0, nodes: Vec::new(), group, group_stays: true }, seed);
+                let core = Endpoint::new(
+                    config,
+                    Contacts {
+                        group_id: hovercraft_core::GroupId(0),
+                        epoch: 0,
+                        nodes: Vec::new(),
+                        group,
+                        group_stays: true,
+                    },
+                    seed,
+                );
                 Ok((core, Group::Unicast { members: vec![address] }.sender_socket(1)?))
             }
         }

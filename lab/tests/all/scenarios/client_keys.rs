@@ -1,7 +1,7 @@
 //! Clients that have proved themselves with a key (protocol.md §3.5). The process that opens a
 //! sealed packet puts the number and the rights of the key into its header. Here the test does so.
 
-use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, RefusalReason};
+use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, Query, RefusalReason};
 use hovercraft_core::service::{Typed, decode, encode, with_key};
 use lab::Scenario;
 use r2p2::message::{Message, MessageHead};
@@ -45,8 +45,13 @@ impl Client {
 
     /// Sends a command to one node, and returns its reply.
     fn command(&mut self, s: &mut Scenario, node: u16, command: &AdminCommand) -> Option<Message> {
+        let seen = s.node(node).expect("the node runs").members_report().precondition();
+        self.admin(s, node, &command.encode_with(seen))
+    }
+
+    fn admin(&mut self, s: &mut Scenario, node: u16, body: &[u8]) -> Option<Message> {
         let extensions = Extensions { admin: true, key: Some(self.key), ..Extensions::default() };
-        let packet = self.write(extensions, &command.encode());
+        let packet = self.write(extensions, body);
         s.send_raw(self.at, request_address(node), packet);
         s.run_for(5 * MS);
         self.answer(s)
@@ -133,16 +138,17 @@ fn a_key_without_that_right_cannot_operate_the_group() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     let mut client = Client::open(&mut s, 1, ClientKey::WRITE);
-    let remove = AdminCommand::Remove { node: hovercraft_core::NodeId(other), up_to: None };
-    for command in [remove.clone(), AdminCommand::Status, AdminCommand::Snapshots] {
-        let answer = client.command(&mut s, leader, &command).expect("the node answers");
+    let remove = AdminCommand::Remove(other.into());
+    let seen = s.node(leader).unwrap().members_report().precondition();
+    for command in [remove.encode_with(seen), Query::Status.encode(), Query::Snapshots.encode()] {
+        let answer = client.admin(&mut s, leader, &command).expect("the node answers");
         let reply = AdminReply::decode(&answer.body);
         let is_forbidden =
             matches!(&reply, Some(AdminReply::Refused(refusal)) if refusal.reason == RefusalReason::Forbidden);
         assert!(is_forbidden, "{command:?}: {reply:?}");
     }
     // Every client needs the members.
-    let members = client.command(&mut s, leader, &AdminCommand::Members).expect("the node answers");
+    let members = client.admin(&mut s, leader, &Query::Members.encode()).expect("the node answers");
     assert_eq!(MembersReport::decode(&members.body).map(|report| report.membership.members.len()), Some(3));
     let mut operator = Client::open(&mut s, 2, ALL);
     let answer = operator.command(&mut s, leader, &remove).expect("the node answers");
@@ -157,11 +163,11 @@ fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
     // This request waits at the followers, and reaches a leader only behind the revocation.
     let waiting = revoked.request(0, 78, b"");
     [f, g].into_iter().for_each(|node| s.send_raw(revoked.at, request_address(node), waiting.clone()));
-    operator.command(&mut s, leader, &AdminCommand::Revoke { key: 2, undo: false });
+    operator.command(&mut s, leader, &AdminCommand::Revoke(2));
     s.kill(leader);
     let leader = s.until_another_leads(leader);
     s.run_for(100 * MS);
-    let undo = AdminCommand::Revoke { key: 2, undo: true };
+    let undo = AdminCommand::Reinstate(2);
     revoked.command(&mut s, leader, &undo);
     assert_eq!(value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())), Err(None));
     assert!(revoked.ask(&mut s, 0, 79, b"").is_none());

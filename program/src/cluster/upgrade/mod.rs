@@ -6,7 +6,6 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use hovercraft_core::NodeId;
-use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::operator::Overview;
 use serde_json::{Value, json};
@@ -74,24 +73,21 @@ struct Release {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let (options, command) = match &args.command {
-        None => (&args.options, None),
-        Some(Command::Show(options)) => (options, None),
-        Some(Command::Hold(options)) => (options, Some(AdminCommand::Hold)),
-        Some(Command::Release(Release { without, options })) => {
-            (options, Some(AdminCommand::Release { without: without.clone() }))
-        }
+    let options = match &args.command {
+        None => &args.options,
+        Some(Command::Show(options) | Command::Hold(options) | Command::Release(Release { options, .. })) => options,
         Some(Command::Check(args)) => return check::run(args),
     };
     let mut contact = Contact::new(options)?;
-    match &command {
-        Some(AdminCommand::Release { without }) => contact.operator.release_upgrade(without, contact.timeout)?,
-        Some(_) => contact.operator.hold_upgrade(contact.timeout)?,
-        None => {}
+    match &args.command {
+        Some(Command::Hold(_)) => contact.operator.hold_upgrade(contact.timeout)?,
+        Some(Command::Release(release)) => contact.operator.release_upgrade(&release.without, contact.timeout)?,
+        _ => {}
     }
+
     let overview = contact.operator.overview(contact.timeout)?;
     options.print(to_json(&overview), to_text(&overview));
-    if command.is_none() && overview.members().leader.is_none() {
+    if matches!(args.command, None | Some(Command::Show(_))) && overview.members().leader.is_none() {
         return Err(no_leader());
     }
     Ok(ExitCode::SUCCESS)

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::id::{ClusterId, MemberId, NodeId, Term};
+use super::Precondition;
+use crate::id::{ClusterId, GroupId, LogIndex, MemberId, NodeId, Term};
 use crate::membership::{Member, Membership};
 
 /// Maximum length in bytes up to which a report of the members includes their host names. The
@@ -15,8 +16,10 @@ const WITH_NAMES_MAX: usize = 700;
 
 /// The members of a group, according to the latest committed membership that the answering node
 /// knows.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MembersReport {
+    /// The group to which the answering node belongs.
+    pub group: GroupId,
     /// The cluster to which the answering node belongs, as far as the node knows it.
     pub cluster: ClusterId,
     /// The members, and the epoch (version number) of this membership.
@@ -25,15 +28,25 @@ pub struct MembersReport {
     pub leader: Option<NodeId>,
     /// Term of the leader. Of several reports, the one with the highest term has the latest leader.
     pub term: Term,
+    /// Index of the last settings or membership entry in the node's log, committed or not.
+    pub config_index: LogIndex,
+    /// Whether the log has a later, uncommitted membership than `membership`.
+    pub has_later_membership: bool,
 }
 
 impl MembersReport {
     /// Encodes the report as protobuf, because programs of other versions read it. The host names
     /// are omitted if the encoding would exceed 700 bytes with them.
     pub fn encode(&self) -> Bytes {
-        let leader = self.leader.map_or(0, |leader| leader.0.into());
-        let mut message =
-            ReportMessage { membership: self.membership.emit(), leader, term: self.term, cluster: self.cluster.0 };
+        let mut message = ReportMessage {
+            membership: self.membership.emit(),
+            leader: self.leader.map_or(0, u32::from),
+            term: self.term,
+            group: self.group.0,
+            cluster: self.cluster.0,
+            config_index: self.config_index,
+            has_later_membership: self.has_later_membership,
+        };
         if message.encoded_len() > WITH_NAMES_MAX {
             message.membership = Membership { names: BTreeMap::new(), ..self.membership.clone() }.emit();
         }
@@ -49,7 +62,25 @@ impl MembersReport {
             return None;
         }
         let leader = u16::try_from(message.leader).ok().map(NodeId).filter(|node| membership.of_node(*node).is_some());
-        Some(Self { cluster: ClusterId(message.cluster), membership, leader, term: message.term })
+        Some(Self {
+            group: GroupId(message.group),
+            cluster: ClusterId(message.cluster),
+            membership,
+            leader,
+            term: message.term,
+            config_index: message.config_index,
+            has_later_membership: message.has_later_membership,
+        })
+    }
+
+    /// Returns the precondition for a command to the answering node.
+    pub const fn precondition(&self) -> Precondition {
+        Precondition::new(self.cluster, self.term, self.config_index)
+    }
+
+    /// Returns whether the node runs in `unreplicated` mode, where it leads without an election.
+    pub const fn is_unreplicated(&self) -> bool {
+        self.leader.is_some() && self.term == 0
     }
 
     /// The leader, if it is known and a member.
@@ -67,8 +98,14 @@ struct ReportMessage {
     leader: u32,
     #[prost(uint64, tag = "3")]
     term: Term,
+    #[prost(uint32, tag = "4")]
+    group: u32,
     #[prost(fixed64, tag = "5")]
     cluster: u64,
+    #[prost(uint64, tag = "6")]
+    config_index: LogIndex,
+    #[prost(bool, tag = "7")]
+    has_later_membership: bool,
 }
 
 #[cfg(test)]
@@ -94,10 +131,13 @@ mod tests {
             (MemberId::new(NodeId(node.into()), Incarnation(1)), addresses)
         };
         MembersReport {
+            group: GroupId(3),
             cluster: ClusterId(7),
             membership: Membership::of_voters([1, 2, 3].map(voter)),
             leader: Some(NodeId(2)),
             term: 4,
+            config_index: 9,
+            has_later_membership: true,
         }
     }
 

@@ -12,26 +12,34 @@
 //! | service | the word `service` | [`ServiceReport`] |
 //! | snapshots | the word `snapshots` | [`SnapshotsReport`] |
 //! | chunk | protobuf, as below | [`ChunkReport`], or an [`AdminReply`] that refuses |
-//! | all others | protobuf: version, name of the command, arguments | [`AdminReply`] |
+//! | all others | protobuf: version, [`Precondition`], [`AdminCommand`] | [`AdminReply`] |
 //!
 //! Any node answers the first five commands. A change of the membership or of the settings is for
 //! the leader, and the refusal of another node names the leader. A command about one node, such as
 //! `snapshot` or `recover`, acts on the node that receives it. A node that [waits](crate::start)
 //! for its identity answers only `status` and `init`.
 //!
-//! Datagrams can be lost or duplicated, and so can commands. Therefore a command describes the
-//! desired state and not an action. If that state is reached already, the command is accepted, so
-//! repeating it does no harm. *Accepted* means that a change has begun, in a membership with the
-//! epoch of the reply or a later one. [`MembersReport`] shows when it is complete.
+//! Datagrams can be lost, duplicated or late, so a command describes the desired state and not an
+//! action. If that state exists already, the command is accepted and does nothing. Otherwise it only
+//! takes effect if its [`Precondition`] holds. *Accepted* means that a change has begun, in a
+//! membership with the epoch of the reply or a later one. [`MembersReport`] shows when it is complete.
 
+mod applicant;
 mod command;
 mod members;
+mod precondition;
 mod reply;
 mod service;
 mod snapshots;
 
-pub use command::{AdminCommand, Applicant, COMMAND_LEN_MAX, InvalidCommand, VERSION, cluster_of};
+pub use applicant::{Applicant, Application};
+pub(crate) use command::node_id;
+pub use command::{
+    AdminCommand, AdminMessage, COMMAND_LEN_MAX, Chunk, Founders, InvalidCommand, Operation, Query, Release, Setting,
+    VERSION, cluster_of,
+};
 pub use members::MembersReport;
+pub use precondition::Precondition;
 pub use reply::{AdminReply, LeaderHint, Refusal, RefusalReason};
 pub use service::ServiceReport;
 pub use snapshots::{ChunkReport, SnapshotsReport};

@@ -64,6 +64,9 @@ pub enum RefusalReason {
     Waiting = 10,
     /// The node has not enough disk space to carry out the command.
     NoRoom = 11,
+    /// The command's [`Precondition`](super::Precondition) does not hold. Read the node's state again
+    /// before repeating the command.
+    Outdated = 12,
 }
 
 /// The leader, and the address for commands to it.

@@ -7,9 +7,9 @@
 //! 2. Sections: kind u16, length u64, and as many bytes. Kind 1 is [`Settings::emit`], and kind 2
 //!    is [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the
 //!    unacknowledged messages. Kind 4 has the hash of all replies to writes u64, and the service
-//!    version of the program u32 with its complement. Kind 5 exists only after a bundle. It has
-//!    the number of the last operation, and number and token of the first one in the timeline, as
-//!    u64. Kind 0 ends the sections, without a length.
+//!    version of the program u32 with its complement. Kind 5 exists only after a bundle or a
+//!    callback, and has the u64 values of `Numbering::to_numbers`. Kind 0 ends the sections, without
+//!    a length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
 //! If the service has tables, the format version 8 and their pairs ([`crate::table`]) precede all
@@ -28,11 +28,10 @@ use super::replicated::Replicated;
 use super::unacknowledged::Unacknowledged;
 use crate::id::LogIndex;
 use crate::log::settings::Settings;
-use crate::message::NUMBER_MAX;
 use crate::panics::catch;
 use crate::restore::{RestoreError, array, read_error, read_exactly};
 use crate::service::table::scope;
-use crate::service::{AgreedClock, Machine, SnapshotView, Timers, UnixTime};
+use crate::service::{AgreedClock, Machine, PartitionTokens, SnapshotView, Timers, UnixTime};
 use crate::session::fields::{FieldReader, write_u64s};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
@@ -82,6 +81,7 @@ pub(super) struct Head {
 pub(super) struct Sections {
     pub(super) applied: LogIndex,
     pub(super) numbering: Numbering,
+    pub(super) tokens: PartitionTokens,
     pub(super) settings: Settings,
     pub(super) sessions: SessionTable,
     pub(super) clock: AgreedClock,
@@ -174,8 +174,10 @@ impl Head {
         write_section(to, SECTION_PENDING, |to| sections.write_pending(to))?;
         let hashes = [&sections.replies_hash.to_be_bytes()[..], &program.to_be_bytes(), &(!program).to_be_bytes()];
         write_section(to, SECTION_HASHES, |to| to.write_all(&hashes.concat()))?;
-        if sections.numbering != Numbering::plain(sections.applied, sections.settings.timeline) {
-            write_section(to, SECTION_NUMBERING, |to| write_u64s(to, sections.numbering.to_numbers()))?;
+        let numbers = sections.numbering.to_numbers(&sections.tokens);
+        let plain = Numbering::plain(sections.applied, sections.settings.timeline);
+        if numbers != plain.to_numbers(&PartitionTokens::default()) {
+            write_section(to, SECTION_NUMBERING, |to| write_u64s(to, numbers.iter().copied()))?;
         }
         to.write_all(&SECTION_END.to_be_bytes())
     }
@@ -216,21 +218,24 @@ impl Head {
         if program != !complement {
             return Err(Bad::Damaged("the version of the program cannot be read").into());
         }
-        let (mut numbering, mut kind) =
-            (Numbering::plain(applied, settings.timeline), u16::from_be_bytes(array(from)?));
+        let mut numbering = Numbering::plain(applied, settings.timeline);
+        let mut tokens = PartitionTokens::default();
+        let mut kind = u16::from_be_bytes(array(from)?);
         if kind == SECTION_NUMBERING {
-            let [len, last, first, token] =
-                [array(from)?, array(from)?, array(from)?, array(from)?].map(u64::from_be_bytes);
-            if len != 24 || !(applied..NUMBER_MAX).contains(&last) {
-                return Err(Bad::Damaged("the number of the last operation cannot be read").into());
-            }
-            numbering = Numbering::from_numbers([last, first, token], settings.timeline);
+            let len = u64::from_be_bytes(array(from)?);
+            let bytes = read_exactly(from, len)?;
+            let (words, rest) = bytes.as_chunks();
+            let numbers: Vec<u64> = words.iter().copied().map(u64::from_be_bytes).collect();
+            (numbering, tokens) = Numbering::from_numbers(&numbers, settings.timeline)
+                .filter(|(numbering, _)| rest.is_empty() && numbering.last() >= applied)
+                .ok_or(Bad::Damaged("the number of the last operation cannot be read"))?;
             kind = u16::from_be_bytes(array(from)?);
         }
         if kind != SECTION_END {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }
-        let sections = Sections { applied, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash };
+        let sections =
+            Sections { applied, numbering, tokens, settings, sessions, clock, timers, unacknowledged, replies_hash };
         Ok(Self { sections, hash: (has_hash == 1).then_some(hash), program })
     }
 }
@@ -240,7 +245,17 @@ impl Sections {
     pub(super) fn empty(settings: Settings) -> Self {
         let (sessions, (clock, timers, unacknowledged)) = (SessionTable::new(settings.sessions), Default::default());
         let numbering = Numbering::plain(0, settings.timeline);
-        Self { applied: 0, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash: 0 }
+        Self {
+            applied: 0,
+            numbering,
+            tokens: PartitionTokens::default(),
+            settings,
+            sessions,
+            clock,
+            timers,
+            unacknowledged,
+            replies_hash: 0,
+        }
     }
 
     /// Encodes the agreed time of day, the timers and the unacknowledged messages.

@@ -398,6 +398,9 @@ impl Applier {
         self.reply_writer.set_detour(translated.map(|seen| (entry.request.client, seen)));
         let time = self.replicated.begin_entry(index, entry.time);
         let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
+        if entry.kind == EntryKind::Settings {
+            self.replicated.prepare_for_settings(index, &settings_in(body));
+        }
         let called = if part.position == 0 { self.replicated.call_back(turn, &mut self.counters) } else { Ok(()) };
         let executed = match called {
             Ok(()) if entry.kind == EntryKind::Request => {
@@ -499,9 +502,8 @@ impl Applier {
                 Effect::Membership
             }
             EntryKind::Settings => {
-                let settings = Settings::parse(body).expect("the node core has parsed the settings");
                 let former = Arc::clone(&self.settings().service);
-                self.replicated.change_settings(turn.index, settings)?;
+                self.replicated.change_settings(turn.index, settings_in(body))?;
                 self.reply_writer.follow(self.replicated.settings());
                 self.replicated.judge_sessions(turn, &former)?;
                 self.replicated.close_sessions(turn, &mut self.counters)?;
@@ -781,7 +783,7 @@ impl Applier {
         let (scheduler, mut lender) = self.lender();
         let Some(mut next) = scheduler.next(&mut lender) else { return Ok(None) };
         if let Next::Run(job) | Next::Dispatch(job) = &mut next {
-            job.complete_context(&self.replicated, &self.meter);
+            job.complete_context(&mut self.replicated, &self.meter);
         }
         Ok(Some(match next {
             Next::Retire => self.retire(send)?,
@@ -1073,6 +1075,11 @@ impl Applier {
     pub fn sessions(&self) -> &SessionTable {
         self.replicated.sessions()
     }
+}
+
+#[cold]
+fn settings_in(body: &[u8]) -> Settings {
+    Settings::parse(body).expect("the node core has parsed the settings")
 }
 
 /// Writes the error reply for a request that is not executed, because an administrator has told the

@@ -1,7 +1,8 @@
 //! The operation numbers and fencing tokens that a service sees: [`Numbering`] (protocol.md §3.8).
 
 use crate::id::LogIndex;
-use crate::service::Timeline;
+use crate::message::NUMBER_MAX;
+use crate::service::{PartitionTokens, Timeline};
 
 /// Gives each client operation its own serial number and fencing token. The log index cannot serve
 /// that purpose, because one log entry may hold several operations.
@@ -18,13 +19,16 @@ pub(super) struct Numbering {
     /// or recovering a cluster begins a new part. Here its start is counted in operations rather
     /// than log entries. Fencing tokens are derived from it.
     timeline: Timeline,
+    /// Number of tokens that calls of the whole service have taken in this timeline without being
+    /// operations: timers, session callbacks and upgrades.
+    token_offset: u64,
 }
 
 impl Numbering {
     /// Returns the numbering of operations after the entry at `applied`, for a log without bundles
     /// (entries with several operations). Each operation's number is then its log index.
     pub(super) const fn plain(applied: LogIndex, timeline: Timeline) -> Self {
-        Self { last: applied, timeline }
+        Self { last: applied, timeline, token_offset: 0 }
     }
 
     #[inline]
@@ -37,6 +41,21 @@ impl Numbering {
         self.timeline
     }
 
+    #[inline]
+    pub(super) const fn token_offset(&self) -> u64 {
+        self.token_offset
+    }
+
+    /// Uses up the next token for a call of the whole service that is not an operation.
+    pub(super) fn take_token(&mut self) {
+        self.token_offset += u64::from(!mutated!(CallbacksShareToken));
+    }
+
+    /// Makes the next token of the whole service follow those of all its `partitions`.
+    pub(super) fn absorb(&mut self, partitions: &mut PartitionTokens) {
+        self.token_offset += std::mem::take(partitions).highest();
+    }
+
     /// Advances the numbering by one operation, executed or not, or by one entry without a request.
     #[inline]
     pub(super) const fn advance(&mut self) {
@@ -47,16 +66,18 @@ impl Numbering {
     /// `next`, after the log entry `applied`. A timeline is the part of the log written since a
     /// cluster was initialised, restored or recovered.
     ///
-    /// The leader derives the first fencing token of `next` from log indices. But an entry with
-    /// several operations uses several tokens, so the tokens already issued may be higher. In that
-    /// case, new tokens continue from the higher value.
+    /// The leader derives the first fencing token of `next` from log indices. But bundles and
+    /// callbacks use further tokens, so those already issued may be higher. In that case, new tokens
+    /// continue from the higher value.
     pub(super) fn follow(&mut self, applied: LogIndex, former: Timeline, next: Timeline) {
         self.timeline = if next.beginning() == former.beginning() {
             next.with_beginning(self.timeline.beginning())
         } else {
             let (index, token) = next.beginning();
             let number = index + (self.last - applied);
-            let reached = if self.timeline == former && number == index { 0 } else { self.timeline.token(number) };
+            let offset = std::mem::take(&mut self.token_offset);
+            let is_counted = self.timeline == former && number == index && offset == 0;
+            let reached = if is_counted { 0 } else { self.timeline.token(number).saturating_add(offset) };
             guard!("token-falls-in-new-timeline", reached > token);
             next.with_beginning((number, token.max(reached)))
         };
@@ -65,23 +86,34 @@ impl Numbering {
     /// Returns how far the last fencing token is ahead of the token that the log index `applied`
     /// alone would give. `of_settings` is the cluster's mapping from log indices to tokens. Tokens
     /// run ahead because a log entry with several operations uses one index, but one token per
-    /// operation.
+    /// operation, and because callbacks use tokens too.
     pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
-        self.timeline.token(self.last).saturating_sub(of_settings.token(applied))
+        self.timeline.token(self.last).saturating_sub(of_settings.token(applied)) + self.token_offset
     }
 
-    /// Returns the three values that a snapshot stores. The first is the number of the last
-    /// operation. The others are the number and the fencing token of the first operation since the
-    /// cluster was initialised, restored or recovered.
-    pub(super) const fn to_numbers(self) -> [u64; 3] {
+    /// Returns the values that a snapshot stores: the number of the last operation, and the number and
+    /// the token of the timeline's first one. If callbacks have taken tokens, the offsets of the whole
+    /// service and of its `partitions` follow.
+    pub(super) fn to_numbers(self, partitions: &PartitionTokens) -> Vec<u64> {
         let (first, token) = self.timeline.beginning();
-        [self.last, first, token]
+        let mut numbers = vec![self.last, first, token];
+        if self.token_offset > 0 || !partitions.to_numbers().is_empty() {
+            numbers.push(self.token_offset);
+            numbers.extend(partitions.to_numbers());
+        }
+        numbers
     }
 
-    /// Rebuilds the numbering of operations from the three values that
-    /// [`to_numbers`](Self::to_numbers) returned for a snapshot.
-    pub(super) const fn from_numbers([last, first, token]: [u64; 3], of_settings: Timeline) -> Self {
-        Self { last, timeline: of_settings.with_beginning((first, token)) }
+    /// Reverses [`to_numbers`](Self::to_numbers). Returns `None` if the values are invalid.
+    pub(super) fn from_numbers(numbers: &[u64], of_settings: Timeline) -> Option<(Self, PartitionTokens)> {
+        let (&[last, first, token], offsets) = numbers.split_first_chunk()?;
+        if last >= NUMBER_MAX || offsets.iter().any(|offset| *offset >= NUMBER_MAX) {
+            return None;
+        }
+        let (&token_offset, of_partitions) = offsets.split_first().unwrap_or((&0, &[]));
+
+        let numbering = Self { last, timeline: of_settings.with_beginning((first, token)), token_offset };
+        Some((numbering, PartitionTokens::from_numbers(of_partitions)?))
     }
 }
 
@@ -109,7 +141,9 @@ mod tests {
             assert!(numbering.timeline().begins_at(32) && numbering.timeline().token(32) == token);
             numbering.follow(2, second, second.with_lease_wait_s(7));
             assert_eq!((numbering.timeline().token(32), numbering.timeline().lease_wait_s()), (token, 7));
-            assert_eq!(Numbering::from_numbers(numbering.to_numbers(), second.with_lease_wait_s(7)), numbering);
+            numbering.take_token();
+            let numbers = numbering.to_numbers(&PartitionTokens::default());
+            assert_eq!(Numbering::from_numbers(&numbers, second.with_lease_wait_s(7)).unwrap().0, numbering);
         }
     }
 }

@@ -24,8 +24,8 @@ use crate::panics::catch;
 use crate::restore::RestoreError;
 use crate::service::table::scope;
 use crate::service::{
-    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply, Seed,
-    Timers, UnixTime,
+    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, PartitionScope, PartitionSet,
+    PartitionTokens, Partitions, QueryContext, Reply, Seed, Timeline, Timers, UnixTime,
 };
 use crate::session::{Admission, Compatibility, SessionTable};
 use crate::table::{ByteTable, Summary};
@@ -61,6 +61,8 @@ pub(super) struct Replicated {
     settings: Settings,
     /// Hash of the settings; 0 until a log entry has set them.
     settings_hash: u64,
+    /// The value from which the seeds of all calls in the current cluster derive.
+    seed: Seed,
     sessions: SessionTable,
     /// The pending timers, and the messages that the present entry has caused.
     effects: Effects,
@@ -107,8 +109,8 @@ pub struct ApplyReport {
     pub has_messages: bool,
     /// Whether a timer is pending.
     pub has_timers: bool,
-    /// Number of fencing tokens that have been used beyond one per log entry. Each operation takes
-    /// a token, so an entry with several operations increases this number.
+    /// Number of fencing tokens that have been used beyond one per log entry. Each operation of a
+    /// bundle takes a token, and so does each callback.
     pub token_surplus: u64,
     /// Bytes of changes that the tables of the service have put into memory since this node
     /// started. It is 0 for a service without tables.
@@ -162,6 +164,7 @@ impl Replicated {
             numbering: Numbering::plain(0, settings.timeline),
             is_in_bundle: false,
             sessions: SessionTable::new(settings.sessions),
+            seed: seed_of(&settings),
             settings,
             settings_hash: 0,
             effects: Effects::default(),
@@ -234,7 +237,8 @@ impl Replicated {
             clock: self.clock,
             has_messages: self.unacknowledged.is_awaiting(),
             has_timers: !self.effects.timers.is_empty(),
-            token_surplus: self.numbering.token_surplus(self.applied, self.settings.timeline),
+            token_surplus: self.numbering.token_surplus(self.applied, self.settings.timeline)
+                + self.effects.tokens.highest(),
             is_cold: false,
             table_growth: 0,
             table_usage: 0,
@@ -247,17 +251,25 @@ impl Replicated {
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // Without a log (mode `unreplicated`) the version of the program is in force.
         let version = if self.has_log() { self.settings.service_version() } else { self.program };
-        let seed = Seed::OfCluster(self.settings.seed);
         QueryContext {
             index: number,
             now,
             version,
-            seed,
+            seed: self.seed,
             caller,
             clock: self.clock,
             timeline: self.numbering.timeline(),
+            token_offset: self.numbering.token_offset(),
+            partition: PartitionScope::NONE,
             quota: self.settings.quota.bytes(),
         }
+    }
+
+    /// Returns the token offsets for a write on `partitions` that a worker executes ahead of its turn.
+    /// All earlier calls on these partitions have ended, so their offsets are final.
+    pub(super) fn tokens_for_job(&mut self, partitions: PartitionSet) -> &PartitionTokens {
+        self.effects.tokens.for_write(partitions);
+        &self.effects.tokens
     }
 
     /// Whether an applied log entry has set the cluster's settings, including the service version.
@@ -381,7 +393,13 @@ impl Replicated {
         if turn.is_skipped {
             return Ok(());
         }
-        let mut context = Context::new(self.context(self.number() + 1, turn.time, Caller::NONE), &mut self.effects);
+        let at = self.context(self.number() + 1, turn.time, Caller::NONE);
+        // The partitions of a parallel service count their own callbacks.
+        if self.service.partitions().is_none() {
+            self.numbering.take_token();
+        }
+
+        let mut context = Context::new(at, &mut self.effects);
         catch(|| callback(&mut *self.service, &mut context)).map_err(|message| Panic { cause, message })
     }
 
@@ -404,9 +422,26 @@ impl Replicated {
         // Mode `unreplicated` has no settings in a log. Its timeline begins with its process.
         if !self.has_log() && !self.clock.is_set() {
             let next = self.settings.timeline.next(turn.index, Instant::ZERO, zero);
-            self.numbering.follow(self.applied, std::mem::replace(&mut self.settings.timeline, next), next);
+            self.begin_timeline(next);
         }
         self.clock.correct(turn.time, zero, goes_back);
+    }
+
+    /// Switches to the tokens and seeds of a new cluster, if `settings` are its first ones. This
+    /// precedes the entry's callbacks, because the former cluster may have used the next tokens.
+    #[cold]
+    pub(super) fn prepare_for_settings(&mut self, index: LogIndex, settings: &Settings) {
+        if settings.timeline.begins_at(index) {
+            guard!("callback-at-start-of-timeline", self.apply_report().due <= self.sessions.time());
+            self.begin_timeline(settings.timeline);
+            self.seed = seed_of(settings);
+        }
+    }
+
+    fn begin_timeline(&mut self, next: Timeline) {
+        self.numbering.absorb(&mut self.effects.tokens);
+        self.numbering.follow(self.applied, self.settings.timeline, next);
+        self.settings.timeline = next;
     }
 
     /// Applies the log entry at `index`, which changes the cluster settings. Client sessions end if
@@ -445,7 +480,12 @@ impl Replicated {
         assert!(to.version() <= self.program, "the node core stops before a version that this program does not have");
         match self.settings.service_version() {
             0 => catch(|| self.service.follow(to)),
-            from if from < to.version() => catch(|| self.service.upgrade(to))?,
+            from if from < to.version() => {
+                self.numbering.absorb(&mut self.effects.tokens);
+                let context = self.context(self.number() + 1, self.sessions.time(), Caller::NONE);
+                self.numbering.take_token();
+                catch(|| self.service.upgrade(to, &context.with_version(to.version())))?
+            }
             _ => Ok(()),
         }
     }
@@ -453,6 +493,7 @@ impl Replicated {
     /// Makes `settings`, which come from a log entry or a snapshot, the current cluster settings of
     /// this replica, and updates their hash.
     fn adopt(&mut self, settings: Settings) {
+        self.seed = seed_of(&settings);
         self.settings = settings;
         self.settings_hash = if self.has_log() { mix_bytes(&self.settings.emit()) } else { 0 };
     }
@@ -644,7 +685,7 @@ impl Replicated {
         mix(&[
             self.sessions.hash(),
             self.number(),
-            self.settings_hash.wrapping_add(surplus),
+            self.settings_hash.wrapping_add(surplus).wrapping_add(self.effects.tokens.hash()),
             pending,
             self.replies_hash,
         ])
@@ -659,6 +700,7 @@ impl Replicated {
         let sections = Sections {
             applied: self.applied,
             numbering: self.numbering,
+            tokens: self.effects.tokens.clone(),
             settings: self.settings.clone(),
             sessions: self.sessions.clone(),
             clock: self.clock,
@@ -698,11 +740,14 @@ impl Replicated {
     }
 
     fn install(&mut self, sections: Sections) {
-        let Sections { applied, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash } = sections;
+        let Sections { applied, numbering, tokens, settings, sessions, clock, timers, unacknowledged, replies_hash } =
+            sections;
         (self.applied, self.sessions, self.clock) = (applied, sessions, clock);
         (self.numbering, self.is_in_bundle) = (numbering, false);
         (self.unacknowledged, self.replies_hash) = (unacknowledged, replies_hash);
-        self.effects = Effects { timers, messages: Vec::new() };
+        self.effects.timers = timers;
+        self.effects.tokens = tokens;
+        self.effects.messages.clear();
         self.adopt(settings);
     }
 
@@ -717,6 +762,10 @@ impl Replicated {
         invariant!(are_open, "only open sessions have unacknowledged messages");
         Ok(())
     }
+}
+
+fn seed_of(settings: &Settings) -> Seed {
+    Seed::OfCluster(mix(&[settings.cluster.0, settings.seed]))
 }
 
 #[inline(never)]

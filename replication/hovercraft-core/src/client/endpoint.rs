@@ -19,8 +19,8 @@ use r2p2::{Address, Instant};
 use super::directory::{Directory, Receivers};
 use super::last_error::{LastError, Observations};
 use super::search::{Search, SearchCounters};
-use crate::admin::AdminCommand;
-use crate::id::NodeId;
+use crate::admin::Query;
+use crate::id::{GroupId, NodeId};
 
 /// A client endpoint that follows the members of its group. Use it like [`r2p2::client::Client`].
 #[derive(Debug)]
@@ -37,6 +37,8 @@ pub struct Endpoint {
 /// The information with which a client first contacts the nodes of its replication group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Contacts {
+    /// The group. A client with sessions ignores nodes of any other group.
+    pub group_id: GroupId,
     /// Epoch (version number) of the membership to which the other fields belong. 0 if they may be
     /// incomplete: the client then asks for the members as soon as it receives a reply.
     pub epoch: u64,
@@ -83,7 +85,7 @@ impl Endpoint {
     /// If `config` disables sessions, the servers may be another implementation of the protocol.
     /// The client then never queries the membership, and keeps using the nodes in `contacts`.
     pub fn new(config: ClientConfig, contacts: Contacts, seed: u64) -> Self {
-        let Contacts { epoch, nodes, group, group_stays } = contacts;
+        let Contacts { group_id, epoch, nodes, group, group_stays } = contacts;
         let directory = Directory::new(epoch, nodes, group, group_stays);
         // A gateway must see all requests, so direct reads are disabled behind one.
         let direct_reads = config.direct_reads && !group_stays;
@@ -94,9 +96,9 @@ impl Endpoint {
             Receivers::Unicast(_) if group_stays => Delivery::Forwarder,
             Receivers::Unicast(_) => Delivery::List,
         };
-        let probing = config.sessions.then(|| Probing { request: AdminCommand::Members.encode(), delivery });
+        let probing = config.sessions.then(|| Probing { request: Query::Members.encode(), delivery });
         let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, bundle_max, ..config };
-        let search = Search::new(config.sessions);
+        let search = Search::new(group_id, config.sessions);
         Self { core: Client::new(config, seed), directory, search, seen: Observations::default(), is_completing: false }
     }
 
@@ -286,6 +288,11 @@ impl Endpoint {
                 }
             }
         }
+    }
+
+    /// The group for which this client is configured.
+    pub fn group_id(&self) -> GroupId {
+        self.search.group()
     }
 
     /// Destinations of requests for all nodes, as far as this client knows.

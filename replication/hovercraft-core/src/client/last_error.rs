@@ -5,6 +5,8 @@ use std::time::Duration;
 use r2p2::Instant;
 use r2p2::client::KeyRefusal;
 
+use crate::id::GroupId;
+
 /// Maximum age of a node's packet or report that the client still uses to diagnose why it gets no
 /// replies. While it gets none, the client asks the nodes for the membership about once a second.
 const RECENT: Duration = Duration::from_secs(3);
@@ -26,6 +28,11 @@ pub enum LastError {
     /// The only nodes that answer have no data yet: they still wait to become members of a cluster.
     #[error("the nodes that answer have no data, and wait for their cluster; `hovercraft status` says what to do")]
     NoCluster,
+    /// The only nodes that answer belong to this group, which is not the configured one.
+    #[error(
+        "the nodes that answer belong to group {0}, which is not this client's; check `group` and the addresses in its configuration"
+    )]
+    OtherGroup(u32),
     /// Nodes answer, and none of them knows a leader.
     #[error("the cluster has no leader; `hovercraft status` shows whether a majority runs, and what to do")]
     NoLeader,
@@ -42,6 +49,7 @@ pub(super) struct Observations {
     with_leader: Option<Instant>,
     without_leader: Option<Instant>,
     without_data: Option<Instant>,
+    other_group: Option<(Instant, GroupId)>,
 }
 
 impl Observations {
@@ -59,12 +67,22 @@ impl Observations {
         self.without_data = Some(now);
     }
 
+    pub(super) const fn note_other_group(&mut self, now: Instant, group: GroupId) {
+        self.other_group = Some((now, group));
+    }
+
     /// Returns the likely reason why the client gets no replies, judging by the packets that it has
     /// recently received.
     pub(super) fn last_error(&self, now: Instant) -> LastError {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
         // Just after the loss of a majority, a node may still have named the former leader.
         let lacks_leader = self.without_leader > self.with_leader.map(|at| at + RECENT / 6);
+        if let Some((at, group)) = self.other_group
+            && is_recent(Some(at))
+            && !is_recent(self.with_leader.max(self.without_leader))
+        {
+            return LastError::OtherGroup(group.0);
+        }
         match is_recent(self.packet) {
             false => LastError::NoNode,
             true if is_recent(self.without_leader) && lacks_leader => LastError::NoLeader,

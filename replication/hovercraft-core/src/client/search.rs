@@ -14,7 +14,8 @@ use r2p2::{Address, Instant};
 
 use super::directory::Directory;
 use super::last_error::Observations;
-use crate::admin::{AdminCommand, AdminReply, MembersReport};
+use crate::admin::{AdminReply, MembersReport, Query};
+use crate::id::GroupId;
 
 /// Time that a node has to answer a membership query before the client asks another node.
 const TIMEOUT: Duration = Duration::from_millis(100);
@@ -51,6 +52,8 @@ r2p2::counters! {
     asked_for_cluster,
     /// Replies that the client ignored because they came from a different cluster.
     other_cluster,
+    /// Replies that the client ignored because they came from a different group.
+    other_group,
     /// Times that the client found its cluster replaced by one with another cluster id.
     clusters_replaced,
     /// Replies to the client's membership queries that had a newer membership than the client knew.
@@ -68,6 +71,7 @@ r2p2::counters! {
 /// answers requests, or when the cluster id is unknown.
 #[derive(Debug)]
 pub(super) struct Search {
+    group: GroupId,
     enabled: bool,
     /// The membership queries in flight, each with the time at which the client cancels it.
     asked: BTreeMap<Ticket, Instant>,
@@ -90,8 +94,9 @@ pub(super) struct Search {
 impl Search {
     /// Creates the state of a client's search for the members of its group. If `enabled` is false,
     /// the client never queries the membership.
-    pub(super) fn new(enabled: bool) -> Self {
+    pub(super) fn new(group: GroupId, enabled: bool) -> Self {
         Self {
+            group,
             enabled,
             asked: BTreeMap::new(),
             asked_at: None,
@@ -208,6 +213,11 @@ impl Search {
             seen.note_waiting(now);
             return None;
         };
+        if guard!("client-reaches-other-group", report.group != self.group) {
+            self.counters.other_group += 1;
+            seen.note_other_group(now, report.group);
+            return None;
+        }
         seen.note_report(now, report.leader.is_some());
         if !self.follow_cluster(now, &report, core, directory) {
             self.counters.other_cluster += 1;
@@ -288,6 +298,10 @@ impl Search {
         self.asked.len()
     }
 
+    pub(super) fn group(&self) -> GroupId {
+        self.group
+    }
+
     pub(super) fn counters(&self) -> &SearchCounters {
         &self.counters
     }
@@ -301,7 +315,7 @@ impl Search {
 
     /// Asks a node for the members. Returns false if the client core has no room for the query.
     fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
-        let Ok(ticket) = core.submit_admin(now, node, AdminCommand::Members.encode()) else { return false };
+        let Ok(ticket) = core.submit_admin(now, node, Query::Members.encode()) else { return false };
         // Without the cluster nothing else is in flight, so a late reply is the only way on.
         let timeout = if core.waits_for_cluster() { TIMEOUT.max(self.pause) } else { TIMEOUT };
         self.asked.insert(ticket, now + timeout);

@@ -341,6 +341,7 @@ impl World {
 
     fn with(config: ClientConfig, nodes: &[u16], epoch: u64) -> Self {
         let contacts = Contacts {
+            group_id: crate::id::GroupId(1),
             epoch,
             nodes: nodes.iter().map(|node| (NodeId(*node), at(*node))).collect(),
             group: Receivers::Unicast(nodes.iter().map(|node| group_at(*node)).collect()),
@@ -474,7 +475,9 @@ impl World {
         };
         let membership = Membership { epoch, ..Membership::of_voters(nodes.iter().map(voter)) };
         let (cluster, leader) = self.cluster;
-        let report = MembersReport { cluster, membership, leader, term: 1 }.encode();
+        let report =
+            MembersReport { group: crate::id::GroupId(1), cluster, membership, leader, term: 1, ..Default::default() }
+                .encode();
         let question = self.take_question();
         let extensions = Extensions { epoch: Some(epoch), ..question.header.extensions };
         self.respond(from, &question, extensions, &report);

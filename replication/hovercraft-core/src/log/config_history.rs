@@ -10,14 +10,23 @@ use crate::id::LogIndex;
 pub(crate) struct ConfigHistory<T> {
     /// The configuration value as of the last entry that log compaction has removed.
     base: T,
+    /// Index of the entry that set `base`. If that entry was already compacted when the log was
+    /// created, the index at which the log then started.
+    base_index: LogIndex,
     /// Index and new value of each entry still in the log that sets the configuration value, oldest
     /// first.
     changes: VecDeque<(LogIndex, T)>,
 }
 
 impl<T> ConfigHistory<T> {
-    pub(crate) fn new(base: T) -> Self {
-        Self { base, changes: VecDeque::new() }
+    /// Creates the history of a log that starts after `base_index`, where the value is `base`.
+    pub(crate) fn new(base_index: LogIndex, base: T) -> Self {
+        Self { base, base_index, changes: VecDeque::new() }
+    }
+
+    /// Returns an index that changes with the latest value, but not with compaction.
+    pub(crate) fn changed_at(&self) -> LogIndex {
+        self.since().unwrap_or(self.base_index)
     }
 
     /// Value set by the latest entry.
@@ -69,8 +78,9 @@ impl<T> ConfigHistory<T> {
     /// initial one. Called when the log is compacted up to there.
     pub(crate) fn forget(&mut self, index: LogIndex) {
         while self.changes.front().is_some_and(|(changed, _)| *changed <= index)
-            && let Some((_, value)) = self.changes.pop_front()
+            && let Some((changed, value)) = self.changes.pop_front()
         {
+            self.base_index = changed;
             self.base = value;
         }
         verify!(self.indices().all(|changed| changed > index), "the base has the value of the removed entries");
@@ -83,7 +93,7 @@ mod tests {
 
     #[test]
     fn a_replaced_entry_loses_its_effect_and_a_removed_one_keeps_it() {
-        let mut names = ConfigHistory::new("before");
+        let mut names = ConfigHistory::new(0, "before");
         names.change(3, "third");
         names.change(7, "seventh");
         assert_eq!((*names.latest(), names.since()), ("seventh", Some(7)));
@@ -97,6 +107,7 @@ mod tests {
 
         (1..=3).for_each(|index| names.forget(index));
         assert_eq!((*names.latest(), names.since()), ("third", None));
+        assert_eq!(names.changed_at(), 3);
         assert_eq!(names.from(9, 3).collect::<Vec<_>>(), [(3, &"third")]);
     }
 }

@@ -131,8 +131,8 @@ impl Log {
             appended_bytes: 0,
             len_peak: 0,
             request_index: RequestIndex::default(),
-            memberships: ConfigHistory::new(base),
-            settings: ConfigHistory::new(Settings::default()),
+            memberships: ConfigHistory::new(compacted.0, base),
+            settings: ConfigHistory::new(compacted.0, Settings::default()),
             initial: (HardState::default(), compacted.0),
         }
     }
@@ -146,7 +146,7 @@ impl Log {
     /// Sets the replicated cluster settings that apply at the start of the log, before any of its
     /// entries changes them.
     pub fn with_settings(self, base: Settings) -> Self {
-        Self { settings: ConfigHistory::new(base), ..self }
+        Self { settings: ConfigHistory::new(self.last(), base), ..self }
     }
 
     /// Sets whether all entries are also written to an on-disk journal. The log must still be
@@ -235,6 +235,12 @@ impl Log {
     /// entry, returns the index just before the log's oldest entry.
     pub fn membership_since(&self) -> LogIndex {
         self.memberships.since().unwrap_or(self.oldest() - 1)
+    }
+
+    /// Returns the index of the last settings or membership entry. If the log was created from a
+    /// snapshot that contains this entry, returns the index of the snapshot.
+    pub fn config_index(&self) -> LogIndex {
+        self.memberships.changed_at().max(self.settings.changed_at())
     }
 
     /// Index of the first entry in the journal or in memory. If there is none, the index that the

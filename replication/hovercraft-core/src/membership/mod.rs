@@ -158,6 +158,16 @@ impl Membership {
         self.members.iter().find(|(id, _)| id.node() == node).map(|(id, member)| (*id, member))
     }
 
+    /// Returns whether `id` is one of the [voters](Self::voters).
+    pub fn is_voter(&self, id: MemberId) -> bool {
+        self.get(id).is_some_and(|member| !matches!(member.role, MemberRole::Learner { .. }))
+    }
+
+    /// Returns whether `node` is a member, or is awaited as its next incarnation.
+    pub fn expects(&self, node: NodeId) -> bool {
+        self.of_node(node).is_some() || self.awaited.contains(&node)
+    }
+
     /// Whether a decision needs two majorities, because voters are joining or leaving.
     pub fn is_joint(&self) -> bool {
         self.members.values().any(|member| matches!(member.role, MemberRole::Joining | MemberRole::Leaving))

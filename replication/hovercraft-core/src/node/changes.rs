@@ -26,10 +26,13 @@ use super::peers::Peers;
 use super::replica::Replica;
 use super::snapshots::Snapshots;
 use super::time::Timekeeper;
-use crate::admin::{AdminCommand, AdminReply, Applicant, LeaderHint, Refusal, RefusalReason, cluster_of};
+use crate::admin::{
+    AdminCommand, AdminReply, Applicant, InvalidCommand, LeaderHint, Operation, Precondition, Refusal, RefusalReason,
+    cluster_of, node_id,
+};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
-use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
+use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind};
 use crate::log::quota::Quota;
@@ -105,6 +108,26 @@ pub enum CommandError {
     /// The node runs in mode `unreplicated`, so it has no group and no log.
     #[error("an unreplicated node has no group")]
     Unreplicated,
+    /// The command's precondition does not hold. The string names what differs.
+    #[error("{0} has changed since the command was sent, so it had no effect; check the cluster before you repeat it")]
+    Outdated(&'static str),
+    /// An argument of the command is invalid.
+    #[error(transparent)]
+    Invalid(#[from] InvalidCommand),
+    /// The state of this node rules the command out.
+    #[error("{text}")]
+    Refused {
+        /// The reason code.
+        reason: RefusalReason,
+        /// The reason, as a sentence for the operator.
+        text: String,
+    },
+}
+
+impl CommandError {
+    fn refused(reason: RefusalReason, text: impl Into<String>) -> Self {
+        Self::Refused { reason, text: text.into() }
+    }
 }
 
 /// The action that a node takes for a command, or of its own accord.
@@ -149,84 +172,113 @@ pub(super) struct Changes<'a> {
     pub(super) snapshots: &'a Snapshots,
 }
 
-/// Methods that decide on operators' commands. A command that asks for what is already the case is
-/// accepted, because it may be a retransmission.
+/// Methods that decide on operators' commands (protocol.md §7.10).
 impl Changes<'_> {
-    /// Decides which action an operator's command requires.
+    /// Decides which action a command requires. `seen` is the state that its sender has read.
     ///
-    /// # Errors
-    /// The refusal to send to the operator.
-    pub(super) fn command(&self, command: &AdminCommand) -> Result<Change, AdminReply> {
-        let (raft, refused) = (self.raft(), |reason, why| Err(AdminReply::refused(reason, why)));
-        let decided = match *command {
-            AdminCommand::Add(ref applicant) => self.admit(applicant),
-            AdminCommand::Init { ref boot_ids } if cluster_of(boot_ids).agrees_with(self.peers.cluster()) => {
+    /// A command whose result exists already is accepted whatever its sender has seen, because it
+    /// may be a retransmission of the command that caused this result.
+    pub(super) fn command(&self, command: &AdminCommand, seen: Precondition) -> Result<Change, CommandError> {
+        let change = self.required_change(command, seen)?;
+        let has_effect = !matches!(change, Change::None | Change::Admitted(_));
+        if has_effect && command.has_precondition() && !mutated!(PreconditionIgnored) {
+            self.check_precondition(seen)?;
+        }
+        Ok(change)
+    }
+
+    fn check_precondition(&self, seen: Precondition) -> Result<(), CommandError> {
+        if guard!("command-for-other-cluster", seen.cluster() != self.peers.cluster()) {
+            return Err(CommandError::Outdated("the cluster id"));
+        }
+        if guard!("command-of-other-term", seen.term() != self.raft().term()) {
+            return Err(CommandError::Outdated("the term"));
+        }
+        if guard!("command-before-config-change", seen.config_index() != self.raft().log().config_index()) {
+            return Err(CommandError::Outdated("the membership or a setting"));
+        }
+        Ok(())
+    }
+
+    fn required_change(&self, command: &AdminCommand, seen: Precondition) -> Result<Change, CommandError> {
+        let raft = self.raft();
+        let leader = raft.leader().map(|leader| u32::from(leader.node()));
+        match *command {
+            AdminCommand::Add(ref application) => self.admit(&application.applicant()?),
+            AdminCommand::Init(ref founders) if cluster_of(&founders.boot_ids()?).agrees_with(self.peers.cluster()) => {
                 Ok(Change::None)
             }
-            AdminCommand::Init { .. } => {
-                return refused(RefusalReason::Conflict, "this node belongs to another cluster already");
+            AdminCommand::Init(_) => {
+                Err(CommandError::refused(RefusalReason::Conflict, "this node belongs to another cluster already"))
             }
-            AdminCommand::Remove { node, up_to } => {
+            AdminCommand::Remove(node) => {
+                let node = node_id(node)?;
                 let committed = raft.committed_membership();
                 let is_removed = committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
-                if is_removed { Ok(Change::None) } else { self.remove(node, up_to) }
+                if is_removed { Ok(Change::None) } else { self.remove(node) }
             }
-            AdminCommand::Transfer { to } if to.is_some() && to == raft.leader().map(MemberId::node) => {
-                Ok(Change::None)
+            AdminCommand::Transfer(0) => self.transfer(None),
+            AdminCommand::Transfer(to) if Some(to) == leader => Ok(Change::None),
+            AdminCommand::Transfer(to) => self.transfer(Some(node_id(to)?)),
+            AdminCommand::Set(ref setting) => self.set(&setting.name, setting.value),
+            AdminCommand::Quota(bytes) => self.set_quota(Some(bytes)),
+            AdminCommand::DefaultQuota(()) => self.set_quota(None),
+            AdminCommand::Hold(()) => self.hold_upgrade(),
+            AdminCommand::Release(ref release) => {
+                let without: Result<Vec<_>, _> = release.without.iter().copied().map(node_id).collect();
+                self.release_upgrade(&without?)
             }
-            AdminCommand::Transfer { to } => self.transfer(to),
-            AdminCommand::Set { ref name, value } => self.set(name, value),
-            AdminCommand::Quota { bytes } => self.set_quota(bytes),
-            AdminCommand::Hold => self.hold_upgrade(),
-            AdminCommand::Release { ref without } => self.release_upgrade(without),
-            AdminCommand::Revoke { key, undo } => self.revoke(key, undo),
-            AdminCommand::AcceptTime => Ok(Change::AcceptTime),
-            AdminCommand::AcceptState { node } if raft.leader().map(MemberId::node) != Some(node) => {
-                return refused(RefusalReason::Busy, "the chosen node does not lead at present; try again");
+            AdminCommand::Revoke(key) => self.revoke(key, false),
+            AdminCommand::Reinstate(key) => self.revoke(key, true),
+            AdminCommand::AcceptTime(()) => Ok(Change::AcceptTime),
+            AdminCommand::AcceptState(node) if Some(node) == leader => Ok(Change::AcceptState),
+            AdminCommand::AcceptState(_) => {
+                Err(CommandError::refused(RefusalReason::Busy, "the chosen node does not lead at present; try again"))
             }
-            AdminCommand::AcceptState { .. } => Ok(Change::AcceptState),
-            AdminCommand::Skip { index, position } => self.skip(index, position),
-            AdminCommand::Recover { node } if node == self.config.me.node() => {
-                let has_recovered = raft.is_leader() && raft.membership().members.len() == 1;
-                if has_recovered { Ok(Change::None) } else { self.recover() }
+            AdminCommand::Skip(Operation { index, position }) => {
+                self.skip(index, u8::try_from(position).map_err(|_| InvalidCommand::Invalid { what: "position" })?)
             }
-            AdminCommand::Recover { node } => Err(ChangeError::Unknown(node).into()),
-            AdminCommand::Status
-            | AdminCommand::Members
-            | AdminCommand::Service
-            | AdminCommand::Snapshots
-            | AdminCommand::Chunk { .. } => {
-                return refused(RefusalReason::InvalidCommand, "this request is a query, not a command");
+            AdminCommand::Recover(node) if node_id(node)? != self.config.me.node() => {
+                Err(ChangeError::Unknown(node_id(node)?).into())
             }
-            AdminCommand::Snapshot { .. } if self.config.mode == Mode::Unreplicated => {
-                return refused(RefusalReason::Unsupported, "an unreplicated node takes no snapshots");
+            AdminCommand::Recover(_) => {
+                // A node that has just continued alone is not elected before its new term is stored.
+                let has_new_cluster = raft.is_leader() || seen.cluster() != self.peers.cluster();
+                let is_alone = raft.membership().members.len() == 1;
+                if is_alone && has_new_cluster { Ok(Change::None) } else { self.recover() }
             }
-            AdminCommand::Snapshot { .. } if self.execution.divergence().is_repair_held() => {
-                let why = "this replica differs from the majority, and takes no snapshot; to save its state, stop it \
-                           and copy its data directory";
-                return refused(RefusalReason::Unsupported, why);
-            }
-            AdminCommand::Snapshot { .. } if self.execution.divergence().diverged_at().is_some() => {
-                return refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
-            }
-            AdminCommand::Snapshot { .. } if self.snapshots.missing_to_serve() > 0 => {
-                let node = self.config.me.node();
-                let bytes = self.snapshots.missing_to_serve();
-                let why = format!(
-                    "the disk of {node} lacks at least {bytes} bytes of room for a snapshot; make room there, or choose \
-                     another node"
-                );
-                return refused(RefusalReason::NoRoom, &why);
-            }
-            AdminCommand::Snapshot { .. } if self.execution.halted().is_some() => {
-                let why = "the service has panicked on this node, which takes no snapshot since then; its log \
-                           names the entry, and `hovercraft cluster skip` gets past it";
-                return refused(RefusalReason::Conflict, why);
-            }
-            AdminCommand::Snapshot { enough: 0 } => Ok(Change::Snapshot(LogIndex::MAX)),
-            AdminCommand::Snapshot { enough } => Ok(Change::Snapshot(enough)),
-        };
-        decided.map_err(|error| self.reply(Err(error)))
+            AdminCommand::Snapshot(0) => self.snapshot(LogIndex::MAX),
+            AdminCommand::Snapshot(enough) => self.snapshot(enough),
+            AdminCommand::Chunk(_) => Ok(Change::None),
+        }
+    }
+
+    /// Returns the change that takes a snapshot up to at least the entry `enough`.
+    fn snapshot(&self, enough: LogIndex) -> Result<Change, CommandError> {
+        let divergence = self.execution.divergence();
+        let missing = self.snapshots.missing_to_serve();
+        if self.config.mode == Mode::Unreplicated {
+            Err(CommandError::refused(RefusalReason::Unsupported, "an unreplicated node takes no snapshots"))
+        } else if divergence.is_repair_held() {
+            let why = "this replica differs from the majority, and takes no snapshot; to save its state, stop it and \
+                       copy its data directory";
+            Err(CommandError::refused(RefusalReason::Unsupported, why))
+        } else if divergence.diverged_at().is_some() {
+            Err(CommandError::refused(RefusalReason::Busy, "the state of this replica has diverged; try again"))
+        } else if missing > 0 {
+            let why = format!(
+                "the disk of {} lacks at least {missing} bytes of room for a snapshot; make room there, or choose \
+                 another node",
+                self.config.me.node()
+            );
+            Err(CommandError::refused(RefusalReason::NoRoom, why))
+        } else if self.execution.halted().is_some() {
+            let why = "the service has panicked on this node, which takes no snapshot since then; its log names the \
+                       entry, and `hovercraft cluster skip` gets past it";
+            Err(CommandError::refused(RefusalReason::Conflict, why))
+        } else {
+            Ok(Change::Snapshot(enough))
+        }
     }
 
     /// Builds the reply to an operator's command from its result, `done`. An acceptance carries the
@@ -274,7 +326,7 @@ impl Changes<'_> {
             if !join && !latest.awaited.contains(&node) {
                 return Err(ChangeError::NotListed(node).into());
             }
-            if latest.removed.get(&node) > Some(&after) {
+            if boot_id != UNCLAIMED && guard!("join-after-removal", latest.removed.get(&node) > Some(&after)) {
                 return Err(ChangeError::Outdated(node).into());
             }
             let (id, next) = latest.with_learner(node, addresses, !learner, after)?;
@@ -301,7 +353,7 @@ impl Changes<'_> {
         let at = located.get(id).ok_or(ChangeError::Unknown(id.node()))?.addresses.peers;
         let has_name = applicant.name.is_some() && located.names.get(&id) == applicant.name.as_ref();
         let runs = id == self.config.me || self.must_lead()?.replicator().may_run(self.now, id);
-        if id.incarnation() > applicant.after {
+        if guard!("join-over-later-incarnation", id.incarnation() > applicant.after) {
             Err(ChangeError::Outdated(id.node()).into())
         } else if !applicant.join && at != applicant.addresses.peers && !has_name {
             Err(ChangeError::Elsewhere(id, at).into())
@@ -312,14 +364,9 @@ impl Changes<'_> {
         }
     }
 
-    /// Begins to remove a node, unless it has had a later incarnation than `up_to`. A leader that
-    /// would remove itself steps down instead.
-    pub(super) fn remove(&self, node: NodeId, up_to: Option<Incarnation>) -> Result<Change, CommandError> {
+    /// Begins to remove a node. A leader that would remove itself steps down instead.
+    pub(super) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
         self.may_change()?;
-        if up_to.is_some() && self.raft().membership().last_incarnations().get(&node).copied() > up_to {
-            return Err(ChangeError::Outdated(node).into());
-        }
-
         let next = self.raft().membership().without(node)?;
         if node == self.config.me.node() { Ok(Change::StepDown(self.successor())) } else { self.membership(&next) }
     }
@@ -331,6 +378,7 @@ impl Changes<'_> {
             return Err(CommandError::Unreplicated);
         }
         if let Some(leader) = self.raft().leader() {
+            guard!("recover-beside-leader");
             return Err(CommandError::NotLost { leader: leader.node() });
         }
         let me = self.config.me;
@@ -426,6 +474,8 @@ impl Changes<'_> {
         if guard!("change-during-transfer", self.raft().is_transferring())
             || !self.replica.is_term_safe()
             || guard!("change-before-own-entry", !knows_changes)
+            // The entry would advance the log time, and fire timers with tokens of the former timeline.
+            || guard!("change-before-own-timeline", !self.peers.has_own_settings(self.raft()))
         {
             return Err(CommandError::NotNow);
         }
@@ -488,8 +538,7 @@ impl Changes<'_> {
     /// an upgrade is pending, the version changes at once or the command fails.
     pub(super) fn release_upgrade(&self, without: &[NodeId]) -> Result<Change, CommandError> {
         let (leader, membership) = (self.must_lead()?, self.raft().membership());
-        let is_known = |node: NodeId| membership.of_node(node).is_some() || membership.awaited.contains(&node);
-        if let Some(unknown) = without.iter().find(|node| !is_known(**node)) {
+        if let Some(unknown) = without.iter().find(|node| !membership.expects(**node)) {
             return Err(ChangeError::Unknown(*unknown).into());
         }
         let upgrade = leader.upgrade(self.now, self.execution.agrees_to_upgrade(), self.raft());
@@ -677,6 +726,9 @@ fn reason(error: &CommandError) -> RefusalReason {
         | CommandError::CannotSkip { .. }
         | CommandError::CannotRelease(_)
         | CommandError::Damaged(_) => RefusalReason::Conflict,
+        CommandError::Outdated(_) => RefusalReason::Outdated,
+        CommandError::Invalid(invalid) => invalid.reason(),
+        CommandError::Refused { reason, .. } => *reason,
         CommandError::Setting(_) => RefusalReason::InvalidCommand,
         CommandError::Unreplicated => RefusalReason::Unsupported,
         CommandError::Change(ChangeError::Unknown(_) | ChangeError::NotListed(_)) => RefusalReason::UnknownNode,
@@ -697,6 +749,7 @@ fn reason(error: &CommandError) -> RefusalReason {
 mod tests {
     use super::*;
     use crate::applier::Halt;
+    use crate::id::{ClusterId, Incarnation};
     use crate::node::fixture::*;
 
     fn changes<'a>(parts: &'a Parts, leader: Option<&'a Leader>, now: Instant) -> Changes<'a> {
@@ -708,7 +761,7 @@ mod tests {
     fn a_follower_refuses_a_change_and_a_recovery_and_names_its_leader() {
         let (parts, leader) = (Parts::following(|_| {}), NodeId(2));
         assert_eq!(
-            changes(&parts, None, START).remove(NodeId(3), None).err(),
+            changes(&parts, None, START).remove(NodeId(3)).err(),
             Some(CommandError::NotLeader { leader: Some(leader) })
         );
         assert_eq!(changes(&parts, None, START).recover().err(), Some(CommandError::NotLost { leader }));
@@ -732,8 +785,8 @@ mod tests {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.acknowledge(at(101), &mut leader, 2);
         let changes = changes(&parts, Some(&leader), at(101));
-        assert!(matches!(changes.remove(NodeId(3), None), Ok(Change::Propose(_))));
-        assert_eq!(changes.remove(NodeId(2), None).err(), Some(ChangeError::NoQuorum(member(2), 1, 2).into()));
+        assert!(matches!(changes.remove(NodeId(3)), Ok(Change::Propose(_))));
+        assert_eq!(changes.remove(NodeId(2)).err(), Some(ChangeError::NoQuorum(member(2), 1, 2).into()));
     }
 
     #[test]
@@ -757,32 +810,58 @@ mod tests {
         }
     }
 
+    fn current_state(parts: &Parts) -> Precondition {
+        let raft = parts.replica.raft();
+        Precondition::new(parts.peers.cluster(), raft.term(), raft.log().config_index())
+    }
+
     #[test]
-    fn a_late_copy_of_add_or_remove_does_not_undo_the_opposite_command() {
+    fn a_late_copy_of_a_command_does_not_undo_the_opposite_command() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
-        let add = AdminCommand::Add(Applicant::announced(NodeId(4), addresses(4), true));
-        let remove = AdminCommand::Remove { node: NodeId(4), up_to: None };
+        let add = AdminCommand::Add(Applicant::announced(NodeId(4), addresses(4), true).into());
+        let opposites = [
+            [add, AdminCommand::Remove(4)],
+            [AdminCommand::Revoke(7), AdminCommand::Reinstate(7)],
+            [AdminCommand::Quota(9), AdminCommand::DefaultQuota(())],
+        ];
         let mut copies = Vec::new();
-        for command in [&add, &remove, &add, &remove] {
-            let sent = command.as_of(parts.replica.raft().committed_membership());
-            let decided = changes(&parts, Some(&leader), START).command(&sent);
-            let Ok(Change::Propose(entry)) = decided else { panic!("{sent:?}: {decided:?}") };
+        for command in opposites.iter().flat_map(|pair| pair.iter().chain(pair)) {
+            let seen = current_state(&parts);
+            let decided = changes(&parts, Some(&leader), START).command(command, seen);
+            let Ok(Change::Propose(entry)) = decided else { panic!("{command:?}: {decided:?}") };
             parts.extend(vec![entry]);
             parts.acknowledge(START, &mut leader, 2);
-            assert_eq!(changes(&parts, Some(&leader), START).may_change(), Ok(()), "the change is committed");
+
+            let changes = changes(&parts, Some(&leader), START);
+            assert!(matches!(changes.command(command, seen), Ok(Change::None | Change::Admitted(_))));
             // A retry that has seen the result may be late too.
-            copies.extend([sent, command.as_of(parts.replica.raft().committed_membership())]);
-            for copy in &copies {
-                let decided = changes(&parts, Some(&leader), START).command(copy);
-                assert!(!matches!(decided, Ok(Change::Propose(_))), "{copy:?} after {command:?}");
+            copies.extend([(command, seen), (command, current_state(&parts))]);
+            for (copy, seen) in &copies {
+                assert!(!matches!(changes.command(copy, *seen), Ok(Change::Propose(_))), "{copy:?} after {command:?}");
             }
+        }
+    }
+
+    #[test]
+    fn each_part_of_a_precondition_must_match() {
+        let parts = Parts::new(|_| {});
+        let changes = changes(&parts, None, START);
+        let now = current_state(&parts);
+        assert!(matches!(changes.command(&AdminCommand::Recover(1), now), Ok(Change::Recover(_))));
+
+        for seen in [
+            Precondition::new(ClusterId(now.cluster().0 + 1), now.term(), now.config_index()),
+            Precondition::new(now.cluster(), now.term() + 1, now.config_index()),
+            Precondition::new(now.cluster(), now.term(), now.config_index() + 1),
+        ] {
+            assert!(matches!(changes.command(&AdminCommand::Recover(1), seen), Err(CommandError::Outdated(_))));
         }
     }
 
     #[test]
     fn a_leader_steps_down_instead_of_removing_itself() {
         let (parts, leader) = Parts::leading(|_| {});
-        assert!(matches!(changes(&parts, Some(&leader), START).remove(NodeId(1), None), Ok(Change::StepDown(Some(_)))));
+        assert!(matches!(changes(&parts, Some(&leader), START).remove(NodeId(1)), Ok(Change::StepDown(Some(_)))));
     }
 
     #[test]

@@ -1033,7 +1033,7 @@ mod tests {
     #[test]
     fn a_stale_store_sends_no_acknowledgement_that_was_due() {
         let old: fn(&mut NodeConfig) =
-            |config| config.stale_store = Some(crate::config::StaleStore { by: NodeId(3), stored: 9 });
+            |config| config.stale_store = Some(crate::config::StaleStore::RolledBack { by: NodeId(3), stored: 9 });
         for (configure, acks) in [(old, 0), (|_| {}, 1)] {
             let (mut parts, mut follower) = following(configure);
             take(&mut parts, &mut follower, append(0, blanks(1)));

@@ -141,7 +141,9 @@ use self::peers::Received;
 use self::repair::Repair;
 use self::replica::Restoration;
 use self::report::Report;
-use crate::admin::{AdminCommand, AdminReply, Applicant, MembersReport, RefusalReason, SnapshotsReport};
+use crate::admin::{
+    AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, MembersReport, Query, RefusalReason, SnapshotsReport,
+};
 use crate::applier::digests::StateDigest;
 use crate::applier::{ApplyReport, Halt};
 use crate::config::{Mode, NodeConfig, StaleStore};
@@ -581,24 +583,26 @@ impl Node {
 /// command out now.
 impl Node {
     /// Answers a request about the node or its group. If only the driver can answer it, returns the
-    /// command; the driver then calls [`Node::answer_admin`].
-    pub fn serve_admin(&mut self, now: Instant, request: &AdminRequest) -> Option<AdminCommand> {
+    /// query; the driver then calls [`Node::answer_admin`].
+    pub fn serve_admin(&mut self, now: Instant, request: &AdminRequest) -> Option<Query> {
         let reply = match Intake::decode_admin(request, context!(self.parts)) {
-            Ok(AdminCommand::Status) => return Some(AdminCommand::Status),
-            Ok(AdminCommand::Members) => self.members_report().encode(),
-            Ok(AdminCommand::Service) => self.report().service().encode(),
-            Ok(AdminCommand::Snapshots) => SnapshotsReport { snapshots: self.snapshots().collect() }.encode(),
+            Ok(AdminMessage::Query(Query::Status)) => return Some(Query::Status),
+            Ok(AdminMessage::Query(Query::Members)) => self.members_report().encode(),
+            Ok(AdminMessage::Query(Query::Service)) => self.report().service().encode(),
+            Ok(AdminMessage::Query(Query::Snapshots)) => {
+                SnapshotsReport { snapshots: self.snapshots().collect() }.encode()
+            }
             // Without its whole log, the node may not know that this operator's key is revoked.
-            Ok(AdminCommand::Chunk { .. }) if self.repair().is_some() => {
+            Ok(AdminMessage::Command(AdminCommand::Chunk(_), _)) if self.repair().is_some() => {
                 AdminReply::refused(RefusalReason::Busy, "this node is repairing its data; choose another one").encode()
             }
-            Ok(AdminCommand::Chunk { id, number }) => {
+            Ok(AdminMessage::Command(AdminCommand::Chunk(Chunk { id, number }), _)) => {
                 self.parts.snapshots.read_for_operator(now, request, id, number, &mut self.parts.out);
                 return None;
             }
-            Ok(command) => {
-                let done = self.changes(now).command(&command).map(|change| self.carry_out(change));
-                let reply = done.map_or_else(|refusal| refusal, |done| self.changes(now).reply(done));
+            Ok(AdminMessage::Command(command, seen)) => {
+                let done = self.changes(now).command(&command, seen).and_then(|change| self.carry_out(change));
+                let reply = self.changes(now).reply(done);
                 tracing::info!(node = %self.me().node(), from = %request.from, ?command, ?reply, "admin");
                 reply.encode()
             }
@@ -627,7 +631,7 @@ impl Node {
     /// Removes a node from the group. A leader does not remove itself: it transfers leadership and
     /// returns [`CommandError::NotNow`]; the next leader must be told again.
     pub fn remove(&mut self, now: Instant, node: NodeId) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.remove(node, None))
+        self.change(now, |changes| changes.remove(node))
     }
 
     /// Makes this node the only member of the group, after a majority of the members has been lost
@@ -874,7 +878,7 @@ impl Node {
     /// earlier state. The caller keeps the evidence, and passes it to the node after a restart
     /// ([`NodeConfig::stale_store`](crate::NodeConfig::stale_store)).
     pub fn stale_store(&self) -> Option<StaleStore> {
-        self.parts.peers.stale_store()
+        self.parts.peers.stale_store_on_disk(self.parts.replica.persisted_batch())
     }
 
     /// Index of the damaged entry that this node is repairing; `None` once its log is complete.

@@ -204,6 +204,14 @@ impl Report<'_> {
         let is_alone = self.config.mode == Mode::Unreplicated;
         let leader = if is_alone { Some(self.config.me) } else { self.raft.leader() }.map(MemberId::node);
         let membership = self.peers.located(self.raft.committed_membership());
-        MembersReport { cluster: self.peers.cluster(), membership, leader, term: self.raft.term() }
+        MembersReport {
+            group: self.config.group,
+            cluster: self.peers.cluster(),
+            membership,
+            leader,
+            term: self.raft.term(),
+            config_index: self.raft.log().config_index(),
+            has_later_membership: self.raft.is_membership_uncommitted(),
+        }
     }
 }

@@ -7,7 +7,7 @@ use r2p2::Address;
 use r2p2::client::SubmitError;
 
 use crate::admin::{Refusal, RefusalReason};
-use crate::id::NodeId;
+use crate::id::{ClusterId, GroupId, NodeId};
 use crate::storage::StorageError;
 
 /// Reason why an operator's command or query failed.
@@ -50,12 +50,58 @@ pub enum OperatorError {
     #[error("{0}")]
     Forbidden(String),
     /// A node refused the command.
-    #[error("the group refused `{command}`: {}", refusal.text)]
-    Refused {
-        /// Name of the command.
-        command: &'static str,
-        /// Why the node refused the command.
-        refusal: Refusal,
+    #[error("the group refused the command: {}", .0.text)]
+    Refused(Refusal),
+    /// The node belongs to another group than the configuration names.
+    #[error(
+        "the node at {address} belongs to group {}, but this configuration is for group {}; check `group` and the \
+         addresses",
+        found.0,
+        configured.0
+    )]
+    OtherGroup {
+        /// The address asked.
+        address: Address,
+        /// The node's group.
+        found: GroupId,
+        /// The group in the operator's configuration.
+        configured: GroupId,
+    },
+    /// The node belongs to another cluster than the one that the command has chosen.
+    #[error(
+        "the node at {address} belongs to another cluster ({found}) than the one this command is for ({chosen}); \
+         `hovercraft status` shows the cluster of each node"
+    )]
+    OtherCluster {
+        /// The address asked.
+        address: Address,
+        /// The node's cluster.
+        found: ClusterId,
+        /// The chosen cluster.
+        chosen: ClusterId,
+    },
+    /// Two clusters have a leader. Each is given with the address of a node that has reported it.
+    #[error(
+        "two clusters have a leader: {} at {}, and {} at {}. Stop the nodes of the one that you do not want, or use a \
+         configuration that only lists the other",
+        .0[0].0, .0[0].1, .0[1].0, .0[1].1
+    )]
+    TwoClusters([(ClusterId, Address); 2]),
+    /// The node that a command was to add or remove has had another incarnation since it started.
+    #[error(
+        "the group has added or removed {0} meanwhile; check `hovercraft cluster members` before you repeat the command"
+    )]
+    OtherIncarnation(NodeId),
+    /// Recovery is refused, because a node knows a leader.
+    #[error(
+        "the node at {address} reports that {leader} leads, so this group has a majority and nothing was changed. \
+         Recovering would split it into two clusters; remove lost nodes with `hovercraft cluster remove`"
+    )]
+    HasLeader {
+        /// The node that has reported the leader.
+        address: Address,
+        /// The leader.
+        leader: NodeId,
     },
     /// The leader has started to add the node, but has not committed the membership change.
     #[error(
@@ -192,8 +238,9 @@ impl BackupError {
     /// may have caused it.
     pub(super) fn may_pass(&self) -> bool {
         match self {
-            Self::Operator(OperatorError::Refused { refusal, .. }) => {
-                matches!(refusal.reason, RefusalReason::Busy | RefusalReason::Other | RefusalReason::Waiting)
+            Self::Operator(OperatorError::Refused(refusal)) => {
+                use RefusalReason::{Busy, Other, Outdated, Waiting};
+                matches!(refusal.reason, Busy | Other | Outdated | Waiting)
             }
             Self::Operator(error) => error.is_silence(),
             Self::NoLeader(_) | Self::NotTaken(_) => true,

@@ -18,6 +18,8 @@
 //!
 //! Datagrams may be lost, copied and late, and any node may fail during a command. The results mean:
 //!
+//! - A command only reaches the configured group, and one cluster of it: the one that has a leader, or
+//!   that of the node which the command names.
 //! - [`init`](Operator::init) begins a cluster only if all nodes that have answered were without data
 //!   at the same time.
 //! - A successful [`add`](Operator::add) or [`remove`](Operator::remove) is committed.
@@ -33,6 +35,7 @@
 mod error;
 mod overview;
 mod pace;
+mod target;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,16 +51,17 @@ pub use error::{BackupError, InitError, OperatorError, TransferError};
 pub use overview::{Overview, StopVerdict};
 
 use crate::admin::{
-    AdminCommand, AdminReply, Applicant, ChunkReport, MembersReport, RefusalReason, ServiceReport, SnapshotsReport,
-    cluster_of,
+    AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, MembersReport, Operation, Precondition, Query,
+    RefusalReason, Release, ServiceReport, SnapshotsReport, cluster_of, node_id,
 };
 use crate::client::{Endpoint, LastError};
-use crate::id::{LogIndex, MemberId, NodeId, Term};
+use crate::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
 use crate::membership::{Addresses, MemberRole, UNCLAIMED};
 use crate::node::StatusReport;
 use crate::service::Descriptor;
 use crate::snapshot::{ChunkWindow, Sealed, SnapshotInfo, SnapshotStore};
 use pace::Pace;
+use target::Target;
 
 /// Time for which the operator waits for the nodes' replies to one query or one attempt of a
 /// command.
@@ -68,6 +72,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Extra time to wait for replies from the remaining nodes, once a majority of the nodes has
 /// reported the same membership.
 const GRACE: Duration = Duration::from_millis(20);
+/// Replaces [`GRACE`] until a cluster is chosen, because a node that answers later may belong to a
+/// second one.
+const GRACE_FOR_CHOICE: Duration = Duration::from_millis(100);
 /// Time for which the leader must keep refusing a command before the refusal is final, if its
 /// reason depends on the leader's view of the followers or the log. A new leader needs a moment to
 /// hear from all followers.
@@ -99,6 +106,7 @@ pub struct Operator<T> {
     /// The `requests` addresses of the members in the last membership report. They are asked in
     /// addition to the seeds, because a command may remove all seed nodes.
     learnt: Vec<Address>,
+    target: Target,
     pace: Pace,
 }
 
@@ -122,6 +130,38 @@ struct Attempts {
     refused_since: Option<(Address, Instant)>,
     /// Whether a leader has accepted the command, or may have done so without a reply.
     may_have_begun: bool,
+    /// For `add` and `remove`: the incarnation that the first attempt was about.
+    incarnation: Option<Incarnation>,
+}
+
+impl Attempts {
+    /// Returns the precondition for sending `command` to the leader that has just sent `report`.
+    ///
+    /// # Errors
+    /// [`OperatorError::OtherIncarnation`] if the command would now add or remove another incarnation
+    /// than at its first attempt.
+    fn precondition(&mut self, command: &AdminCommand, report: &MembersReport) -> Result<Precondition, OperatorError> {
+        let membership = &report.membership;
+        let (node, incarnations) = match command {
+            // A present member does not count, because it may be the result of this command.
+            AdminCommand::Add(application) => (application.announced_node(), membership.removed.clone()),
+            AdminCommand::Remove(node) => (node_id(*node).ok(), membership.last_incarnations()),
+            _ => (None, BTreeMap::new()),
+        };
+        let Some(node) = node else {
+            return Ok(report.precondition());
+        };
+        if report.has_later_membership {
+            // The report does not show what the command would act on, so it must not act.
+            return Ok(Precondition::default());
+        }
+
+        let current = incarnations.get(&node).copied().unwrap_or(Incarnation(0));
+        if current > *self.incarnation.get_or_insert(current) {
+            return Err(OperatorError::OtherIncarnation(node));
+        }
+        Ok(report.precondition())
+    }
 }
 
 /// Result of an accepted command.
@@ -139,8 +179,15 @@ pub struct Accepted {
 impl<T: Transport> Operator<T> {
     /// Creates a client that sends administrative commands to a cluster through `transport`. This
     /// call sends nothing.
-    pub fn new(transport: T) -> Self {
-        Self { transport, learnt: Vec::new(), pace: Pace::default() }
+    pub fn new(mut transport: T) -> Self {
+        let target = Target::new(transport.with_endpoint(|endpoint, _| endpoint.group_id()));
+        Self { transport, learnt: Vec::new(), target, pace: Pace::default() }
+    }
+
+    /// Lets the next command choose its cluster again. Otherwise all commands of this operator go to
+    /// the cluster that the first one has chosen.
+    pub fn forget_cluster(&mut self) {
+        self.target.choose(ClusterId::UNKNOWN);
     }
 
     /// Returns the transport.
@@ -161,53 +208,100 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// Why the node sent no status, and what to do about it.
     pub async fn status(&mut self, address: Address, timeout: Duration) -> Result<StatusReport, OperatorError> {
-        let reply = self.ask_one(address, &AdminCommand::Status, timeout).await?;
+        let reply = self.ask_one(address, Query::Status.encode(), timeout).await?;
         StatusReport::decode(reply).map_err(|_| OperatorError::Unreadable { address })
     }
 
-    /// Returns the newest membership that any node reports within `timeout`.
+    /// Returns the newest membership that any node reports within `timeout`. Unless a cluster is chosen
+    /// already, chooses the one that has a leader.
     ///
     /// It returns early once a reporting node knows the leader, and either a majority of the voters
     /// agrees or all members have had time to answer.
     ///
     /// # Errors
-    /// [`OperatorError::NoReply`] if no node has answered, [`OperatorError::Waiting`] if the only
-    /// answers came from nodes that are not members of a cluster yet.
+    /// [`OperatorError::NoReply`] if no node has answered, and [`OperatorError::TwoClusters`] if the
+    /// choice is ambiguous. If the only answers came from nodes that are waiting for a cluster, or that
+    /// belong to another group or cluster, the error says so.
     pub async fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.now() + timeout;
         let mut newest: Option<MembersReport> = None;
         loop {
-            let left = end.since(self.now());
-            // The seeds change when their names get other addresses.
-            let mut known = self.transport.with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
-            let further: Vec<Address> = self.learnt.iter().copied().filter(|at| !known.contains(at)).collect();
-            known.extend(further);
-            let replies = self.ask_until(&known, &AdminCommand::Members, left.min(TIMEOUT), is_agreed).await?;
-            newest = reports(&replies).map(|(_, report)| report).chain(newest).max_by_key(order);
+            let known = self.known_addresses();
+            let target = self.target;
+            let grace = if target.is_chosen() { GRACE } else { GRACE_FOR_CHOICE };
+            let grace_after = |replies: &Replies| is_agreed(&reports_for(target, replies)).then_some(grace);
+            let timeout = end.since(self.now()).min(TIMEOUT);
+            let replies = self.ask_until(&known, Query::Members.encode(), timeout, grace_after).await?;
+
+            self.target.choose_among(&reports_for(target, &replies))?;
+            let reports = reports_for(self.target, &replies);
+            let earlier = newest.filter(|report| self.target.includes(report));
+            newest = reports.iter().map(|(_, report)| report.clone()).chain(earlier).max_by_key(order);
             if let Some(report) = &newest {
                 self.learnt = report.membership.members.values().map(|member| member.addresses.requests).collect();
                 let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
-                if report.leader.is_some() && (has_asked_all || is_agreed(&replies)) {
+                if report.leader.is_some() && (has_asked_all || is_agreed(&reports)) {
                     return Ok(report.clone());
                 }
             }
-            let waiting: Vec<_> =
-                replies.iter().filter_map(|(_, reply)| AdminReply::waiting(reply.as_ref()?)).collect();
-            if self.now() >= end || newest.is_none() && !waiting.is_empty() && waiting.len() == known.len() {
-                let waiting = waiting.into_iter().next().map(|refusal| OperatorError::Waiting(refusal.text));
-                return newest.ok_or(waiting.unwrap_or(OperatorError::NoReply { asked: known }));
+
+            let mut refusals: Vec<_> =
+                replies.iter().filter_map(|(at, reply)| self.decode_members(*at, reply.as_ref()?).err()).collect();
+            refusals.retain(|refusal| !matches!(refusal, OperatorError::Unreadable { .. }));
+            let have_all_refused = !refusals.is_empty() && refusals.len() == known.len();
+            if self.now() >= end || newest.is_none() && have_all_refused {
+                return newest.ok_or(refusals.into_iter().next().unwrap_or(OperatorError::NoReply { asked: known }));
             }
             self.pause().await?;
         }
     }
 
+    /// Returns the seeds, which change when their names get other addresses, and the last known members.
+    fn known_addresses(&mut self) -> Vec<Address> {
+        let mut known = self.transport.with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
+        let further: Vec<Address> = self.learnt.iter().copied().filter(|at| !known.contains(at)).collect();
+        known.extend(further);
+        known
+    }
+
     /// Returns the membership that the node at `address` reports.
     ///
     /// # Errors
-    /// Why the node sent no report, and what to do about it.
+    /// Why the node sent no report, or that it belongs to another group or cluster.
     pub async fn members_of(&mut self, address: Address, timeout: Duration) -> Result<MembersReport, OperatorError> {
-        let reply = self.ask_one(address, &AdminCommand::Members, timeout).await?;
-        MembersReport::decode(&reply).ok_or(OperatorError::Unreadable { address })
+        let reply = self.ask_one(address, Query::Members.encode(), timeout).await?;
+        self.decode_members(address, &reply)
+    }
+
+    fn decode_members(&self, address: Address, reply: &[u8]) -> Result<MembersReport, OperatorError> {
+        if let Some(refusal) = AdminReply::waiting(reply) {
+            return Err(OperatorError::Waiting(refusal.text));
+        }
+        let report = MembersReport::decode(reply).ok_or(OperatorError::Unreadable { address })?;
+        self.target.check(address, &report)?;
+        Ok(report)
+    }
+
+    /// Chooses the cluster to which `node` belongs, for a command that is about this node alone. Does
+    /// nothing if a cluster is chosen already, or if the node does not answer at a known address.
+    async fn choose_cluster_of(&mut self, node: NodeId) -> Result<(), OperatorError> {
+        let target = self.target;
+        if target.is_chosen() {
+            return Ok(());
+        }
+        let cluster_in = |replies: &Replies| {
+            replies.iter().find_map(|(at, reply)| {
+                let status = StatusReport::decode(reply.clone()?).ok()?;
+                let is_meant = status.node == u32::from(node) && target.check_group(*at, GroupId(status.group)).is_ok();
+                is_meant.then_some(ClusterId(status.cluster))
+            })
+        };
+
+        let known = self.known_addresses();
+        let grace_after = |replies: &Replies| cluster_in(replies).map(|_| Duration::ZERO);
+        let replies = self.ask_until(&known, Query::Status.encode(), TIMEOUT, grace_after).await?;
+        self.target.choose(cluster_in(&replies).unwrap_or(ClusterId::UNKNOWN));
+        Ok(())
     }
 
     /// Returns the membership that the leader reports. Only the leader knows the latest decision.
@@ -220,8 +314,8 @@ impl<T: Transport> Operator<T> {
         loop {
             let report = self.members(end.since(self.now())).await?;
             if let Some((id, leader)) = report.leader() {
-                let replies = self.ask(&[leader.addresses.requests], &AdminCommand::Members, TIMEOUT).await?;
-                let theirs = replies.into_iter().find_map(|(_, reply)| MembersReport::decode(&reply?));
+                let replies = self.ask(&[leader.addresses.requests], Query::Members.encode(), TIMEOUT).await?;
+                let theirs = reports_for(self.target, &replies).pop().map(|(_, report)| report);
                 if let Some(theirs) = theirs.filter(|theirs| theirs.leader == Some(id.node())) {
                     return Ok(theirs);
                 }
@@ -265,8 +359,8 @@ impl<T: Transport> Operator<T> {
         nodes: &[Address],
         timeout: Duration,
     ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
-        let is_answered = |replies: &Replies| replies.iter().any(|(_, reply)| reply.is_some());
-        let replies = self.ask_until(nodes, &AdminCommand::Service, timeout, is_answered).await?;
+        let grace_after = |replies: &Replies| replies.iter().any(|(_, reply)| reply.is_some()).then_some(GRACE);
+        let replies = self.ask_until(nodes, Query::Service.encode(), timeout, grace_after).await?;
         let services = replies.into_iter().filter_map(|(_, reply)| ServiceReport::decode(&reply?)?.in_force);
         Ok(services.max_by_key(|service| service.version()))
     }
@@ -330,9 +424,20 @@ impl<T: Transport> Operator<T> {
             return Ok(None);
         };
         let refused_since = attempts.refused_since.take().filter(|(by, _)| *by == to);
-        // Each attempt uses its own report, so one from a node that lags behind costs only a retry.
-        let current = command.as_of(&report.membership);
-        let failure = match self.command_to(to, &current, end.since(self.now()).min(TIMEOUT)).await {
+        let timeout = end.since(self.now()).min(TIMEOUT);
+        let mut precondition = Precondition::default();
+        if command.has_precondition() {
+            match self.members_of(to, timeout).await {
+                Ok(seen) => precondition = attempts.precondition(command, &seen)?,
+                Err(error) if error.is_silence() || matches!(error, OperatorError::OtherCluster { .. }) => {
+                    attempts.failure.get_or_insert(error);
+                    return Ok(None);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+
+        let failure = match self.send(to, command, precondition, timeout).await {
             Ok(accepted) => {
                 attempts.may_have_begun = true;
                 if accepted.member.is_some() || !matches!(command, AdminCommand::Add(_)) {
@@ -345,11 +450,12 @@ impl<T: Transport> Operator<T> {
                 attempts.may_have_begun = true;
                 attempts.failure.take().unwrap_or(error)
             }
-            Err(OperatorError::Refused { command, refusal }) => {
-                let (now, reason) = (self.now(), refusal.reason);
-                let error = OperatorError::Refused { command, refusal };
+            Err(OperatorError::Refused(refusal)) => {
+                let now = self.now();
+                let reason = refusal.reason;
+                let error = OperatorError::Refused(refusal);
                 match reason {
-                    RefusalReason::NotLeader | RefusalReason::Busy => error,
+                    RefusalReason::NotLeader | RefusalReason::Busy | RefusalReason::Outdated => error,
                     RefusalReason::NoQuorum | RefusalReason::Conflict => {
                         let (_, since) = *attempts.refused_since.insert(refused_since.unwrap_or((to, now)));
                         if now.since(since) >= REFUSAL_LASTS {
@@ -366,7 +472,8 @@ impl<T: Transport> Operator<T> {
         Ok(None)
     }
 
-    /// Sends a command to the node at `address` and waits for its reply for at most `timeout`.
+    /// Reads the state of the node at `address`, and sends it a command for that state. If the state
+    /// changes in between, repeats both steps for at most `timeout`.
     ///
     /// # Errors
     /// Why the command was refused, and what to do about it.
@@ -376,11 +483,39 @@ impl<T: Transport> Operator<T> {
         command: &AdminCommand,
         timeout: Duration,
     ) -> Result<Accepted, OperatorError> {
-        let reply = self.ask_one(address, command, timeout).await?;
+        let end = self.now() + timeout;
+        let seen = self.members_of(address, timeout).await?;
+        let mut precondition = seen.precondition();
+        loop {
+            match self.send(address, command, precondition, timeout).await {
+                Err(OperatorError::Refused(refusal))
+                    if refusal.reason == RefusalReason::Outdated && self.now() < end => {}
+                result => return result,
+            }
+
+            precondition = self.members_of(address, timeout).await?.precondition();
+            if !precondition.cluster().agrees_with(seen.cluster) {
+                return Err(OperatorError::OtherCluster {
+                    address,
+                    found: precondition.cluster(),
+                    chosen: seen.cluster,
+                });
+            }
+        }
+    }
+
+    async fn send(
+        &mut self,
+        address: Address,
+        command: &AdminCommand,
+        precondition: Precondition,
+        timeout: Duration,
+    ) -> Result<Accepted, OperatorError> {
+        let reply = self.ask_one(address, command.encode_with(precondition), timeout).await?;
         match AdminReply::decode(&reply) {
             None => Err(OperatorError::Unreadable { address }),
             Some(AdminReply::Accepted { epoch, member }) => Ok(Accepted { by: address, epoch, member }),
-            Some(AdminReply::Refused(refusal)) => Err(OperatorError::Refused { command: command.name(), refusal }),
+            Some(AdminReply::Refused(refusal)) => Err(OperatorError::Refused(refusal)),
         }
     }
 
@@ -429,7 +564,7 @@ impl<T: Transport> Operator<T> {
         learner: bool,
         timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        let command = AdminCommand::Add(Applicant::announced(node, addresses, learner));
+        let command = AdminCommand::Add(Applicant::announced(node, addresses, learner).into());
         let is_added = |report: &MembersReport| {
             report.membership.of_node(node).is_some_and(|(_, member)| member.role != MemberRole::Leaving)
         };
@@ -442,10 +577,8 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// The errors of [`Operator::carry_out`].
     pub async fn remove(&mut self, node: NodeId, timeout: Duration) -> Result<MembersReport, OperatorError> {
-        let is_removed = |report: &MembersReport| {
-            report.membership.of_node(node).is_none() && !report.membership.awaited.contains(&node)
-        };
-        self.carry_out(&AdminCommand::Remove { node, up_to: None }, timeout, is_removed).await
+        let is_removed = |report: &MembersReport| !report.membership.expects(node);
+        self.carry_out(&AdminCommand::Remove(node.into()), timeout, is_removed).await
     }
 
     /// Transfers the leadership to the node `to`; with `None`, to any other node. Returns the leader
@@ -471,7 +604,7 @@ impl<T: Transport> Operator<T> {
         }
         let is_done =
             |report: &MembersReport| report.leader.is_some_and(|now| to.map_or(now != before, |to| now == to));
-        Ok((before, self.carry_out(&AdminCommand::Transfer { to }, timeout, is_done).await?))
+        Ok((before, self.carry_out(&AdminCommand::Transfer(to.map_or(0, u32::from)), timeout, is_done).await?))
     }
 
     /// Puts upgrades on hold: the current version of the service stays in force, even when all
@@ -480,7 +613,7 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// The errors of [`Operator::carry_out`].
     pub async fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
-        self.settle(&AdminCommand::Hold, timeout, |leader| leader.is_upgrade_held).await
+        self.settle(&AdminCommand::Hold(()), timeout, |leader| leader.is_upgrade_held).await
     }
 
     /// Skips the operation of the entry at `index` on which the leader's service has panicked, and
@@ -513,7 +646,8 @@ impl<T: Transport> Operator<T> {
             }
         };
         let is_done = |leader: &StatusReport| leader.skipped.contains(&index) && halted_in(leader) != Some(position);
-        self.settle(&AdminCommand::Skip { index, position }, end.since(self.now()), is_done).await
+        self.settle(&AdminCommand::Skip(Operation { index, position: position.into() }), end.since(self.now()), is_done)
+            .await
     }
 
     /// Lets the cluster switch to a new service version again, after upgrades were put on hold. The
@@ -529,7 +663,8 @@ impl<T: Transport> Operator<T> {
                 leader.version_in_force >= leader.program_version && leader.format_in_force >= leader.program_format;
             !leader.is_upgrade_held && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
         };
-        self.settle(&AdminCommand::Release { without: without.to_vec() }, timeout, is_done).await
+        let without = without.iter().copied().map(u32::from).collect();
+        self.settle(&AdminCommand::Release(Release { without }), timeout, is_done).await
     }
 
     /// Returns the status of the node at `address`, once its view of the leader has stayed
@@ -548,6 +683,7 @@ impl<T: Transport> Operator<T> {
     ) -> Result<Option<StatusReport>, OperatorError> {
         let end = self.now() + timeout;
         let mut status = self.status(address, timeout).await?;
+        self.target.check_group(address, GroupId(status.group))?;
         let mut since = self.now();
         while self.now().since(since) < STEADY.min(timeout / 2) {
             if self.now() >= end {
@@ -568,7 +704,9 @@ impl<T: Transport> Operator<T> {
     /// `None` if it has accepted the command but is not the leader within `timeout`.
     ///
     /// # Errors
-    /// The errors of [`Operator::command_to`]. A node that knows a leader refuses the command.
+    /// [`OperatorError::HasLeader`] if any node of the group reports a leader, and the errors of
+    /// [`Operator::command_to`]. If the node's state changes before the command arrives, the command is
+    /// refused and not repeated, because the majority may have returned.
     pub async fn recover(
         &mut self,
         node: NodeId,
@@ -576,10 +714,27 @@ impl<T: Transport> Operator<T> {
         timeout: Duration,
     ) -> Result<Option<MembersReport>, OperatorError> {
         let end = self.now() + timeout;
-        self.command_to(address, &AdminCommand::Recover { node }, timeout).await?;
+        let has_recovered =
+            |report: &MembersReport| report.leader == Some(node) && report.membership.members.len() == 1;
+        self.forget_cluster();
+        let seen = self.members_of(address, timeout).await?;
+        if has_recovered(&seen) {
+            return Ok(Some(seen));
+        }
+
+        self.learn(seen.membership.members.values().map(|member| member.addresses.requests).collect());
+        let known = self.known_addresses();
+        let replies = self.ask(&known, Query::Members.encode(), TIMEOUT).await?;
+        for (address, report) in reports_for(self.target, &replies) {
+            if let Some(leader) = report.leader {
+                return Err(OperatorError::HasLeader { address, leader });
+            }
+        }
+
+        self.send(address, &AdminCommand::Recover(node.into()), seen.precondition(), timeout).await?;
         loop {
             let report = self.members_of(address, end.since(self.now()).max(STEADY)).await?;
-            if report.leader == Some(node) && report.membership.members.len() == 1 {
+            if has_recovered(&report) {
                 return Ok(Some(report));
             }
             if self.now() >= end {
@@ -608,7 +763,7 @@ impl<T: Transport> Operator<T> {
             if let Some(report) = self.members_for(&mut attempts, end).await? {
                 // Only the leader can tell whether the present state contradicts a command. But a
                 // transfer whose reply was lost must not be repeated: the new leader would obey.
-                let is_transfer = matches!(command, AdminCommand::Transfer { .. });
+                let is_transfer = matches!(command, AdminCommand::Transfer(_));
                 if (accepted.is_some() || is_transfer && attempts.failure.is_some())
                     && report.membership.epoch >= epoch_min
                     && self.is_reached(&mut goal, &report).await?
@@ -620,7 +775,7 @@ impl<T: Transport> Operator<T> {
                 if is_due
                     && let Some(Accepted { epoch, .. }) = self.attempt(command, &report, &mut attempts, end).await?
                 {
-                    if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove { .. }) {
+                    if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove(_)) {
                         epoch_min = epoch;
                     }
                     accepted = Some((self.now(), report.term));
@@ -653,8 +808,8 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    fn submit(&mut self, to: Address, command: &AdminCommand) -> Result<Ticket, SubmitError> {
-        self.transport.with_endpoint(|endpoint, now| endpoint.submit_admin(now, to, command.encode()))
+    fn submit(&mut self, to: Address, request: Bytes) -> Result<Ticket, SubmitError> {
+        self.transport.with_endpoint(|endpoint, now| endpoint.submit_admin(now, to, request))
     }
 
     fn cancel(&mut self, ticket: Ticket) {
@@ -671,37 +826,32 @@ impl<T: Transport> Operator<T> {
         self.transport.now()
     }
 
-    /// Sends a command to one node and returns its reply.
-    async fn ask_one(
-        &mut self,
-        address: Address,
-        command: &AdminCommand,
-        timeout: Duration,
-    ) -> Result<Bytes, OperatorError> {
-        let reply = self.ask(&[address], command, timeout).await?.pop().and_then(|(_, reply)| reply);
+    /// Sends a request to one node and returns its reply.
+    async fn ask_one(&mut self, address: Address, request: Bytes, timeout: Duration) -> Result<Bytes, OperatorError> {
+        let reply = self.ask(&[address], request, timeout).await?.pop().and_then(|(_, reply)| reply);
         let reply = reply.ok_or(OperatorError::NoReply { asked: vec![address] })?;
         AdminReply::waiting(&reply).map_or(Ok(reply), |refusal| Err(OperatorError::Waiting(refusal.text)))
     }
 
-    /// Sends a command to several nodes at once. Each has `timeout` to answer; the result of a
+    /// Sends a request to several nodes at once. Each has `timeout` to answer; the result of a
     /// node that does not reply is `None`.
     async fn ask(
         &mut self,
         nodes: &[Address],
-        command: &AdminCommand,
+        request: Bytes,
         timeout: Duration,
     ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
-        self.ask_until(nodes, command, timeout, |_| false).await
+        self.ask_until(nodes, request, timeout, |_| None).await
     }
 
-    /// Sends a command to several nodes at once, each of which has `timeout` to answer. As soon as
-    /// `suffice` accepts the replies so far, the other nodes have only [`GRACE`] left.
+    /// Like [`Self::ask`], but if the replies so far suffice, `grace_after` returns how long to wait
+    /// for the other nodes.
     async fn ask_until(
         &mut self,
         nodes: &[Address],
-        command: &AdminCommand,
+        request: Bytes,
         timeout: Duration,
-        suffice: fn(&Replies) -> bool,
+        grace_after: impl Fn(&Replies) -> Option<Duration>,
     ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
         let mut end = self.now() + timeout;
         let mut replies: Vec<(Address, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
@@ -710,7 +860,7 @@ impl<T: Transport> Operator<T> {
         let mut next = 0;
         while next < nodes.len() || !waiting.is_empty() {
             while next < nodes.len() {
-                match self.submit(nodes[next], command) {
+                match self.submit(nodes[next], request.clone()) {
                     Ok(ticket) => waiting.push((ticket, next)),
                     Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
                     Err(error) => return Err(error.into()),
@@ -732,8 +882,8 @@ impl<T: Transport> Operator<T> {
                     replies[node].1 = Some(reply);
                 }
             }
-            if suffice(&replies) {
-                end = end.min(self.now() + GRACE);
+            if let Some(grace) = grace_after(&replies) {
+                end = end.min(self.now() + grace);
             }
         }
         let longest = replies.iter().filter_map(|(_, reply)| reply.as_ref().map(Bytes::len)).max();
@@ -780,8 +930,10 @@ const STEADY: Duration = Duration::from_secs(1);
 /// The asked addresses, with the replies that have arrived.
 type Replies = [(Address, Option<Bytes>)];
 
-fn reports(replies: &Replies) -> impl Iterator<Item = (Address, MembersReport)> {
-    replies.iter().filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)))
+/// Decodes the membership reports among `replies`, except those of other groups and clusters.
+fn reports_for(target: Target, replies: &Replies) -> Vec<(Address, MembersReport)> {
+    let reports = replies.iter().filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)));
+    reports.filter(|(_, report)| target.includes(report)).collect()
 }
 
 /// Returns a value by which reports sort from the oldest to the newest.
@@ -790,8 +942,7 @@ fn order(report: &MembersReport) -> (u64, Term, bool) {
 }
 
 /// Whether a quorum of voters has reported the newest membership and its leader.
-fn is_agreed(replies: &Replies) -> bool {
-    let all: Vec<_> = reports(replies).collect();
+fn is_agreed(all: &[(Address, MembersReport)]) -> bool {
     let Some(newest) = all.iter().map(|(_, report)| report).max_by_key(|report| order(report)) else { return false };
     let agrees = |id| {
         let address = newest.membership.get(id).map(|member| member.addresses.requests);
@@ -857,8 +1008,8 @@ impl<T: Transport> Operator<T> {
         let named: Vec<Address> = named.map(|node| node.address).collect();
         let end = end.max(self.now() + STEADY);
         // One node decides between two commands that name different processes.
-        let command = AdminCommand::Init { boot_ids: boot_ids.clone() };
-        match self.command_to(named[0], &command, end.since(self.now())).await {
+        let command = AdminCommand::Init(Founders::new(&boot_ids));
+        match self.send(named[0], &command, Precondition::default(), end.since(self.now())).await {
             Ok(_) => self.complete_init(&named, &boot_ids, end).await.map_err(InitError::Incomplete),
             Err(error @ OperatorError::NoReply { .. }) => Err(InitError::Incomplete(error)),
             Err(error) => Err(error.into()),
@@ -874,13 +1025,14 @@ impl<T: Transport> Operator<T> {
         without: &[NodeId],
     ) -> Result<BTreeMap<NodeId, u64>, InitError> {
         let addresses: Vec<Address> = nodes.iter().map(|node| node.address).collect();
-        let replies = self.ask(&addresses, &AdminCommand::Status, TIMEOUT).await?;
+        let replies = self.ask(&addresses, Query::Status.encode(), TIMEOUT).await?;
         let (mut boot_ids, mut silent, mut hearing, mut service) = (BTreeMap::new(), Vec::new(), None, None);
         let mut has_run = false;
         for (&ConfiguredNode { node, address, joins }, (_, reply)) in nodes.iter().zip(replies) {
             let mut boot_id = UNCLAIMED;
             if let Some(reply) = reply {
                 let status = StatusReport::decode(reply).map_err(|_| OperatorError::Unreadable { address })?;
+                self.target.check_group(address, GroupId(status.group))?;
                 if status.node != u32::from(node.0) {
                     return Err(InitError::Mismatch(format!("n{} answers at the address of {node}", status.node)));
                 }
@@ -915,15 +1067,14 @@ impl<T: Transport> Operator<T> {
         end: Instant,
     ) -> Result<MembersReport, OperatorError> {
         // A node that misses this learns the membership from the first one.
-        self.ask(named, &AdminCommand::Init { boot_ids: boot_ids.clone() }, TIMEOUT).await?;
+        let command = AdminCommand::Init(Founders::new(boot_ids));
+        self.ask(named, command.encode_with(Precondition::default()), TIMEOUT).await?;
+
+        self.target.choose(cluster_of(boot_ids));
         for &address in named {
             loop {
                 match self.members_of(address, TIMEOUT).await {
-                    Ok(report) if report.cluster.agrees_with(cluster_of(boot_ids)) => break,
-                    Ok(_) => {
-                        let reasons = vec![format!("the node at {address} belongs to another cluster")];
-                        return Err(OperatorError::Unready { timeout: Duration::ZERO, reasons });
-                    }
+                    Ok(_) => break,
                     Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
                     Err(error) => return Err(error),
                 }
@@ -949,7 +1100,7 @@ impl<T: Transport> Operator<T> {
             }
         };
         let addresses: Vec<_> = members.membership.members.values().map(|member| member.addresses.requests).collect();
-        let replies = self.ask(&addresses, &AdminCommand::Status, TIMEOUT.min(timeout)).await?;
+        let replies = self.ask(&addresses, Query::Status.encode(), TIMEOUT.min(timeout)).await?;
         let statuses = replies.into_iter().filter_map(|(_, reply)| StatusReport::decode(reply?).ok());
         Ok(Overview::new(members, statuses.collect()))
     }
@@ -1038,18 +1189,22 @@ impl<T: Transport> Operator<T> {
         let end = self.now() + timeout;
         let is_open = |result: &Result<(), OperatorError>| match result {
             Err(error) if error.is_silence() => true,
-            Err(OperatorError::Refused { refusal, .. }) => refusal.reason == RefusalReason::Busy,
+            Err(OperatorError::Refused(refusal)) => {
+                matches!(refusal.reason, RefusalReason::Busy | RefusalReason::Outdated)
+            }
             _ => false,
         };
         let mut results = BTreeMap::new();
         loop {
+            if let Some(node) = node {
+                self.choose_cluster_of(node).await?;
+            }
             let overview = self.overview(end.since(self.now()).max(TIMEOUT)).await?;
             let membership = &overview.members().membership;
             results.retain(|node, result| !is_open(result) || membership.awaited.contains(node));
             for (id, member) in membership.members.iter().filter(|(id, _)| node.is_none_or(|node| id.node() == node)) {
                 if results.get(&id.node()).is_none_or(is_open) {
-                    let command = AdminCommand::Snapshot { enough: 0 };
-                    let result = self.command_to(member.addresses.requests, &command, TIMEOUT).await;
+                    let result = self.command_to(member.addresses.requests, &AdminCommand::Snapshot(0), TIMEOUT).await;
                     results.insert(id.node(), result.map(|_| ()));
                 }
             }
@@ -1083,6 +1238,9 @@ impl<T: Transport> Operator<T> {
         let end = self.now() + timeout;
         let mut search_end = end.min(self.now() + SEARCH_MAX);
         loop {
+            if let Some(node) = from {
+                self.choose_cluster_of(node).await?;
+            }
             let overview = self.overview(search_end.since(self.now()).max(TIMEOUT)).await;
             let chosen = overview.map_err(BackupError::from).and_then(|overview| source(&overview, from));
             let copied = match chosen {
@@ -1136,7 +1294,7 @@ impl<T: Transport> Operator<T> {
     }
 
     async fn snapshots(&mut self, address: Address) -> Result<Vec<SnapshotInfo>, OperatorError> {
-        let reply = self.ask_one(address, &AdminCommand::Snapshots, SILENCE_MAX).await?;
+        let reply = self.ask_one(address, Query::Snapshots.encode(), SILENCE_MAX).await?;
         Ok(SnapshotsReport::decode(&reply).ok_or(OperatorError::Unreadable { address })?.snapshots)
     }
 
@@ -1160,7 +1318,7 @@ impl<T: Transport> Operator<T> {
             if asked_at.is_none_or(|at| self.now().since(at) >= SILENCE_MAX) {
                 let status = self.status(address, SILENCE_MAX).await?;
                 if status.applied >= wanted || status.halted.is_some() {
-                    self.command_to(address, &AdminCommand::Snapshot { enough: wanted }, SILENCE_MAX).await?;
+                    self.command_to(address, &AdminCommand::Snapshot(wanted), SILENCE_MAX).await?;
                     asked_at = Some(self.now());
                 } else if (status.term, &status.role) != (chosen.term, &chosen.role) {
                     return Err(BackupError::NotTaken(address));
@@ -1196,7 +1354,8 @@ impl<T: Transport> Operator<T> {
             self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
             for _ in 0..window.room().min(CHUNKS_IN_FLIGHT_MAX - waiting.len()) {
                 let Some(number) = snapshot_store.missing(next) else { break };
-                match self.submit(address, &AdminCommand::Chunk { id: info.id, number }) {
+                let request = AdminCommand::Chunk(Chunk { id: info.id, number }).encode_with(Precondition::default());
+                match self.submit(address, request) {
                     Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
                     ticket => waiting.push((ticket.map_err(OperatorError::from)?, number)),
                 }
@@ -1214,7 +1373,7 @@ impl<T: Transport> Operator<T> {
                     return Err(OperatorError::NoReply { asked: vec![address] }.into());
                 };
                 if let Some(AdminReply::Refused(refusal)) = AdminReply::decode(&reply) {
-                    return Err(OperatorError::Refused { command: "backup", refusal }.into());
+                    return Err(OperatorError::Refused(refusal).into());
                 }
                 let report = ChunkReport::decode(reply).ok_or(OperatorError::Unreadable { address })?;
                 snapshot_store.receive(&report.chunk)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::admin::MembersReport;
-use crate::id::{MemberId, NodeId};
+use crate::id::{ClusterId, MemberId, NodeId};
 use crate::membership::MemberRole;
 use crate::node::{LAG_MAX, StatusReport};
 
@@ -16,6 +16,8 @@ use crate::node::{LAG_MAX, StatusReport};
 pub struct Overview {
     members: MembersReport,
     statuses: Vec<StatusReport>,
+    /// Reports from members' addresses at which a node of another group or cluster is running.
+    strangers: Vec<StatusReport>,
 }
 
 /// The result of checking whether a node can be stopped safely, that is, whether the remaining
@@ -32,7 +34,12 @@ pub struct StopVerdict {
 impl Overview {
     /// Combines a membership with the reports of those processes that have answered.
     pub fn new(members: MembersReport, statuses: Vec<StatusReport>) -> Self {
-        Self { members, statuses }
+        let belongs = |status: &StatusReport| {
+            status.group == members.group.0 && ClusterId(status.cluster).agrees_with(members.cluster)
+        };
+        let (statuses, strangers) =
+            statuses.into_iter().partition(|status| belongs(status) || members.is_unreplicated());
+        Self { members, statuses, strangers }
     }
 
     /// The membership and its leader.
@@ -98,7 +105,7 @@ impl Overview {
                 absent.0
             ));
         }
-        let is_stranger = |node: &NodeId| membership.of_node(*node).is_none() && !membership.awaited.contains(node);
+        let is_stranger = |node: &NodeId| !membership.expects(*node);
         reasons.extend(node.filter(is_stranger).map(|node| format!("{node} is not a member")));
         let members = membership.members.keys().filter(|id| is_meant(id.node()));
         reasons.extend(members.filter_map(|id| self.unready_member(*id)));
@@ -187,6 +194,9 @@ impl Overview {
             return Some(alarm);
         }
         let reason = match self.status(id.node()) {
+            None if self.strangers.iter().any(|status| status.node == u32::from(id.node())) => {
+                Some("a node of another cluster runs at its address".to_owned())
+            }
             None => Some("it does not answer".to_owned()),
             Some(status) if status.role == "unreplicated" => None,
             Some(status) if status.is_waiting() => status.unready(),
@@ -233,7 +243,7 @@ mod tests {
     use r2p2::Address;
 
     use super::*;
-    use crate::id::{ClusterId, Incarnation};
+    use crate::id::Incarnation;
     use crate::membership::MemberRole::{Joining, Leaving, Voter};
     use crate::membership::{Addresses, Member, Membership};
     use crate::node::PeerStatus;
@@ -256,7 +266,7 @@ mod tests {
         }
         (statuses[0].role, statuses[0].peers) = ("leader".into(), peers);
         let leader = Some(NodeId(1));
-        Overview::new(MembersReport { cluster: ClusterId(0), membership, leader, term: 0 }, statuses)
+        Overview::new(MembersReport { membership, leader, term: 1, ..MembersReport::default() }, statuses)
     }
 
     fn may_stop(overview: &Overview) -> Vec<u16> {

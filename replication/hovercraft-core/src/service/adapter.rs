@@ -128,13 +128,13 @@ impl<S: Service> Typed<S> {
 
     /// Performs the upgrade from an earlier service implementation: converts the state of
     /// `previous` with the migration that `S` defines, and makes the result this service's state.
-    fn migrate(&mut self, mut previous: Box<dyn Machine>, name: &str) -> Result<(), String> {
+    fn migrate(&mut self, mut previous: Box<dyn Machine>, name: &str, context: &QueryContext) -> Result<(), String> {
         let migration = S::migration().ok_or("`migration` has returned a migration before, and none now")?;
         let versions = previous.versions(name)?;
         // The previous service may itself extend the version that was in force.
-        previous.upgrade(versions.own())?;
+        previous.upgrade(versions.own(), context)?;
         let _layouts = self.2.enter();
-        (self.0, self.1) = migration.run(previous);
+        (self.0, self.1) = migration.run(previous, context);
         let (old, new) = (versions.own().schemas().expect("the previous service is typed"), Schemas::of::<S>()?);
         let is_extended = |old, new| compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none());
         if !is_extended(old.request(), new.request()) || !is_extended(old.reply(), new.reply()) {
@@ -372,14 +372,14 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), BoxError> {
+    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
         if let InForce::Previous(previous) = &mut self.2
             && to.version() <= previous.version()
         {
-            return Ok(previous.upgrade(to)?);
+            return Ok(previous.upgrade(to, context)?);
         }
         match std::mem::replace(&mut self.2, Self::compare_with(to)) {
-            InForce::Previous(previous) => self.migrate(previous, to.name())?,
+            InForce::Previous(previous) => self.migrate(previous, to.name(), context)?,
             // Each replica has written to the new fields since its own restart.
             InForce::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
                 let (state, tables) =

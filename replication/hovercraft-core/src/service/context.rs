@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::audit::{self, Mistake};
 use super::codec::encode_event;
+use super::parallel::PartitionSet;
+use super::partition_tokens::PartitionTokens;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
@@ -47,8 +49,25 @@ pub(crate) struct Caller {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Seed {
     Fixed(u64),
-    /// The cluster's seed, which is mixed with the operation's index to give the seed of a call.
+    /// A hash of the cluster id and the `seed` setting, which is mixed with what identifies the call.
     OfCluster(u64),
+}
+
+/// What distinguishes a call on partitions of a parallel service from others of the same operation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct PartitionScope {
+    /// One more than the number of the call's first partition, or 0 outside of any partition.
+    ordinal: u8,
+    /// See [`PartitionTokens`].
+    token_offset: u64,
+}
+
+impl PartitionScope {
+    pub(crate) const NONE: Self = Self { ordinal: 0, token_offset: 0 };
+
+    pub(super) const fn new(set: PartitionSet, token_offset: u64) -> Self {
+        Self { ordinal: set.first() as u8 + 1, token_offset }
+    }
 }
 
 impl Caller {
@@ -67,6 +86,9 @@ pub struct QueryContext {
     pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
     pub(crate) timeline: Timeline,
+    /// Number of tokens that earlier calls of the whole service have taken without being operations.
+    pub(crate) token_offset: u64,
+    pub(crate) partition: PartitionScope,
     pub(crate) quota: u64,
 }
 
@@ -82,6 +104,8 @@ impl QueryContext {
             caller: Caller::NONE,
             clock: AgreedClock { zero: UnixTime::EPOCH, floor: UnixTime::EPOCH },
             timeline: Timeline::from_numbers([0; 5]),
+            token_offset: 0,
+            partition: PartitionScope::NONE,
             quota: u64::MAX,
         }
     }
@@ -127,6 +151,17 @@ impl QueryContext {
         Self { timeline, ..self }
     }
 
+    /// Replaces the [token](Self::token). Call it after [`with_timeline`](Self::with_timeline).
+    #[must_use]
+    pub const fn with_token(self, token: u64) -> Self {
+        Self { token_offset: self.token_offset.wrapping_add(token.wrapping_sub(self.token())), ..self }
+    }
+
+    /// Returns the context in which partition `number` of a parallel service is upgraded.
+    pub(super) const fn for_upgrade_of(self, number: u64) -> Self {
+        Self { partition: PartitionScope::new(PartitionSet(1 << number), 0), ..self }
+    }
+
     /// Replaces the seed for random numbers.
     #[must_use]
     pub const fn with_seed(self, seed: u64) -> Self {
@@ -141,20 +176,29 @@ impl QueryContext {
     /// (protocol.md §3.8).
     ///
     /// A cluster that has lost the end of its log uses the same indices again. For numbers that
-    /// leave the cluster, use [`token`](Self::token).
+    /// leave the cluster, use [`token`](Self::token) or [`Context::new_id`].
     pub const fn index(&self) -> u64 {
         self.index
     }
 
-    /// Returns a number that increases with every operation in the log. It keeps increasing even
-    /// after the cluster is restored from a backup, recovered, or started empty. Use it for fencing
-    /// tokens, versions and ids.
+    /// Returns a number that is greater than that of every earlier write, timer, session callback and
+    /// upgrade, even after the cluster is restored, recovered or started empty. Use it for fencing
+    /// tokens and versions.
     ///
-    /// It stays below 2^53 until the year 2255, so JSON represents it exactly. It relies on roughly
-    /// correct clocks whenever the cluster is initialized, restored or recovered, which begins a
-    /// new [`Timeline`] (protocol.md §3.7).
+    /// In a [parallel service](super::Parallel), tokens only rise among calls that share a partition,
+    /// and two partitions may see the same one. For ids, use [`Context::new_id`]. A read takes no token,
+    /// so its value promises nothing.
+    ///
+    /// Tokens stay below 2^53 until the year 2255, so JSON represents them exactly. Each [`Timeline`]
+    /// starts from the time of day in microseconds. So its clocks must be roughly correct, and the
+    /// previous one must have averaged less than a million operations and callbacks per second
+    /// (protocol.md §3.7).
     pub const fn token(&self) -> u64 {
-        self.timeline.token(self.index)
+        self.token_of_service().wrapping_add(self.partition.token_offset)
+    }
+
+    const fn token_of_service(&self) -> u64 {
+        self.timeline.token(self.index).wrapping_add(self.token_offset)
     }
 
     /// Returns the current timeline: the part of the log since the cluster was last initialised,
@@ -203,11 +247,22 @@ impl QueryContext {
         self.version
     }
 
-    /// Seed for random numbers. It is different for every [`index`](Self::index).
-    pub const fn seed(&self) -> u64 {
-        match self.seed {
+    /// Returns a seed for random numbers. Each write, timer, session callback and upgrade has its own,
+    /// in each partition and in each cluster, so seeds do not repeat after a restore.
+    ///
+    /// Seeds are predictable for anyone who knows the cluster id and the `seed` setting. Do not derive
+    /// secrets from them.
+    pub fn seed(&self) -> u64 {
+        let of_service = match self.seed {
             Seed::Fixed(seed) => seed,
-            Seed::OfCluster(seed) => mix(&[seed, self.index]),
+            Seed::OfCluster(_) if mutated!(SeedWithoutCluster) => mix(&[self.index, self.token_offset]),
+            // A node that continues alone may execute entries that the lost majority had replaced.
+            // Only their times tell those apart.
+            Seed::OfCluster(seed) => mix(&[seed, self.index, self.token_offset, self.now.as_nanos()]),
+        };
+        match self.partition {
+            PartitionScope { ordinal: 0, .. } => of_service,
+            PartitionScope { ordinal, token_offset } => mix(&[of_service, ordinal as u64, token_offset]),
         }
     }
 
@@ -266,19 +321,68 @@ pub struct Effects {
     pub timers: Timers,
     /// The messages to clients, in order. The caller takes them after each call.
     pub messages: Vec<(ClientId, Bytes)>,
+    #[doc(hidden)]
+    pub tokens: PartitionTokens,
+    /// Number of ids that the current call has taken.
+    ids: u32,
 }
 
 impl<'a, E> Context<'a, E> {
     /// Creates the context for a call of the service. Side effects of the call, such as timers and
     /// messages to clients, are collected in `effects`.
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
+        effects.ids = 0;
         Self { at, effects, saved_timers: None, event: PhantomData }
+    }
+
+    /// Returns an id that no other use of this method returns, in any partition, and also after a
+    /// restore or recovery. A call may take any number of ids.
+    ///
+    /// Ids rise with the [token](QueryContext::token), which keeps inserts into a table cheap. They are
+    /// easy to guess, and too large for a JSON number, so show them as text or convert them with
+    /// `Uuid::from_u128`.
+    ///
+    /// ```
+    /// # use hovercraft_core::service::{Context, Effects, QueryContext};
+    /// # use hovercraft_core::table::Table;
+    /// # let mut effects = Effects::default();
+    /// # let context = &mut Context::<()>::new(QueryContext::at(1), &mut effects);
+    /// let mut outbox: Table<u128, String> = Table::new();
+    /// for recipient in ["ada", "bob"] {
+    ///     outbox.put(&context.new_id(), &recipient.to_owned());
+    /// }
+    /// assert_eq!(outbox.len(), 2);
+    /// ```
+    pub fn new_id(&mut self) -> u128 {
+        let number = self.effects.ids;
+        self.effects.ids = number.wrapping_add(1);
+
+        // 53, 7 and 32 bits make the id unique. The other 36 still tell ids apart if a wrong clock
+        // makes tokens repeat.
+        u128::from(self.token()) << 75
+            | u128::from(self.at.partition.ordinal) << 68
+            | u128::from(number) << 36
+            | u128::from(self.seed() >> 28)
+    }
+
+    pub(super) const fn tokens_mut(&mut self) -> &mut PartitionTokens {
+        &mut self.effects.tokens
+    }
+
+    /// Moves this context into or out of partitions, and returns where it was.
+    pub(super) const fn replace_scope(&mut self, scope: PartitionScope) -> PartitionScope {
+        std::mem::replace(&mut self.at.partition, scope)
     }
 
     /// Reborrows this context with another event type, for example to call a service that is
     /// embedded in this one.
     pub fn with_events<F>(&mut self) -> Context<'_, F> {
-        Context { saved_timers: self.saved_timers.as_deref_mut(), ..Context::new(self.at, self.effects) }
+        Context {
+            at: self.at,
+            effects: self.effects,
+            saved_timers: self.saved_timers.as_deref_mut(),
+            event: PhantomData,
+        }
     }
 
     /// Runs `write` on `state`, which is usually the service. If that returns an error, **all its changes of
@@ -311,8 +415,7 @@ impl<'a, E> Context<'a, E> {
         let fields = |state: &S| scope::collect(|| postcard::to_allocvec(state));
         let (before, messages) = (audit::is_on().then(|| fields(state)), self.effects.messages.len());
         let (tables, mut timers) = (UndoLog::begin(), Vec::new());
-        let result =
-            write(state, &mut Context { saved_timers: Some(&mut timers), ..Context::new(self.at, self.effects) });
+        let result = write(state, &mut Context { saved_timers: Some(&mut timers), ..self.with_events() });
         if result.is_ok() {
             self.saved_timers.iter_mut().for_each(|outer| outer.append(&mut timers));
             return result;

@@ -40,7 +40,7 @@ pub trait Machine: Any + Send {
     ///
     /// # Errors
     /// As for [`StateMachine::upgrade`].
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String>;
+    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String>;
     /// Returns the function that [classifies](StateMachine::classify) a request as a read or a
     /// write. Its arguments are the service version that the cluster runs, and the request.
     fn classifier(&self) -> fn(u32, &[u8]) -> Class;
@@ -131,8 +131,8 @@ impl<M: StateMachine> Machine for Adapter<M> {
         self.0.follow(in_force);
     }
 
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
-        self.0.upgrade(to).map_err(|error| error.to_string())
+    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
+        self.0.upgrade(to, context).map_err(|error| error.to_string())
     }
 
     fn classifier(&self) -> fn(u32, &[u8]) -> Class {

@@ -21,6 +21,7 @@ mod interface;
 mod machine;
 mod nesting;
 mod parallel;
+mod partition_tokens;
 mod reply;
 pub mod schema;
 pub(crate) mod table;
@@ -40,7 +41,7 @@ use table::Summary;
 pub use adapter::Typed;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode};
 pub(crate) use codec::{encode_behind, type_name, without_paths};
-pub(crate) use context::{Caller, Seed};
+pub(crate) use context::{Caller, PartitionScope, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use idempotency::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};
 pub use interface::Interface;
@@ -50,6 +51,8 @@ pub(crate) use parallel::{Access, Loan, PartitionSet};
 pub use parallel::{
     Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, partition_of,
 };
+#[doc(hidden)]
+pub use partition_tokens::PartitionTokens;
 pub use reply::Reply;
 pub use schema::Schema;
 pub use timeline::Timeline;
@@ -299,13 +302,14 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Upgrades the state to the higher version `to`. Every node calls this at the log entry that
-    /// brings the version into force, so it must be deterministic.
+    /// brings the version into force, so it must be deterministic. `context` has the time of that
+    /// entry, and a token and a seed that no other call gets.
     ///
     /// # Errors
     /// An error that says what is wrong. It counts as a panic: no node executes anything after that
     /// entry until it has a corrected program.
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), BoxError> {
-        let _ = to;
+    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
+        let _ = (to, context);
         Ok(())
     }
 

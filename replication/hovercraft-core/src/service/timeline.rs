@@ -45,7 +45,7 @@ impl Timeline {
     /// leader wrote into that entry, and `date` is the time of day.
     ///
     /// The timeline's first fencing token is at least the time of day in microseconds. Tokens grow
-    /// by one for each operation, which on average is slower than that clock. So the first token
+    /// by one for each operation and callback, which on average is slower than that clock. So the first token
     /// exceeds all tokens that were issued in any history that was lost.
     #[must_use]
     #[doc(hidden)]

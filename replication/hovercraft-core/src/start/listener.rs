@@ -6,7 +6,6 @@
 //! Its configuration may list none of the current members. So it also asks any node whose messages
 //! reach it for the membership, and trusts a reply that lists this node at its own address.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -20,7 +19,9 @@ use r2p2::{Address, Instant};
 
 use super::refusal::Wait;
 use super::{Host, Identity, Socket, StartConfig};
-use crate::admin::{AdminCommand, AdminReply, COMMAND_LEN_MAX, RefusalReason, cluster_of};
+use crate::admin::{
+    AdminCommand, AdminMessage, AdminReply, COMMAND_LEN_MAX, Founders, Query, RefusalReason, cluster_of,
+};
 use crate::client::Endpoint;
 use crate::id::{ClusterId, Incarnation, MemberId, NodeId};
 use crate::membership::{MEMBERS_MAX, UNCLAIMED};
@@ -146,7 +147,7 @@ impl<'a, H: Host> Listener<'a, H> {
             let ServerEvent::Request(request) = event else { continue };
             if request.message.extensions.admin {
                 let request = AdminRequest::new(request.from, request.message);
-                let reply = request.decode().map_or_else(|refusal| refusal.encode(), |command| self.reply(command));
+                let reply = request.decode().map_or_else(|refusal| refusal.encode(), |message| self.reply(message));
                 request
                     .respond(0, &reply, BASE_PACKET_MAX, &mut |packet| self.host.send(Socket::Requests, from, packet));
             }
@@ -154,10 +155,10 @@ impl<'a, H: Host> Listener<'a, H> {
         while self.server.poll_too_long().is_some() || self.server.poll_transmit().is_some() {}
     }
 
-    fn reply(&mut self, command: AdminCommand) -> Bytes {
-        match command {
-            AdminCommand::Status => self.status().encode_to_vec().into(),
-            AdminCommand::Init { boot_ids } => match self.init(&boot_ids) {
+    fn reply(&mut self, message: AdminMessage) -> Bytes {
+        match message {
+            AdminMessage::Query(Query::Status) => self.status().encode_to_vec().into(),
+            AdminMessage::Command(AdminCommand::Init(founders), _) => match self.init(&founders) {
                 Ok(()) => AdminReply::Accepted { epoch: 1, member: None }.encode(),
                 Err(why) => AdminReply::refused(RefusalReason::Conflict, why).encode(),
             },
@@ -188,12 +189,12 @@ impl<'a, H: Host> Listener<'a, H> {
     }
 
     /// Handles the command `cluster init`, which makes this process a founding member of a new
-    /// cluster. `boot_ids` identifies the founding processes, each by the random number that it
-    /// drew at startup.
+    /// cluster.
     ///
     /// # Errors
     /// The reason why this process refuses the command.
-    fn init(&mut self, boot_ids: &BTreeMap<NodeId, u64>) -> Result<(), String> {
+    fn init(&mut self, founders: &Founders) -> Result<(), String> {
+        let boot_ids = &founders.boot_ids().map_err(|error| error.to_string())?;
         let StartConfig { node, ref first, .. } = *self.config;
         if let Some(state) = &self.unusable_data {
             guard!("init-over-unusable-data");

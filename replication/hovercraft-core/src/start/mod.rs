@@ -25,6 +25,7 @@
 //! | no data, as always in memory mode | the one that a leader or `cluster init` gives to this process |
 //! | data that cannot be loaded | the one that a leader gives to this process |
 //! | a stale store | the same; without a leader, the stored identity without a vote |
+//! | the store of a superseded incarnation | the same; if no member answers, the stored identity without a vote |
 //! | anything, in mode `unreplicated` | the first incarnation, because there is no group to vote in |
 //!
 //! A leader adds the node as a learner, after it has removed the node's last incarnation. The learner
@@ -338,15 +339,25 @@ impl<'a, H: Host> Start<'a, H> {
     /// runs because its data may be the newest that still exists, and a cluster can only be
     /// recovered from a running node.
     async fn replace_stale_store(&mut self, copy: Identity, old: Incarnation, proof: StaleStore) -> Decision<H> {
-        self.listener().set_unusable_data("its store is stale".to_owned());
-        match self.attempt(Some(old)).await {
-            Ok(identity) => self.replace_marked(old, identity).await,
-            Err(Setback::Incompatible(incompatibility)) => Err(Refusal::Incompatible(incompatibility)),
-            Err(Setback::Wait(wait)) => {
-                tracing::warn!(node = %self.config.node, "the node runs with its stale store and without a vote: {wait}");
-                Ok(Startup { stale_store: Some(proof), ..self.config.startup(copy, true) })
+        let is_superseded = matches!(proof, StaleStore::Superseded { .. });
+        let what = if is_superseded { "its data is that of an earlier incarnation" } else { "its store is stale" };
+        self.listener().set_unusable_data(what.to_owned());
+
+        let wait = loop {
+            match self.attempt(Some(old)).await {
+                Ok(identity) => return self.replace_marked(old, identity).await,
+                Err(Setback::Incompatible(incompatibility)) => return Err(Refusal::Incompatible(incompatibility)),
+                Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
+                // Any member that answers would stop a superseded node again.
+                Err(Setback::Wait(wait)) if is_superseded && !matches!(wait, Wait::NoNode) => {
+                    self.listener().set_wait(&wait);
+                }
+                Err(Setback::Wait(wait)) => break wait,
             }
-        }
+            _ = self.operator.sleep(PAUSE).await;
+        };
+        tracing::warn!(node = %self.config.node, "the node runs with its stale store and without a vote: {wait}");
+        Ok(Startup { stale_store: Some(proof), ..self.config.startup(copy, true) })
     }
 
     /// Handles data that cannot be loaded: waits until the group adds this node again as a new
@@ -406,6 +417,8 @@ impl<'a, H: Host> Start<'a, H> {
         let identity_in = |report: &MembersReport| config.identity_in(report.cluster, &report.membership);
         let told = self.listener().take_members();
         self.operator.learn(told);
+        // The cluster of the last attempt may have been replaced while this node was waiting.
+        self.operator.forget_cluster();
         let report = self.operator.members(SEARCH_TIMEOUT).await?;
         // The datagram of `cluster init` or the leader's last reply may have been lost.
         if let Some(identity) = identity_in(&report) {
@@ -417,7 +430,7 @@ impl<'a, H: Host> Start<'a, H> {
         }
         // The membership stays as it is for a program that could not run.
         config.versions.check(&*self.operator.service(SEARCH_TIMEOUT).await?).map_err(Setback::Incompatible)?;
-        let command = AdminCommand::Add(self.apply(last, &report.membership));
+        let command = AdminCommand::Add(self.apply(last, &report.membership).into());
         let report = self.operator.carry_out(&command, ADD_TIMEOUT, |report| identity_in(report).is_some()).await?;
         let identity = identity_in(&report).ok_or(OperatorError::NotCommitted)?;
         tracing::info!(node = %config.node, member = ?identity.member, "the group has added the node");

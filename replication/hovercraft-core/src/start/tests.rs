@@ -11,11 +11,11 @@ use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Packet, Policy};
 
 use super::*;
-use crate::admin::{AdminReply, RefusalReason, cluster_of};
+use crate::admin::{AdminMessage, AdminReply, Founders, Precondition, Query, RefusalReason, cluster_of};
 use crate::client::{Contacts, Endpoint, Receivers};
 use crate::config::NodeConfig;
 
-const PROOF: StaleStore = StaleStore { by: NodeId(2), stored: 40 };
+const PROOF: StaleStore = StaleStore::RolledBack { by: NodeId(2), stored: 40 };
 const BOOT_ID: u64 = 5;
 
 fn addresses(node: u16) -> Addresses {
@@ -98,7 +98,13 @@ impl Host for Machine {
 }
 
 fn run(config: &StartConfig, found: Found, requests: Vec<Bytes>) -> (Machine, Result<Startup, Refusal<()>>) {
-    let contacts = Contacts { epoch: 0, nodes: Vec::new(), group: Receivers::Unicast(Vec::new()), group_stays: false };
+    let contacts = Contacts {
+        group_id: GroupId(1),
+        epoch: 0,
+        nodes: Vec::new(),
+        group: Receivers::Unicast(Vec::new()),
+        group_stays: false,
+    };
     let mut host = Machine {
         now: Instant::ZERO,
         endpoint: Endpoint::new(ClientConfig::default(), contacts, 1),
@@ -112,11 +118,11 @@ fn run(config: &StartConfig, found: Found, requests: Vec<Bytes>) -> (Machine, Re
     (host, decision)
 }
 
-fn request(command: &AdminCommand, key: Option<ClientKey>) -> Bytes {
+fn request(message: &AdminMessage, key: Option<ClientKey>) -> Bytes {
     let extensions = Extensions { admin: true, key, ..Extensions::default() };
     let (head, mut packets) =
         (MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: 1, extensions }, vec![]);
-    write_packets(&head, &command.encode(), 1200, &mut |packet| packets.push(packet)).unwrap();
+    write_packets(&head, &message.encode(), 1200, &mut |packet| packets.push(packet)).unwrap();
     packets.remove(0)
 }
 
@@ -124,8 +130,12 @@ fn boot_ids(all: &[u64]) -> BTreeMap<NodeId, u64> {
     (1..).map(NodeId).zip(all.iter().copied()).collect()
 }
 
+fn init_command(all: &[u64]) -> AdminMessage {
+    AdminMessage::Command(AdminCommand::Init(Founders::new(&boot_ids(all))), Precondition::default())
+}
+
 fn init(all: &[u64]) -> Bytes {
-    request(&AdminCommand::Init { boot_ids: boot_ids(all) }, None)
+    request(&init_command(all), None)
 }
 
 fn refusal(reply: &[u8]) -> Option<RefusalReason> {
@@ -143,7 +153,7 @@ fn store(incarnation: u32) -> Data {
 #[test]
 fn a_process_without_data_waits_and_advises_init_only_for_a_new_cluster() {
     for join in [false, true] {
-        let requests = [AdminCommand::Status, AdminCommand::Members].map(|command| request(&command, None));
+        let requests = [Query::Status, Query::Members].map(|query| request(&AdminMessage::Query(query), None));
         let (host, decision) = run(&StartConfig { join, ..config() }, Found::default(), requests.into());
         assert!(host.writes.is_empty() && matches!(decision, Err(Refusal::Stopped)), "{decision:?}");
         let status = StatusReport::decode(&*host.replies[0]).unwrap();
@@ -157,7 +167,7 @@ fn a_process_without_data_waits_and_advises_init_only_for_a_new_cluster() {
 fn init_counts_only_from_an_operator_for_this_process_and_the_configured_nodes() {
     let all = [BOOT_ID, 6, 7];
     let writer = Some(ClientKey { number: 1, rights: ClientKey::WRITE });
-    let forbidden = request(&AdminCommand::Init { boot_ids: boot_ids(&all) }, writer);
+    let forbidden = request(&init_command(&all), writer);
     let (host, decision) =
         run(&config(), Found::default(), vec![forbidden, init(&[4, 6, 7]), init(&[BOOT_ID]), init(&all)]);
     let refusals: Vec<_> = host.replies.iter().map(|reply| refusal(reply)).collect();
@@ -186,7 +196,7 @@ fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
         found.map(|(data, mark)| Found { data, mark }).into_iter().chain([Data::Unreadable, Data::None].map(marked))
     {
         let (host, decision) =
-            run(&config(), found, vec![request(&AdminCommand::Status, None), init(&[BOOT_ID, 6, 7])]);
+            run(&config(), found, vec![request(&AdminMessage::Query(Query::Status), None), init(&[BOOT_ID, 6, 7])]);
         assert!(host.writes.is_empty() && matches!(decision, Err(Refusal::Stopped)));
         let status = StatusReport::decode(&*host.replies[0]).unwrap();
         assert!(status.boot_id.is_none() && !status.unready().unwrap().contains("cluster init"));

@@ -75,6 +75,9 @@ pub struct ClientOptions {
     /// types as bytes itself calls [`with_interface`](Self::with_interface).
     #[doc(hidden)]
     pub interface: ClientHello,
+    /// The `group` of the configuration. The client ignores nodes of other groups, unless it sends
+    /// through a router.
+    pub group_id: u32,
     /// Known nodes, each with its unicast address for requests. One running node is enough: the
     /// client learns the other members from it, and later changes too.
     pub nodes: Vec<(NodeId, Address)>,
@@ -230,7 +233,13 @@ impl ClientOptions {
             Group::Multicast { address, .. } => Receivers::Multicast(*address),
             Group::Unicast { members } => Receivers::Unicast(members.clone()),
         };
-        Contacts { epoch: 0, nodes: self.nodes.clone(), group, group_stays }
+        Contacts {
+            group_id: hovercraft_core::GroupId(self.group_id),
+            epoch: 0,
+            nodes: self.nodes.clone(),
+            group,
+            group_stays,
+        }
     }
 
     fn core(&self) -> ClientConfig {

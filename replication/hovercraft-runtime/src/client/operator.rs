@@ -42,6 +42,11 @@ impl Operator {
         Ok(Self { core: operator::Operator::new(Connection::open(&options.for_reports())?) })
     }
 
+    /// Lets the next command choose its cluster again; see [`operator::Operator::forget_cluster`].
+    pub fn forget_cluster(&mut self) {
+        self.core.forget_cluster();
+    }
+
     /// Initializes a new cluster from the waiting nodes of `config`. The nodes in `without` need
     /// not reply.
     ///

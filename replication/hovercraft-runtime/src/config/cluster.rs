@@ -866,6 +866,7 @@ impl ClusterConfig {
         ClientOptions {
             service: None,
             interface: hovercraft_core::service::ClientHello::default(),
+            group_id: self.group,
             nodes: self.nodes.iter().map(|entry| (entry.node(), entry.requests)).collect(),
             group: match self.frontend() {
                 Some(frontend) => Group::Unicast { members: vec![frontend] },

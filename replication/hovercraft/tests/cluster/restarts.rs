@@ -121,7 +121,7 @@ fn a_durable_cluster_can_move_to_other_addresses() {
             let options = cluster.options();
             let mut operator = Operator::connect(&options).unwrap();
             for (_, address) in &options.nodes {
-                operator.command_to(*address, &AdminCommand::Snapshot { enough: 0 }, Duration::from_secs(10)).unwrap();
+                operator.command_to(*address, &AdminCommand::Snapshot(0), Duration::from_secs(10)).unwrap();
             }
             let taken = |status: &StatusReport| {
                 status.counters.iter().any(|counter| counter.name == "node.snapshots_taken" && counter.value > 0)

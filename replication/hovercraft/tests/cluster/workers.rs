@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::admin::{AdminCommand, Operation};
 use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
 use hovercraft_runtime::client::{Kind, Operator, Outcome, PipelinedClient};
 use hovercraft_runtime::config::{ClusterConfig, FanOut, Threads};
@@ -91,6 +91,6 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
 fn skip_panic(cluster: &Cluster, operator: &mut Operator) {
     let status = cluster.status(0);
     if let Some(index) = status.halted {
-        _ = operator.command(&AdminCommand::Skip { index, position: status.halted_position as u8 }, GUARD);
+        _ = operator.command(&AdminCommand::Skip(Operation { index, position: status.halted_position }), GUARD);
     }
 }

@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hovercraft_core::applier::Work;
+use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::message::{Envelope, Message, PeerHelloAck};
 use hovercraft_core::storage::Stored;
-use hovercraft_core::{LogIndex, MemberId, Node, NodeConfig, Term};
+use hovercraft_core::{LogIndex, MemberId, Membership, Node, NodeConfig, Term};
 use r2p2::Instant;
 
 use super::require;
@@ -38,6 +39,8 @@ pub struct Restart {
     /// Index and term of the last entry on the disk when the process started. `None` once a leader
     /// has replaced that entry.
     loaded: Option<(LogIndex, Term)>,
+    /// Whether this process is a new incarnation that has not executed its own admission yet.
+    precedes_admission: bool,
     /// Index of the last stored hash, up to which the replay is unverified. `None` once the applier
     /// has reached it.
     unverified_until: Option<LogIndex>,
@@ -55,6 +58,7 @@ impl Restart {
             may_vote: stored.number == 0,
             committed_early: 0,
             loaded: Some((last, stored.log.last_term())),
+            precedes_admission: config.me.incarnation().0 > 1 && last == 0,
             unverified_until: stored.hashes.iter().map(|(hash, _)| hash.index).rfind(|index| *index <= last),
         }
     }
@@ -136,6 +140,15 @@ impl Restart {
     /// The work answers a request from before the restart, or uses an unverified state.
     pub fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
         let uses_state = match work {
+            Work::Apply(committed) if self.precedes_admission => {
+                let is_admission = committed.entry.kind == EntryKind::Membership
+                    && Membership::parse(&committed.body).is_some_and(|members| members.get(node.me()).is_some());
+                self.precedes_admission = !is_admission;
+
+                let is_answered = committed.entry.replier == node.me().node() && !committed.replayed;
+                let rule = "an incarnation answers no request from before its admission (protocol.md §7.5)";
+                return require(!is_answered, node, rule, || format!("answers {committed:?}"));
+            }
             Work::Apply(committed) => {
                 let is_old = self.loaded.is_some_and(|(last, _)| committed.index <= last);
                 let rule = "a node answers no request from before its restart (protocol.md §7.5)";
@@ -143,6 +156,7 @@ impl Restart {
             }
             Work::Install(info) => {
                 self.executed(info.index);
+                self.precedes_admission &= node.consensus().log().membership_at(info.index).get(node.me()).is_none();
                 false
             }
             Work::Snapshot(_) => true,

@@ -118,10 +118,14 @@ impl Job {
     /// random seed, time of day and timeline (the basis of fencing tokens) from the replicated
     /// state. The scheduler has set only the operation's serial number, the entry's timestamp and
     /// the caller.
-    pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated, meter: &Meter) {
+    pub(in crate::applier) fn complete_context(&mut self, replicated: &mut Replicated, meter: &Meter) {
         let QueryContext { index, now, caller, .. } = self.task.context;
         self.task.context = replicated.context(index, now, caller);
-        self.meter = if self.is_write() { Some(meter.clone()) } else { None };
+        self.meter = None;
+        if self.is_write() {
+            self.meter = Some(meter.clone());
+            self.effects.tokens = replicated.tokens_for_job(self.task.partitions).clone();
+        }
     }
 
     /// Sends the reply to this job's executed request, if this node was chosen to answer the

@@ -360,7 +360,13 @@ impl Execution {
             // A recovery has kept this entry, but the lost majority may have replaced it, and granted
             // the same lock to another client. So no node answers it, also none that joins later.
             let is_inherited = !log.settings_at(index).cluster.agrees_with(cx.out.cluster());
-            let replayed = index <= self.restored || is_inherited && !mutated!(RecoveredTailAnswered);
+            let is_mine = record.entry.replier == self.config.me.node();
+            // An entry names its replier by node id, but only voters are chosen. If this incarnation was
+            // none yet, its predecessor has answered, and the client may have reused the request id.
+            let is_of_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
+            let replayed = index <= self.restored
+                || is_inherited && !mutated!(RecoveredTailAnswered)
+                || guard!("reply-to-predecessors-entry", is_of_predecessor) && !mutated!(EarlierIncarnationAnswered);
             if record.entry.kind == EntryKind::Settings
                 && !(self.can_change_at(index, log, cx.out) && self.agrees_with_skips(index, log, cx.out))
             {
@@ -389,7 +395,6 @@ impl Execution {
             self.dispatched = index;
             let is_new = index > self.reached;
             self.reached = self.reached.max(index);
-            let is_mine = committed.entry.replier == self.config.me.node();
             let operations = committed.entry.request.operations();
             guard!("reply-to-recovered-entry", is_mine && is_inherited && index > self.restored);
             if is_mine && !replayed && is_new {

@@ -69,7 +69,7 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
 pub(crate) fn carry_out(parts: &mut Parts, repair: &mut Repair, change: &Change) -> Result<(), CommandError> {
     parts.unsettle();
     match change {
-        Change::Recover(_) => repair.give_up(&mut parts.replica, &mut parts.out),
+        Change::Recover(_) => repair.give_up(),
         _ => Err(CommandError::Damaged(repair.position())),
     }
 }
@@ -89,7 +89,7 @@ pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
 /// Resumes normal operation with the repaired log, once the repair of the storage has ended.
 pub(crate) fn finish(parts: &mut Parts, repair: Repair) {
     let continues_alone = repair.is_given_up();
-    let (restored, stored) = repair.finish();
+    let (restored, stored) = repair.finish(&mut parts.out);
     parts.resume(restored, stored);
     if continues_alone {
         // The operator waits until this node reports itself as the only member.

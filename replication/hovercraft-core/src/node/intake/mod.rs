@@ -23,7 +23,7 @@ use super::context::Context;
 use super::execution::Execution;
 use super::output::{AdminRequest, Outbox, Output};
 use super::status::Queue;
-use crate::admin::{AdminCommand, AdminReply, RefusalReason};
+use crate::admin::{AdminMessage, AdminReply, RefusalReason};
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
@@ -390,7 +390,7 @@ impl Intake {
     ///
     /// # Errors
     /// The refusal to send, if the request is malformed or its key lacks the right.
-    pub(super) fn decode_admin(request: &AdminRequest, cx: &mut Context<'_>) -> Result<AdminCommand, AdminReply> {
+    pub(super) fn decode_admin(request: &AdminRequest, cx: &mut Context<'_>) -> Result<AdminMessage, AdminReply> {
         if request.key.is_some_and(|key| cx.raft.settings().revokes(key.number)) {
             cx.counters().requests_refused_revoked += 1;
             return Err(AdminReply::refused(

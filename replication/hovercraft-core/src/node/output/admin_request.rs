@@ -6,7 +6,7 @@ use r2p2::message::Message;
 use r2p2::server::write_response;
 use r2p2::wire::{ClientKey, Extensions};
 
-use crate::admin::{AdminCommand, AdminReply, RefusalReason};
+use crate::admin::{AdminMessage, AdminReply, Query, RefusalReason};
 
 /// An operator's request that this node has received. It concerns the node or its Raft group, and
 /// not the replicated service.
@@ -21,7 +21,7 @@ pub struct AdminRequest {
     pub key: Option<ClientKey>,
     /// A number that the reply echoes, so that the sender can detect a replayed reply.
     pub nonce: Option<u64>,
-    /// An encoded [`AdminCommand`].
+    /// An encoded [`AdminMessage`].
     pub body: Bytes,
 }
 
@@ -36,15 +36,18 @@ impl AdminRequest {
     ///
     /// # Errors
     /// The refusal to send, if the request is malformed or its key lacks the right.
-    pub(crate) fn decode(&self) -> Result<AdminCommand, AdminReply> {
+    pub(crate) fn decode(&self) -> Result<AdminMessage, AdminReply> {
         let may_operate = self.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
-        match AdminCommand::decode(&self.body) {
-            Ok(command) if command != AdminCommand::Members && !may_operate => {
+        match AdminMessage::decode(&self.body) {
+            Ok(message)
+                if message != AdminMessage::Query(Query::Members)
+                    && guard!("command-without-permission", !may_operate) =>
+            {
                 let why = "this key has no right to operate the cluster; use the key file of the cluster, or one from \
                            `hovercraft key client --operate`";
                 Err(AdminReply::refused(RefusalReason::Forbidden, why))
             }
-            Ok(command) => Ok(command),
+            Ok(message) => Ok(message),
             Err(error) => Err(AdminReply::refused(error.reason(), error.to_string())),
         }
     }

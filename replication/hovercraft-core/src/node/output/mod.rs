@@ -131,8 +131,8 @@ pub enum StopReason {
     /// storage), so this identity is obsolete.
     #[error(
         "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
-         since then, or was restored from a backup. If the new incarnation is not running as another process, start \
-         this node with an empty data directory (protocol.md §7.5)"
+         since then. If that incarnation is no longer running, start this node again: it sets its old data aside and \
+         rejoins (protocol.md §7.5)"
     )]
     OtherIncarnation {
         /// The node that has reported the change of the membership.

@@ -262,7 +262,7 @@ impl Peers {
         cx.out.set_routes(self.roster.addresses());
         departed.iter().for_each(|(member, _)| self.peer_hellos.forget(*member));
         if committed.was_removed(self.config.me) {
-            cx.out.stop(self.reason_to_leave(me, committed));
+            self.leave(me, committed.expects(me), cx);
             return false;
         }
         tracing::info!(node = %me, epoch = latest.epoch, members = ?latest.members.keys(), "members");
@@ -284,14 +284,13 @@ impl Peers {
         }
     }
 
-    /// Returns why this node must stop, after the node `by` has sent a membership (`members`) that
-    /// excludes it. Either this node was removed, or another instance with the same node id has
-    /// replaced it.
-    fn reason_to_leave(&self, by: NodeId, members: &Membership) -> StopReason {
-        let me = self.config.me;
-        match members.of_node(me.node()) {
-            Some(_) => StopReason::OtherIncarnation { by, me },
-            None => StopReason::Removed { by, me },
+    /// Stops this node, after the node `by` has reported a membership that excludes it. If that
+    /// membership `has_successor`, it contains or awaits a later incarnation of this node.
+    fn leave(&mut self, by: NodeId, has_successor: bool, cx: &mut Context<'_>) {
+        if has_successor {
+            self.stale_stores.handle_successor(by, self.config.durable, cx);
+        } else {
+            cx.out.stop(StopReason::Removed { by, me: self.config.me });
         }
     }
 
@@ -301,7 +300,7 @@ impl Peers {
         if !mutated!(RecoveryKeepsCluster) {
             self.belonging.found(replica, out);
         }
-        self.stale_stores.accept();
+        self.stale_stores.accept(replica.next_batch());
     }
 
     /// Reports a request that was ignored because it names another cluster or none.
@@ -639,7 +638,7 @@ impl Peers {
         let reply = match message {
             Message::MembersQuery(_) => Message::Members(committed.as_sent_to(envelope.from.node())),
             _ if committed.was_removed(envelope.from) => {
-                let is_replaced = committed.of_node(envelope.from.node()).is_some();
+                let is_replaced = committed.expects(envelope.from.node());
                 let reason = if is_replaced { Refusal::OtherIncarnation } else { Refusal::Removed };
                 let Envelope { boot_id, process, .. } = *envelope;
                 Message::Refused(Refused { reason, boot_id, process, stored: 0 })
@@ -661,7 +660,7 @@ impl Peers {
         let (by, me) = (from.node(), self.config.me);
         let reason = match refused.reason {
             Refusal::OtherProcess => StopReason::OtherProcess { by, me },
-            Refusal::OtherIncarnation => StopReason::OtherIncarnation { by, me },
+            Refusal::OtherIncarnation => return self.stale_stores.handle_successor(by, self.config.durable, cx),
             Refusal::Removed => StopReason::Removed { by, me },
             // A durable node keeps its boot id, so an earlier process may have been refused.
             Refusal::StaleStore | Refusal::NoPeerHello if refused.process != self.config.process() => {
@@ -687,7 +686,7 @@ impl Peers {
             return;
         }
         if told.was_removed(me) {
-            cx.out.stop(self.reason_to_leave(by, told));
+            self.leave(by, told.expects(me.node()), cx);
         } else if told.get(me).is_some() {
             self.roster.learn(told.clone());
         }
@@ -838,6 +837,12 @@ impl Peers {
     /// any.
     pub(super) fn stale_store(&self) -> Option<StaleStore> {
         self.stale_stores.proof()
+    }
+
+    /// Like [`Self::stale_store`], but an operator's recovery only counts once the WAL is durable up
+    /// to the batch `persisted`. A crash before that leaves the stale data in its old cluster.
+    pub(super) fn stale_store_on_disk(&self, persisted: u64) -> Option<StaleStore> {
+        self.stale_stores.proof_on_disk(persisted)
     }
 
     /// Whether this node may take part in elections. It may not if its data directory has returned

@@ -40,6 +40,8 @@ pub(super) struct StaleStores {
     /// Set if this node's storage has reverted to an earlier state. The proof is that another
     /// member remembers a write of this node that the storage lacked at startup.
     outdated: Option<Outdated>,
+    /// Evidence that an operator has overruled, and the WAL batch that stores this decision.
+    overruled: Option<(StaleStore, u64)>,
 }
 
 /// The proof that this node's storage has reverted to an earlier state, and the time at which the
@@ -61,13 +63,19 @@ impl StaleStores {
     /// restart.
     pub(super) fn new(now: Instant, me: MemberId, loaded: u64, known: Option<StaleStore>) -> Self {
         let outdated = known.map(|proof| Outdated { proof, since: now, ticks: 0, is_reported: false });
-        Self { me, loaded, outdated }
+        Self { me, loaded, outdated, overruled: None }
     }
 
     /// The evidence that this node's data directory has returned to an earlier state, if there is
     /// any.
     pub(super) fn proof(&self) -> Option<StaleStore> {
         self.outdated.map(|outdated| outdated.proof)
+    }
+
+    /// The evidence that applies to the data on disk, whose last durable batch is `persisted`.
+    pub(super) fn proof_on_disk(&self, persisted: u64) -> Option<StaleStore> {
+        let overruled = self.overruled.filter(|(_, batch)| *batch > persisted);
+        self.proof().or(overruled.map(|(proof, _)| proof))
     }
 
     /// Whether this process has begun with stored data, which could be stale.
@@ -101,7 +109,7 @@ impl StaleStores {
         if self.outdated.is_some() {
             return;
         }
-        let proof = StaleStore { by, stored };
+        let proof = StaleStore::RolledBack { by, stored };
         self.outdated = Some(Outdated { proof, since: cx.now, ticks: 0, is_reported: false });
         if cx.raft.is_leader() {
             guard!("stale-store-leads");
@@ -114,14 +122,28 @@ impl StaleStores {
         );
     }
 
-    fn stop(&self, StaleStore { by, stored }: StaleStore, out: &mut Outbox) {
-        out.stop(StopReason::StaleStore { by, me: self.me, loaded: self.loaded, stored });
+    /// Stops this node, because the member `by` knows a later incarnation of it. A durable node keeps
+    /// that as evidence, so that its next start asks to be admitted again.
+    pub(super) fn handle_successor(&mut self, by: NodeId, is_durable: bool, cx: &mut Context<'_>) {
+        let proof = StaleStore::Superseded { by };
+        if is_durable {
+            self.outdated = Some(Outdated { proof, since: cx.now, ticks: 0, is_reported: false });
+        }
+        self.stop(proof, cx.out);
     }
 
-    /// Clears the finding that this node's data directory was rolled back to an earlier state,
-    /// because an operator has decided to continue from that data.
-    pub(super) fn accept(&mut self) {
-        self.outdated = None;
+    fn stop(&self, proof: StaleStore, out: &mut Outbox) {
+        let me = self.me;
+        out.stop(match proof {
+            StaleStore::RolledBack { by, stored } => StopReason::StaleStore { by, me, loaded: self.loaded, stored },
+            StaleStore::Superseded { by } => StopReason::OtherIncarnation { by, me },
+        });
+    }
+
+    /// Clears the evidence, because an operator has decided to continue from this data. The WAL
+    /// batch `stored_in` records that decision.
+    pub(super) fn accept(&mut self, stored_in: u64) {
+        self.overruled = self.outdated.take().map(|outdated| (outdated.proof, stored_in));
     }
 
     /// Returns whether this node may take part in elections. It may not if its data directory has
@@ -134,7 +156,7 @@ impl StaleStores {
         if has_waited && !std::mem::replace(&mut outdated.is_reported, true) {
             let node = self.me.node().0;
             tracing::error!(
-                node, by = %outdated.proof.by, ends_with = self.loaded, stored = outdated.proof.stored,
+                node, by = %outdated.proof.witness(), ends_with = self.loaded,
                 "the data of this node is older than what it had acknowledged, and no majority of the other nodes has \
                  a leader; start the missing nodes. If a power failure has hit all of them, no majority may have \
                  complete data: compare `last` of all nodes in `hovercraft status`, and let the newest one continue \
@@ -164,7 +186,8 @@ mod tests {
         let mut parts = Parts::new(|_| {});
         let (mut copies, vote) = (refused(&mut parts), Message::Vote(vote(false)));
         assert!(!copies.may_campaign(START) && !copies.may_handle(&vote, &mut parts.out));
-        copies.accept();
+        copies.accept(6);
+        assert!(copies.proof_on_disk(5).is_some() && copies.proof_on_disk(6).is_none());
         assert!(copies.may_campaign(START) && copies.may_handle(&vote, &mut parts.out));
     }
 

@@ -149,7 +149,7 @@ impl Repair {
         out: &mut Outbox,
     ) -> bool {
         let unsafe_batches = self.last_batch.saturating_sub(replica.persisted_batch());
-        let Some(needed) = self.restoration.needed() else {
+        let Some(needed) = self.restoration.needed().filter(|_| !self.is_given_up) else {
             return self.reading.is_none() && !guard!("repair-not-persisted", unsafe_batches > 0);
         };
         match (&mut self.search, needed) {
@@ -225,44 +225,50 @@ impl Repair {
                 }
             }
             Some(outcome) if (is_outdated || outcome == Outcome::Nowhere) && self.may_drop() => {
-                self.drop_rest(replica, out);
+                self.truncate(out);
+                self.last_batch = replica.store_repaired(first, Vec::new());
             }
             Some(Outcome::Open | Outcome::Nowhere) => return,
         }
         self.search = None;
     }
 
-    /// Truncates the log: drops the damaged entry that is next in line for repair, and all later
-    /// entries.
-    fn drop_rest(&mut self, replica: &mut Replica, out: &mut Outbox) {
+    /// Drops the damaged entry that is next in line for repair, and all later entries, in memory.
+    fn truncate(&mut self, out: &mut Outbox) {
         let (node, first, last) = (self.config.me.node(), self.position(), self.stored().log.last());
         verify!(first > self.stored().snapshot_index(), "the entries of a snapshot are never dropped");
         tracing::warn!(%node, first, last, "dropping the entries from a damaged one on");
         out.counters_mut().entries_replaced += last + 1 - first;
         self.restoration.truncate();
-        self.last_batch = replica.store_repaired(first, Vec::new());
     }
 
-    /// Stops asking other members for copies of the damaged log entries, and truncates the log at
-    /// the damage. Called when an operator lets this node continue alone.
+    /// Stops asking other members for the damaged entry, because an operator lets this node
+    /// continue alone.
+    ///
+    /// Nothing is stored yet. The entry with which the node continues alone replaces the damaged one
+    /// and all later ones in a single batch, so a crash cannot leave a voter of the old cluster that
+    /// has forgotten acknowledged entries.
     ///
     /// # Errors
-    /// `CommandError::Damaged` if the snapshot or the service's on-disk tables are lost, so that no
-    /// state is left to continue from. `CommandError::Reading` if the node is still reading its
-    /// on-disk log, which may have more intact entries.
-    pub(super) fn give_up(&mut self, replica: &mut Replica, out: &mut Outbox) -> Result<(), CommandError> {
+    /// `CommandError::Damaged` if the snapshot or the tables are lost, or if the intact entries do not
+    /// make this node a member. `CommandError::Reading` if the node is still reading its WAL, which
+    /// may have more intact entries.
+    pub(super) fn give_up(&mut self) -> Result<(), CommandError> {
+        let is_member = self.restoration.log().membership().get(self.config.me).is_some();
         match self.restoration.needed() {
+            _ if self.is_given_up => {}
             Some(Needed::Snapshot(index, _)) => return Err(CommandError::Damaged(index)),
-            Some(Needed::Entry(..)) if self.search.take().is_some() => self.drop_rest(replica, out),
-            None if self.is_given_up => {}
+            Some(Needed::Entry(index, _)) if self.search.is_some() && !is_member => {
+                return Err(CommandError::Damaged(index));
+            }
+            Some(Needed::Entry(..)) if self.search.is_some() => self.search = None,
             Some(Needed::Entry(..)) | None => return Err(CommandError::Reading),
         }
         self.is_given_up = true;
         Ok(())
     }
 
-    /// Whether this node has abandoned the repair of its damaged log, and dropped log entries with
-    /// [`Self::give_up`].
+    /// Whether an operator has ended this repair with [`Self::give_up`].
     pub(super) fn is_given_up(&self) -> bool {
         self.is_given_up
     }
@@ -304,14 +310,20 @@ impl Repair {
         if !guard!("repair-snapshot-not-newer", info.index <= self.stored().snapshot_index()) {
             let stored = Stored { snapshot: Some((info, meta)), ..self.stored().clone() };
             self.restoration = Restoration::new(now, &self.config, stored)?;
-            (self.search, self.last_source) = (None, None);
+            self.search = None;
+            self.last_source = None;
+            // The snapshot may replace the damage, and the entries after it have not been read.
+            self.is_given_up = false;
         }
         Ok(())
     }
 
     /// Ends the repair of this node's damaged storage. Returns the log, which must be complete
-    /// again, and the other data loaded from the storage.
-    pub(super) fn finish(self) -> (Restored, Stored) {
+    /// again unless the repair is given up, and the other data loaded from the storage.
+    pub(super) fn finish(mut self, out: &mut Outbox) -> (Restored, Stored) {
+        if self.is_given_up {
+            self.truncate(out);
+        }
         assert!(self.restoration.needed().is_none(), "a repair ends only with a complete log");
         tracing::info!(node = %self.config.me.node(), last = self.restoration.log().last(), "the log is complete again");
         self.restoration.finish()

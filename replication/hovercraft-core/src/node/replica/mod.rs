@@ -404,6 +404,11 @@ impl Replica {
         self.persistence.persisted()
     }
 
+    /// Number of the batch that will contain the changes made so far.
+    pub(super) fn next_batch(&self) -> u64 {
+        self.persistence.next_batch()
+    }
+
     /// Makes the next write start a new part of the write-ahead log, separate from all earlier
     /// writes. This is used when the current part is damaged.
     pub(super) fn start_journal_afresh(&mut self) {

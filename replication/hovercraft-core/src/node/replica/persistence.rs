@@ -214,6 +214,10 @@ impl Persistence {
         self.persisted
     }
 
+    pub(super) fn next_batch(&self) -> u64 {
+        self.number + 1
+    }
+
     /// Returns the sequence number of the last persisted write batch on which other nodes rely.
     /// This node must still have that batch after a restart. The result is 0 until this process has
     /// recorded its own start on disk.

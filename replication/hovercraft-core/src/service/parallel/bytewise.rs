@@ -161,8 +161,12 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         (0..M::PARTITIONS as u64).for_each(|number| self.parts.partition_mut(number).exclusive().0.follow(in_force));
     }
 
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), BoxError> {
-        (0..M::PARTITIONS as u64).try_for_each(|number| self.parts.partition_mut(number).exclusive().0.upgrade(to))
+    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
+        for number in 0..M::PARTITIONS as u64 {
+            let (state, _) = self.parts.partition_mut(number).exclusive();
+            state.upgrade(to, &context.for_upgrade_of(number))?;
+        }
+        Ok(())
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

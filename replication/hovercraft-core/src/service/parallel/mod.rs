@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use r2p2::Instant;
 
-use super::{ClientId, Context, SessionEnd, Timers, Valuewise};
+use super::{ClientId, Context, PartitionScope, SessionEnd, Timers, Valuewise};
 use crate::mixing::mix;
 pub use bytewise::ParallelMachine;
 pub(super) use lending::Filter;
@@ -76,12 +76,14 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         self.parts.present().map(|partition| &*partition.state)
     }
 
-    /// Applies `convert` to each partition of the service's state. Each partition keeps its timers.
-    pub(super) fn map<T>(self, convert: impl Fn(S) -> T) -> Parallel<T, Kind>
+    /// Applies `convert` to each partition and its number. Each partition keeps its timers.
+    pub(super) fn map<T>(self, convert: impl Fn(S, u64) -> T) -> Parallel<T, Kind>
     where
         Kind: Layer<T>,
     {
-        Parallel::whole(self.parts.into_states().map(|(state, timers)| (convert(state), timers)))
+        Parallel::whole(
+            self.parts.into_states().zip(0..).map(|((state, timers), number)| (convert(state, number), timers)),
+        )
     }
 
     fn whole(partitions: impl Iterator<Item = (S, Timers)>) -> Self {
@@ -112,11 +114,15 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         across: impl FnOnce(&mut Parts<S>, Input, &mut Context<'_, E>) -> R,
     ) -> R {
         let set = needs.of_request(Kind::COUNT);
-        if needs.is_one {
+        let scope = PartitionScope::new(set, context.tokens_mut().for_write(set));
+        let outer = context.replace_scope(scope);
+        let result = if needs.is_one {
             self.change_one(set.first(), context, |state, context| in_one(state, input, context))
         } else {
             self.change_several(set, context, |parts, context| across(parts, input, context))
-        }
+        };
+        context.replace_scope(outer);
+        result
     }
 
     /// Executes a read with `in_one` if `needs` was made with `Needs::one`, and otherwise with
@@ -152,7 +158,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         callback: impl Fn(&mut S, &mut Context<'_, E>),
     ) {
         for number in Kind::session_needs(client, end).of_callback(Kind::COUNT).iter() {
-            self.change_one(number, context, &callback);
+            as_callback(PartitionSet(1 << number), context, |context| self.change_one(number, context, &callback));
         }
     }
 
@@ -199,10 +205,12 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         across: fn(&mut Parts<S>, u64, &mut Context<'_, E>),
     ) {
         match self.take_timer(number, context.timers_mut()) {
-            Some((id, PartitionSet(0))) => {
-                self.change_one(number, context, |state, context| in_one(state, id, context))
-            }
-            Some((id, set)) => self.change_several(set, context, |parts, context| across(parts, id, context)),
+            Some((id, PartitionSet(0))) => as_callback(PartitionSet(1 << number), context, |context| {
+                self.change_one(number, context, |state, context| in_one(state, id, context));
+            }),
+            Some((id, set)) => as_callback(set, context, |context| {
+                self.change_several(set, context, |parts, context| across(parts, id, context));
+            }),
             None => {}
         }
     }
@@ -231,6 +239,14 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
             |hash, partition: &Partition<S>| Some(mix(&[hash, of_state(&partition.state)?, partition.timers.hash()]));
         self.parts.present().try_fold(0, add)
     }
+}
+
+/// Runs `call` with the token and the seed of the next callback on the partitions in `set`.
+fn as_callback<E>(set: PartitionSet, context: &mut Context<'_, E>, call: impl FnOnce(&mut Context<'_, E>)) {
+    let scope = PartitionScope::new(set, context.tokens_mut().for_callback(set));
+    let outer = context.replace_scope(scope);
+    call(context);
+    context.replace_scope(outer);
 }
 
 /// Runs `call` with a context that holds `timers`, the timers of the service's partition `number`.

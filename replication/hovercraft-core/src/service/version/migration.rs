@@ -3,7 +3,9 @@
 use std::fmt;
 
 use crate::service::idempotency::IdempotencyTable;
-use crate::service::{Class, IntoStateMachine, Machine, Parallel, ParallelService, Service, StateMachine, Typed};
+use crate::service::{
+    Class, IntoStateMachine, Machine, Parallel, ParallelService, QueryContext, Service, StateMachine, Typed,
+};
 
 /// A previous version of a service, together with a function that converts that version's state to
 /// the new service `S`. [`Service::migration`] returns such a value.
@@ -20,7 +22,7 @@ pub struct Migration<S> {
 
 /// Converts the previous service into the new state, and also returns its table of idempotency
 /// keys.
-type Migrate<S> = Box<dyn Fn(Box<dyn Machine>) -> (S, IdempotencyTable)>;
+type Migrate<S> = Box<dyn Fn(Box<dyn Machine>, &QueryContext) -> (S, IdempotencyTable)>;
 
 impl<S: Service> Migration<S> {
     /// Creates a migration from the service `P`, whose `VERSION` must be lower than that of `S`.
@@ -28,14 +30,23 @@ impl<S: Service> Migration<S> {
     /// `initial` returns the initial state with which the previous program was started. `migrate`
     /// must be deterministic, like [`Service::apply`]. Pending timers keep their ids and times.
     pub fn new<P: Service>(initial: impl Fn() -> P + 'static, migrate: impl Fn(P) -> S + 'static) -> Self {
+        Self::with_context(initial, move |previous, _| migrate(previous))
+    }
+
+    /// Like [`new`](Self::new), but `migrate` also gets the context of the upgrade: its time, and a
+    /// token and a seed that no other call gets.
+    pub fn with_context<P: Service>(
+        initial: impl Fn() -> P + 'static,
+        migrate: impl Fn(P, &QueryContext) -> S + 'static,
+    ) -> Self {
         Self {
             version: P::VERSION,
             classify: Typed::<P>::classify_in,
             allow_over_quota: Typed::<P>::allow_over_quota_in,
             initial: Box::new(move || initial().into_state_machine().into()),
-            migrate: Box::new(move |machine| {
+            migrate: Box::new(move |machine, context| {
                 let (previous, keys) = machine.into_inner::<Typed<P>>().into_parts();
-                (migrate(previous), keys)
+                (migrate(previous, context), keys)
             }),
         }
     }
@@ -64,8 +75,8 @@ impl<S: Service> Migration<S> {
     /// Converts the previous service's state `previous`, which [`initial`](Self::initial) has
     /// created, into the new service's state. Also returns the idempotency keys that the previous
     /// service has recorded.
-    pub(in crate::service) fn run(&self, previous: Box<dyn Machine>) -> (S, IdempotencyTable) {
-        (self.migrate)(previous)
+    pub(in crate::service) fn run(&self, previous: Box<dyn Machine>, context: &QueryContext) -> (S, IdempotencyTable) {
+        (self.migrate)(previous, context)
     }
 }
 
@@ -76,7 +87,19 @@ impl<S: ParallelService> Migration<Parallel<S>> {
         initial: impl Fn(u64) -> P + 'static,
         migrate: impl Fn(P) -> S + 'static,
     ) -> Self {
-        Self::new(move || Parallel::new(&initial), move |previous: Parallel<P>| previous.map(&migrate))
+        Self::by_partition_with_context(initial, move |previous, _| migrate(previous))
+    }
+
+    /// Like [`by_partition`](Self::by_partition), but `migrate` also gets the
+    /// [context](Self::with_context) of the upgrade, with a different seed for each partition.
+    pub fn by_partition_with_context<P: ParallelService>(
+        initial: impl Fn(u64) -> P + 'static,
+        migrate: impl Fn(P, &QueryContext) -> S + 'static,
+    ) -> Self {
+        let migrate_all = move |previous: Parallel<P>, context: &QueryContext| {
+            previous.map(|state, number| migrate(state, &context.for_upgrade_of(number)))
+        };
+        Self::with_context(move || Parallel::new(&initial), migrate_all)
     }
 }
 

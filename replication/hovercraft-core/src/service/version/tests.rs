@@ -219,7 +219,7 @@ fn new_fields_have_their_defaults_after_the_change_wherever_a_replica_began() {
     apply(&mut early, encode(&Request1::Add(5)));
     late.restore_from(&mut &snapshot(&*early)[..]).unwrap();
     for machine in [&mut early, &mut late] {
-        machine.upgrade(&descriptor::<V2>()).unwrap();
+        machine.upgrade(&descriptor::<V2>(), &QueryContext::at(1)).unwrap();
         assert!(!apply(machine, encode(&Request2::Bump(1))).refused());
         assert_eq!(snapshot(&**machine), [0, 6, 1]);
     }
@@ -230,7 +230,7 @@ fn a_migration_gets_the_state_of_the_previous_service_and_keeps_idempotency_keys
     let (mut machine, keyed) = (running::<V3, V1>(), with_key(&encode(&Request1::Add(b'!')), "k"));
     apply(&mut machine, keyed.clone());
     assert_eq!((machine.classifier())(1, &[0]), Class::Read);
-    machine.upgrade(&descriptor::<V3>()).unwrap();
+    machine.upgrade(&descriptor::<V3>(), &QueryContext::at(1)).unwrap();
     // The same bytes are `Append` now.
     for repetition in [keyed, with_key(&encode(&Request3::Add(b'!')), "k")] {
         let repeated = apply(&mut machine, repetition);
@@ -249,7 +249,7 @@ fn workers_get_no_request_that_the_version_in_force_does_not_know() {
     machine.restore_from(&mut &snapshot(&*machine)[..]).unwrap();
     let partitions = machine.partitions().unwrap();
     assert!(partitions.of_request(&bump).is_none() && partitions.of_request(&encode(&Request2::Add(1))).is_some());
-    machine.upgrade(&descriptor::<Parallel<V2>>()).unwrap();
+    machine.upgrade(&descriptor::<Parallel<V2>>(), &QueryContext::at(1)).unwrap();
     assert!(machine.partitions().unwrap().of_request(&bump).is_some());
 }
 

@@ -139,7 +139,7 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
     let mut running = program::<v2::Entry>(&first);
     [2, 3].into_iter().for_each(|number| put(&mut running, number));
     let size = table::<v2::Entry>(&running).size();
-    running.upgrade(&second).unwrap();
+    running.upgrade(&second, &QueryContext::at(1)).unwrap();
     assert_eq!(table::<v2::Entry>(&running).size(), size);
     put(&mut running, 2);
     let mut running = restarted::<v3::Entry>(&running, &second);
@@ -156,7 +156,7 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
         let mut view = rows.read_view().unwrap();
         assert_eq!((view.delete(&3), view.len()), (rows.get(&3), 2));
         if version.version() == 2 {
-            running.upgrade(&descriptor::<v3::Entry>()).unwrap();
+            running.upgrade(&descriptor::<v3::Entry>(), &QueryContext::at(1)).unwrap();
         }
     }
 }
@@ -169,7 +169,7 @@ fn a_pair_that_the_version_in_force_cannot_decode_is_reported_until_it_can() {
     let mut running = restarted::<v2::Entry>(&running, &first);
     let expected = "a pair in the table `Store::rows`, because it contains the new variant `Kind::Gift`";
     assert_eq!(premature(&running).as_deref(), Some(expected));
-    running.upgrade(&descriptor::<v2::Entry>()).unwrap();
+    running.upgrade(&descriptor::<v2::Entry>(), &QueryContext::at(1)).unwrap();
     assert_eq!((premature(&running), table(&running).get(&9)), (None, Some(v2::Entry::of(9))));
 }
 
@@ -188,7 +188,7 @@ version!(w3 3 { #[serde(default)] last: Option<Kind>, kinds: Vec<Kind> } {}
 fn a_later_program_makes_a_change_as_its_own_program_did() {
     let (first, second) = (descriptor::<w1::Entry>(), descriptor::<w2::Entry>());
     let [mut own, mut later] = [program::<w2::Entry>(&first), program::<w3::Entry>(&first)];
-    [&mut own, &mut later].into_iter().for_each(|program| program.upgrade(&second).unwrap());
+    [&mut own, &mut later].into_iter().for_each(|program| program.upgrade(&second, &QueryContext::at(1)).unwrap());
     assert_eq!(own.tables(true), later.tables(true));
 }
 
@@ -250,7 +250,7 @@ fn stored_rows_show_the_defaults_that_no_made_up_one_does() {
     );
     assert!(refusal(program::<varying::Entry>(&first)).contains("is another one at each read"));
     let mut running = restarted::<priced::Entry>(&old, &first);
-    running.upgrade(&second).unwrap();
+    running.upgrade(&second, &QueryContext::at(1)).unwrap();
     assert_eq!(table(&restarted::<changed::Entry>(&running, &second)).get(&1), Some(changed::Entry::of(1)));
 }
 

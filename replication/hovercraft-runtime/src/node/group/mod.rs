@@ -367,6 +367,7 @@ impl Group {
                 }
                 Output::Persist(batch) => process.persist(batch),
                 Output::Stop(reason) => {
+                    self.stale_store.follow(&self.node);
                     if let (StopReason::Incompatible(_), Some(stamp)) = (&reason, &self.stamp) {
                         stamp.remove();
                     }

@@ -193,6 +193,14 @@ impl Files {
                 if self.has_got_data() {
                     return Err(StartError::DataAppeared(path.clone()));
                 }
+                if identity.member.incarnation().0 > 1 && stale_store::read(path)?.is_none() {
+                    tracing::warn!(
+                        node = %identity.member.node(),
+                        "this node was a member before, and has rejoined with the empty data directory {}. If you did \
+                         not expect that, check that its volume is mounted",
+                        path.display()
+                    );
+                }
                 let mut store = DiskStorage::create(path, identity, &store_config(*safety))?;
                 let stored = store.load()?;
                 self.store = Ok(Some((store, stored)));

@@ -28,19 +28,22 @@ const MARK: &str = ".old-copy";
 /// the data is outdated instead, the evidence for that takes the place of this word.
 const DAMAGED: &str = "damaged";
 
+/// Takes the place of the batch number if the evidence is [`StaleStore::Superseded`].
+const SUPERSEDED: &str = "superseded";
+
 /// Keeps a marker file in a running node's data directory while the node core knows that the data
 /// is stale (has returned to an earlier state).
 pub(crate) struct StaleStoreMark {
     /// The node's data directory; `None` if it has none.
     directory: Option<PathBuf>,
-    is_set: bool,
+    written: Option<StaleStore>,
 }
 
 impl StaleStoreMark {
     /// Creates the handle for the marker file in `directory`, which says that the node's data is
     /// outdated or damaged. The file already exists if `stale_store` is set.
     pub(crate) fn new(directory: Option<PathBuf>, stale_store: Option<StaleStore>) -> Self {
-        Self { directory, is_set: stale_store.is_some() }
+        Self { directory, written: stale_store }
     }
 
     /// Keeps the marker file for stale data in sync with `node`. Creates the file when the node
@@ -48,12 +51,12 @@ impl StaleStoreMark {
     /// operator has accepted that data.
     pub(crate) fn follow(&mut self, node: &Node) {
         let stale_store = node.stale_store();
-        let Some(directory) = self.directory.as_deref().filter(|_| stale_store.is_some() != self.is_set) else {
+        let Some(directory) = self.directory.as_deref().filter(|_| stale_store != self.written) else {
             return;
         };
-        self.is_set = stale_store.is_some();
+        self.written = stale_store;
         let changed = match stale_store {
-            Some(stale_store) => set(directory, node.me(), &stale_store),
+            Some(stale_store) => set(directory, node.me(), stale_store),
             None => remove(directory),
         };
         if let Err(error) = changed {
@@ -62,10 +65,15 @@ impl StaleStoreMark {
     }
 }
 
-fn set(directory: &Path, me: MemberId, StaleStore { by, stored }: &StaleStore) -> io::Result<()> {
+fn set(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
+    let (evidence, finding) = match proof {
+        StaleStore::RolledBack { stored, .. } => (stored.to_string(), format!("had stored batch {stored}")),
+        StaleStore::Superseded { .. } => (SUPERSEDED.to_owned(), "has a successor".to_owned()),
+    };
+    let by = proof.witness();
     let text = format!(
-        "{} {} {stored}\nThe store in this directory is stale: node {by} knows that {me:?} had stored batch {stored}. \
-         The node joins its group as a new member, and keeps this data aside.",
+        "{} {} {evidence}\nThe store in this directory is stale: node {by} knows that {me:?} {finding}. The node joins \
+         its group as a new member, and keeps this data aside.",
         me.incarnation().0,
         by.0,
     );
@@ -104,7 +112,13 @@ pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<Stale
         let incarnation = Incarnation(numbers.next()?.parse().ok()?);
         let proof = match numbers.next()? {
             DAMAGED => None,
-            by => Some(StaleStore { by: NodeId(by.parse().ok()?), stored: numbers.next()?.parse().ok()? }),
+            by => {
+                let by = NodeId(by.parse().ok()?);
+                Some(match numbers.next()? {
+                    SUPERSEDED => StaleStore::Superseded { by },
+                    stored => StaleStore::RolledBack { by, stored: stored.parse().ok()? },
+                })
+            }
         };
         Some((incarnation, proof))
     };
@@ -150,9 +164,10 @@ mod tests {
             std::env::temp_dir().join(format!("hovercraft-stale-store-{:016x}", crate::system::entropy::draw()));
         fs::create_dir(&directory).unwrap();
         assert_eq!(read(&directory), Ok(None));
-        let (me, stale_store) = (MemberId::new(NodeId(1), Incarnation(2)), StaleStore { by: NodeId(3), stored: 40 });
-        set(&directory, me, &stale_store).unwrap();
-        assert_eq!(read(&directory), Ok(Some((Incarnation(2), Some(stale_store)))));
+        for proof in [StaleStore::RolledBack { by: NodeId(3), stored: 40 }, StaleStore::Superseded { by: NodeId(3) }] {
+            set(&directory, MemberId::new(NodeId(1), Incarnation(2)), proof).unwrap();
+            assert_eq!(read(&directory), Ok(Some((Incarnation(2), Some(proof)))));
+        }
         set_damaged(&directory, Incarnation(2)).unwrap();
         assert_eq!(read(&directory), Ok(Some((Incarnation(2), None))));
         for content in ["first", "second"] {

@@ -144,7 +144,7 @@ fn show(
 }
 
 fn transfer(options: &ClientOptions, to: NodeId) -> Result<String, Box<dyn std::error::Error>> {
-    let command = AdminCommand::Transfer { to: Some(to) };
+    let command = AdminCommand::Transfer(to.into());
     Operator::connect(options)?.carry_out(&command, TRANSFER_TIMEOUT, |report| report.leader == Some(to))?;
     Ok(format!("{to} is the leader"))
 }

@@ -1,0 +1,142 @@
+//! A request to add a node to the group, and its wire format.
+
+use super::command::{InvalidCommand, host, node_id};
+use crate::id::{Incarnation, NodeId};
+use crate::membership::{Addresses, HostName, UNCLAIMED};
+
+/// A node that is to become a member (protocol.md §7.5).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Applicant {
+    /// The node.
+    pub node: NodeId,
+    /// Addresses of the node.
+    pub addresses: Addresses,
+    /// Host name of the node, if it has one.
+    pub name: Option<HostName>,
+    /// Random id that the joining process drew when it started without data. It is [`UNCLAIMED`] if
+    /// an operator adds the node before the node has started.
+    pub boot_id: u64,
+    /// The node's previous incarnation, as far as the joining process knows; 0 if there is none.
+    ///
+    /// The leader removes the member with this incarnation, if it still exists. It never removes a
+    /// later one, and does not add the process if a later one was removed, so a late copy of the
+    /// request has no effect.
+    pub after: Incarnation,
+    /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
+    pub learner: bool,
+    /// Whether the node may join as a newcomer. If false, the node is added only if the membership
+    /// awaits its id, or already lists that id with this address or host name.
+    pub join: bool,
+}
+
+impl Applicant {
+    /// Creates the request with which an operator adds `node` to the cluster before that node has
+    /// been started.
+    pub fn announced(node: NodeId, addresses: Addresses, learner: bool) -> Self {
+        Self { node, addresses, name: None, boot_id: UNCLAIMED, after: Incarnation(0), learner, join: true }
+    }
+}
+
+/// An [`Applicant`] as it is sent, before its addresses are validated.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Application {
+    #[prost(uint32, tag = "1")]
+    node: u32,
+    #[prost(uint32, tag = "2")]
+    after: u32,
+    #[prost(string, tag = "3")]
+    requests: String,
+    #[prost(string, optional, tag = "4")]
+    group_requests: Option<String>,
+    #[prost(string, tag = "5")]
+    peers: String,
+    #[prost(bool, tag = "6")]
+    learner: bool,
+    #[prost(string, optional, tag = "7")]
+    name: Option<String>,
+    #[prost(fixed64, tag = "8")]
+    boot_id: u64,
+    #[prost(bool, tag = "9")]
+    join: bool,
+}
+
+impl Application {
+    /// Returns the node that an operator wants to add, or `None` if a process applies for itself.
+    pub(crate) fn announced_node(&self) -> Option<NodeId> {
+        node_id(self.node).ok().filter(|_| self.boot_id == UNCLAIMED)
+    }
+
+    /// Validates the fields.
+    pub(crate) fn applicant(&self) -> Result<Applicant, InvalidCommand> {
+        let address = |text: &str, what| host(text).ok_or(InvalidCommand::Invalid { what });
+        let addresses = Addresses {
+            requests: address(&self.requests, "requests")?,
+            group_requests: self.group_requests.as_ref().map(|text| address(text, "group_requests")).transpose()?,
+            peers: address(&self.peers, "peers")?,
+        };
+        let name = |text: &String| HostName::parse(text.as_bytes()).ok_or(InvalidCommand::Invalid { what: "name" });
+
+        Ok(Applicant {
+            node: node_id(self.node)?,
+            addresses,
+            name: self.name.as_ref().map(name).transpose()?,
+            boot_id: self.boot_id,
+            after: Incarnation(self.after),
+            learner: self.learner,
+            join: self.join,
+        })
+    }
+}
+
+impl From<Applicant> for Application {
+    fn from(applicant: Applicant) -> Self {
+        let Applicant { node, addresses, name, boot_id, after, learner, join } = applicant;
+        Self {
+            node: node.into(),
+            after: after.0,
+            requests: addresses.requests.to_string(),
+            group_requests: addresses.group_requests.map(|address| address.to_string()),
+            peers: addresses.peers.to_string(),
+            learner,
+            name: name.map(|name| name.as_str().to_owned()),
+            boot_id,
+            join,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn applicant() -> Applicant {
+        let at = |port| r2p2::Address::new([10, 0, 0, 4], port);
+        let addresses = Addresses { requests: at(1), group_requests: Some(at(2)), peers: at(3) };
+        let announced = Applicant::announced(NodeId(4), addresses, true);
+        Applicant { name: HostName::parse(b"four"), boot_id: 9, after: Incarnation(7), ..announced }
+    }
+
+    #[test]
+    fn an_applicant_survives_its_wire_format() {
+        assert_eq!(Application::from(applicant()).applicant(), Ok(applicant()));
+    }
+
+    #[test]
+    fn invalid_fields_are_refused() {
+        let valid = Application::from(applicant());
+        let invalid = [
+            ("node", Application { node: 0, ..valid.clone() }),
+            ("node", Application { node: 256, ..valid.clone() }),
+            ("node", Application { node: 1 << 16 | 1, ..valid.clone() }),
+            ("requests", Application { requests: String::new(), ..valid.clone() }),
+            ("requests", Application { requests: "10.0.0.4:0".into(), ..valid.clone() }),
+            ("requests", Application { requests: "0.0.0.0:1".into(), ..valid.clone() }),
+            ("group_requests", Application { group_requests: Some("239.0.0.1:1".into()), ..valid.clone() }),
+            ("name", Application { name: Some("a b".into()), ..valid.clone() }),
+            ("peers", Application { peers: "here".into(), ..valid }),
+        ];
+        for (what, application) in invalid {
+            assert_eq!(application.applicant(), Err(InvalidCommand::Invalid { what }));
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Decides which cluster an operator's command is for (protocol.md §7.10).
+
+use r2p2::Address;
+
+use super::OperatorError;
+use crate::admin::MembersReport;
+use crate::id::{ClusterId, GroupId};
+
+/// The group that an operator's configuration names, and the cluster that its command has chosen.
+///
+/// The configured addresses may lead to several clusters of the group, for example if a machine of a
+/// replaced cluster boots again. A command chooses one of them, and then ignores the others.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Target {
+    group: GroupId,
+    cluster: ClusterId,
+}
+
+impl Target {
+    pub(super) const fn new(group: GroupId) -> Self {
+        Self { group, cluster: ClusterId::UNKNOWN }
+    }
+
+    pub(super) fn is_chosen(self) -> bool {
+        self.cluster != ClusterId::UNKNOWN
+    }
+
+    /// Chooses `cluster`. With [`ClusterId::UNKNOWN`], the next reports decide again.
+    pub(super) const fn choose(&mut self, cluster: ClusterId) {
+        self.cluster = cluster;
+    }
+
+    /// Chooses the cluster that has a leader according to `reports`, unless one is chosen already.
+    ///
+    /// # Errors
+    /// [`OperatorError::TwoClusters`] if several clusters have one.
+    pub(super) fn choose_among(&mut self, reports: &[(Address, MembersReport)]) -> Result<(), OperatorError> {
+        // Each unreplicated node is a cluster of its own, and any of them will do.
+        let has_leader = |report: &MembersReport| report.leader.is_some() && !report.is_unreplicated();
+        let mut candidates = reports.iter().filter(|(_, report)| has_leader(report) && self.includes(report));
+        let Some((first_at, first)) = candidates.next() else {
+            return Ok(());
+        };
+
+        if let Some((other_at, other)) = candidates.find(|(_, other)| !other.cluster.agrees_with(first.cluster)) {
+            return Err(OperatorError::TwoClusters([(first.cluster, *first_at), (other.cluster, *other_at)]));
+        }
+        if !self.cluster.is_complete() {
+            self.cluster = first.cluster;
+        }
+        Ok(())
+    }
+
+    /// Returns whether `report` is of this group and of the chosen cluster.
+    pub(super) fn includes(self, report: &MembersReport) -> bool {
+        report.group == self.group && report.cluster.agrees_with(self.cluster)
+    }
+
+    /// Checks that `report`, which came from `address`, is of this group and of the chosen cluster.
+    pub(super) fn check(self, address: Address, report: &MembersReport) -> Result<(), OperatorError> {
+        self.check_group(address, report.group)?;
+        if !report.cluster.agrees_with(self.cluster) {
+            return Err(OperatorError::OtherCluster { address, found: report.cluster, chosen: self.cluster });
+        }
+        Ok(())
+    }
+
+    /// Checks the group that the node at `address` has reported.
+    pub(super) fn check_group(self, address: Address, found: GroupId) -> Result<(), OperatorError> {
+        if found != self.group {
+            return Err(OperatorError::OtherGroup { address, found, configured: self.group });
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::NodeId;
+
+    fn report(port: u16, group: u32, cluster: u64, leader: Option<u16>) -> (Address, MembersReport) {
+        let report = MembersReport {
+            group: GroupId(group),
+            cluster: ClusterId(cluster),
+            leader: leader.map(NodeId),
+            term: 1,
+            ..MembersReport::default()
+        };
+        (Address::new([10, 0, 0, 1], port), report)
+    }
+
+    #[test]
+    fn the_cluster_with_a_leader_is_chosen_once() {
+        let mut target = Target::new(GroupId(1));
+        let leaderless = report(1, 1, 7, None);
+        let stranger = report(2, 2, 9, Some(1));
+        target.choose_among(&[leaderless.clone(), stranger.clone()]).unwrap();
+        assert!(!target.is_chosen());
+        assert!(matches!(target.check(stranger.0, &stranger.1), Err(OperatorError::OtherGroup { .. })));
+
+        let serving = report(3, 1, 8, Some(3));
+        target.choose_among(&[leaderless, serving.clone()]).unwrap();
+        let elected_later = report(1, 1, 7, Some(1));
+        target.choose_among(std::slice::from_ref(&elected_later)).unwrap();
+        assert!(target.check(serving.0, &serving.1).is_ok());
+        assert!(matches!(target.check(elected_later.0, &elected_later.1), Err(OperatorError::OtherCluster { .. })));
+    }
+
+    #[test]
+    fn two_clusters_with_leaders_are_refused() {
+        let mut target = Target::new(GroupId(1));
+        let result =
+            target.choose_among(&[report(1, 1, 7, Some(1)), report(2, 1, 7, Some(1)), report(3, 1, 8, Some(3))]);
+        assert!(matches!(result, Err(OperatorError::TwoClusters(_))) && !target.is_chosen());
+    }
+}
