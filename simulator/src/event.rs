@@ -60,6 +60,8 @@ pub enum EventKind {
     Role { id: u16, role: Role, term: Term, commit: LogIndex, applied: LogIndex },
     /// A clock jumps ahead.
     ClockJumped { party: Party, by: Duration },
+    /// All clocks jump ahead together.
+    Leap { by: Duration },
     /// A clock is set back, and stands still.
     ClockStalled { party: Party, by: Duration },
     /// From now on, datagrams from one party to another are lost. The same holds for `more` other
@@ -125,6 +127,7 @@ impl fmt::Display for EventKind {
             Self::Disk(id, Some(DiskFault::Broken)) => write!(f, "the disk of n{id} fails"),
             Self::Disk(id, None) => write!(f, "the disk of n{id} works again"),
             Self::ClockJumped { party, by } => write!(f, "{party}'s clock jumps ahead by {by:?}"),
+            Self::Leap { by } => write!(f, "{by:?} pass"),
             Self::ClockStalled { party, by } => write!(f, "{party}'s clock is set back by {by:?} and stands still"),
             Self::Healed => write!(f, "all partitions and loss rules end"),
             Self::NetworkChanged => write!(f, "the network configuration changes"),

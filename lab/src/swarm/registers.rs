@@ -192,7 +192,7 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
         self.is_padded |= tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
         self.registers.apply(context, request, reply);
         if tag & ROWS != 0 {
-            self.rows.write(tag);
+            self.rows.write(tag, context);
         }
         assert!(tag & PANICS == 0, "{PLANNED_PANIC}");
         lengthen(request, (hash ^ self.rows.read(tag), context.version()), reply);

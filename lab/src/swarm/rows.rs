@@ -1,5 +1,8 @@
 //! The table of the swarm's service, in the runs that have one (protocol.md §7.18).
 
+use std::collections::BTreeMap;
+
+use hovercraft_core::Context;
 use hovercraft_core::table::Table;
 use serde::{Deserialize, Serialize};
 use simulator::streams::scramble;
@@ -16,9 +19,9 @@ const SHARED_FROM: u64 = 129;
 pub(super) struct Rows(Option<Table<u64, u64>>);
 
 impl Rows {
-    /// Writes one row and may delete one, as `tag` decides. Now and then it drops the table, or
-    /// replaces it by a clone.
-    pub(super) fn write(&mut self, tag: u64) {
+    /// Writes one row and may delete one, as `tag` decides. Now and then it drops the table,
+    /// replaces it by a clone, or makes further changes in a transaction.
+    pub(super) fn write(&mut self, tag: u64, context: &mut Context<'_>) {
         let (choice, table) = (scramble(tag), self.0.get_or_insert_default());
         let [first, second] = [choice % KEYS, (choice >> 8) % KEYS];
         table.put(&first, &table.get(&second).unwrap_or(0).wrapping_add(choice));
@@ -27,6 +30,7 @@ impl Rows {
             1 => *table = table.clone(),
             2..32 => _ = table.delete(&second),
             32 if choice % 4 == 0 => delete_while_shared(table, second),
+            33..48 => transact(table, choice, context),
             _ => {}
         }
     }
@@ -46,6 +50,40 @@ impl Rows {
     pub(super) fn hash(&self) -> u64 {
         self.0.as_ref().map_or(0, Table::state_hash)
     }
+}
+
+/// Changes rows in nested transactions, either of which may fail, and compares the result with a model.
+fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>) {
+    let [first, second, third] = [16, 24, 32].map(|shift| (choice >> shift) % KEYS);
+    let result_of = |bit: u32| if choice >> bit & 1 == 0 { Ok(()) } else { Err(()) };
+    let [inner, outer] = [40, 41].map(result_of);
+
+    let mut expected: BTreeMap<u64, u64> = table.range(..).collect();
+    if outer.is_ok() {
+        expected.insert(first, choice);
+        if inner.is_ok() {
+            expected.remove(&second);
+            expected.insert(first, !choice);
+        }
+        expected.remove(&third);
+    }
+
+    let timers = context.effects().timers.clone();
+    _ = context.transaction(table, |table, context| {
+        table.put(&first, &choice);
+        _ = context.transaction(table, |table, _| {
+            table.delete(&second);
+            table.put(&first, &!choice);
+            inner
+        });
+        table.delete(&third);
+        // The reminders own the timers, so only a transaction that fails may touch them.
+        if let (Err(()), Some((_, id))) = (outer, timers.iter().next()) {
+            context.cancel_timer(id);
+        }
+        outer
+    });
+    assert!(table.range(..).eq(expected) && context.effects().timers == timers, "a transaction is not atomic");
 }
 
 /// Deletes a row while a clone shares the changes of the table. The next writes merge that deletion

@@ -16,6 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::client::{Event, Kind, Ticket};
 use hovercraft_core::operator::{Copied, OperatorError};
 use hovercraft_core::service::encode;
@@ -37,6 +38,7 @@ use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
 use simulator::swarm::backups::is_exempt;
+use simulator::swarm::late_commands::LateCommands;
 use simulator::swarm::random::Draw;
 use simulator::swarm::recovery::LOOK_EVERY;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
@@ -176,6 +178,8 @@ struct Phase<'a> {
     recent: Rc<RefCell<VecDeque<Recorded>>>,
     /// The datagrams of the lost cluster that have yet to arrive.
     late: VecDeque<Recorded>,
+    /// Copies of `cluster recover`, which arrive when the survivor is next without a leader.
+    late_commands: LateCommands,
 }
 
 /// The main sequence of the phase, and the load of its clients.
@@ -205,6 +209,7 @@ impl<'a> Phase<'a> {
             taken: Vec::new(),
             recent,
             late: VecDeque::new(),
+            late_commands: LateCommands::default(),
             rng,
         }
     }
@@ -228,7 +233,13 @@ impl<'a> Phase<'a> {
             }
             self.settle()?;
         }
-        Ok(())
+
+        // What the last restore or recovery has left behind may only show in later faults.
+        self.begin_faults();
+        for _ in 0..3 {
+            self.disturb(100)?;
+        }
+        self.settle()
     }
 
     /// Ends the faults. Waits until the cluster has answered all clients and all its nodes have caught
@@ -265,6 +276,7 @@ impl<'a> Phase<'a> {
                 return Err(what.to_owned());
             }
             self.submit_writes();
+            self.late_commands.act(self.world);
             if self.rng.random_bool(0.1) {
                 let count = self.rng.random_range(0..=self.late.len());
                 self.late
@@ -358,10 +370,12 @@ impl Phase<'_> {
 
     fn inject(&mut self) {
         let id = self.mostly_leader();
-        match self.rng.random_range(0..5) {
+        match self.rng.random_range(0..7) {
             0 => self.world.kill(id),
             1 => self.world.host_mut(id).crash_after(self.rng.random_range(0..20)),
             2 => self.cut_off(id),
+            3 => self.nodes.iter().for_each(|id| self.world.kill(*id)),
+            4 => _ = self.world.take_snapshot(id),
             _ => {}
         }
     }
@@ -605,7 +619,10 @@ impl Phase<'_> {
         let kept = self.world.begin_recovery(survivor);
         self.audit.recover(self.world.now(), kept);
         self.origin = None;
+        let mut late_commands = std::mem::take(&mut self.late_commands);
+        late_commands.withhold(self.world, survivor, AdminCommand::Recover(survivor.into()));
         self.continue_alone(survivor)?;
+        self.late_commands = late_commands;
         if self.options.has_remnants {
             self.late = late;
             self.return_with_old_data(lost[0]);
@@ -616,6 +633,7 @@ impl Phase<'_> {
             self.nodes.push(id);
             self.world.start_with(id, Launch { join: true, ..Launch::default() });
             self.until("a node cannot join", |phase| phase.world.node(id).is_some())?;
+            self.disturb(40)?;
         }
         Ok(())
     }

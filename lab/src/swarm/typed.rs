@@ -1,7 +1,7 @@
 //! The swarm's service with schemas, which some runs have in place of the registers.
 //!
 //! Its requests are values, and some of its writes have idempotency keys. The first version has two
-//! successors. One [extends](extended) its requests and its state, and the other one needs a
+//! successors. One [extends](extended) its requests, its state and its rows, and the other one needs a
 //! [migration](migrated) and refuses the old clients (protocol.md §7.11).
 
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use hovercraft_core::service::{
     KEY_EXPIRY, KEY_REUSED, Message, Migration, Needs, Parallel, ParallelService, Parts, Valuewise, decode, encode,
     with_key,
 };
+use hovercraft_core::table::Table;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -26,6 +27,11 @@ use simulator::swarm::{Options, Schemas};
 const KEYED_SHARE: f64 = 0.15;
 /// Share of a new client's requests that only the extended version knows.
 const NEWER_SHARE: f64 = 0.2;
+
+/// Bit in the tag of a write that also changes a row.
+const WRITES_ROW: u64 = 1 << 61;
+/// Number of rows in each partition.
+const ROWS: u64 = 5;
 
 /// Returns the simulation of the service with these schemas.
 pub(super) fn simulation(schemas: Schemas) -> Simulation {
@@ -63,6 +69,7 @@ fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut Simul
         return with_key(&encode(&V::request(class, target, false)), &key.to_string());
     }
     let tag = witness::unique(client) | witness::draw_bits(options, client.details());
+    let tag = if options.tables.is_some() { tag | WRITES_ROW } else { tag };
     let target = Target { register: rng.random_range(0..options.registers), tag };
     encode(&V::request(class, target, rng.random_bool(NEWER_SHARE)))
 }
@@ -96,6 +103,10 @@ fn wrong_repetition(log: &Executed, migrates: bool) -> Option<String> {
     None
 }
 
+fn row_of(tag: u64) -> Option<u64> {
+    (tag & WRITES_ROW != 0).then_some(1 + scramble(tag) % ROWS)
+}
+
 /// The register of a request, which decides its partition, and its tag for the [`Witness`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Target {
@@ -116,8 +127,8 @@ trait Version: Message + Clone + Default + Send + Sync {
     /// The inverse of [`Version::request`].
     fn meaning(request: &Self::Request) -> (Class, Target);
 
-    /// Counts a write.
-    fn count(&mut self);
+    /// Counts a write, also in a row if it names one.
+    fn count(&mut self, row: Option<u64>);
 
     /// Returns the write counter as replies report it while `version` is the active version of the
     /// service.
@@ -129,10 +140,16 @@ trait Version: Message + Clone + Default + Send + Sync {
 }
 
 mod first {
-    use super::{Class, Deserialize, Serialize, Target, Version};
+    use super::{Class, Deserialize, Serialize, Table, Target, Version};
 
     #[derive(Clone, Default, Serialize, Deserialize)]
     pub(super) struct Counts {
+        writes: u64,
+        rows: Table<u64, Row>,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Row {
         writes: u64,
     }
 
@@ -157,23 +174,35 @@ mod first {
             }
         }
 
-        fn count(&mut self) {
+        fn count(&mut self, row: Option<u64>) {
             self.writes += 1;
+            if let Some(key) = row {
+                let row = self.rows.get(&key).unwrap_or_default();
+                self.rows.put(&key, &Row { writes: row.writes + 1 });
+            }
         }
 
         fn shown(&self, _: u32) -> u64 {
-            self.writes
+            self.writes + self.rows.range(..).map(|(key, row)| key * row.writes).sum::<u64>()
         }
     }
 }
 
 mod extended {
-    use super::{Class, Deserialize, Serialize, Target, Version};
+    use super::{Class, Deserialize, Serialize, Table, Target, Version};
 
     #[derive(Clone, Default, Serialize, Deserialize)]
     pub(super) struct Counts {
         writes: u64,
+        rows: Table<u64, Row>,
         /// Number of writes since the change of the version. Before that it differs between replicas.
+        #[serde(default)]
+        newer_writes: u64,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Row {
+        writes: u64,
         #[serde(default)]
         newer_writes: u64,
     }
@@ -206,19 +235,25 @@ mod extended {
             }
         }
 
-        fn count(&mut self) {
+        fn count(&mut self, row: Option<u64>) {
             self.writes += 1;
             self.newer_writes += 1;
+            if let Some(key) = row {
+                let row = self.rows.get(&key).unwrap_or_default();
+                self.rows.put(&key, &Row { writes: row.writes + 1, newer_writes: row.newer_writes + 1 });
+            }
         }
 
         fn shown(&self, version: u32) -> u64 {
-            self.writes | if version < Self::NUMBER { 0 } else { self.newer_writes << 32 }
+            let shown = |writes: u64, newer: u64| if version < Self::NUMBER { writes } else { writes | newer << 32 };
+            let rows = self.rows.range(..).map(|(key, row)| key * shown(row.writes, row.newer_writes));
+            shown(self.writes, self.newer_writes) + rows.sum::<u64>()
         }
     }
 }
 
 mod migrated {
-    use super::{Class, Counter, Deserialize, Migration, Parallel, Serialize, Target, Version, first};
+    use super::{Class, Counter, Deserialize, Migration, Parallel, QueryContext, Serialize, Target, Version, first};
 
     /// Twice the number of writes.
     #[derive(Clone, Default, Serialize, Deserialize)]
@@ -247,7 +282,7 @@ mod migrated {
             }
         }
 
-        fn count(&mut self) {
+        fn count(&mut self, _: Option<u64>) {
             self.0 += 2;
         }
 
@@ -256,8 +291,11 @@ mod migrated {
         }
 
         fn migration() -> Option<Migration<Parallel<Counter<Self>>>> {
-            let migrate = |old: Counter<first::Counts>| old.map(|counts| Self(2 * counts.shown(1)));
-            Some(Migration::by_partition(|_| Counter::default(), migrate))
+            let migrate = |mut old: Counter<first::Counts>, context: &QueryContext| {
+                old.witness.upgrade(context);
+                old.map(|counts| Self(2 * counts.shown(1)))
+            };
+            Some(Migration::by_partition_with_context(|_| Counter::default(), migrate))
         }
     }
 }
@@ -292,8 +330,9 @@ impl<V: Version> Service for Counter<V> {
     }
 
     fn apply(&mut self, request: V::Request, context: &mut Context<'_>) -> (u64, u64) {
-        self.witness.write(V::meaning(&request).1.tag, context);
-        self.counts.count();
+        let (_, Target { tag, .. }) = V::meaning(&request);
+        self.witness.write(tag, context);
+        self.counts.count(row_of(tag));
         (self.counts.shown(context.version()), self.witness.hash())
     }
 
@@ -341,7 +380,7 @@ impl<V: Version> ParallelService for Counter<V> {
     fn apply_across(parts: &mut Parts<Self>, request: V::Request, context: &mut Context<'_>) -> (u64, u64) {
         let (_, Target { register, tag }) = V::meaning(&request);
         let hash = witness::across(parts, Self::witness, context, |first, context| first.write(tag, context));
-        parts[register].counts.count();
+        parts[register].counts.count(row_of(tag));
         (parts[register].counts.shown(context.version()), hash)
     }
 

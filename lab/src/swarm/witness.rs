@@ -80,6 +80,12 @@ impl Witness {
         }
     }
 
+    /// Handles the migration to another version.
+    pub(super) fn upgrade(&mut self, context: &QueryContext) {
+        self.see_token(context.token());
+        self.hash = self.hash_after(0, context);
+    }
+
     /// Adds a call that can change the partition to the hash.
     fn record(&mut self, input: u64, context: &mut Context<'_>) {
         let [first, second] = [context.new_id(), context.new_id()].map(|id| ((id >> 64) as u64, id as u64));

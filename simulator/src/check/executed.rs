@@ -227,6 +227,8 @@ pub struct Executed {
     migrated: Option<(Bytes, Replica)>,
     /// The context with which the first replica has changed its version.
     pub(crate) upgrade: Option<QueryContext>,
+    /// Whether a timer has ever been pending.
+    pub(crate) has_set_timer: bool,
     /// Requests that any replica has refused.
     refused: BTreeSet<Bytes>,
     /// For each request: all indices at which any replica has executed it.

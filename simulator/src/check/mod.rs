@@ -48,6 +48,10 @@
 //! - the cluster itself breaks one of its [rules](crate::checkers), or does not recover after the
 //!   faults.
 //!
+//! # Long timers
+//! Some runs let hours or days pass during the faults, and runs end by firing the timers that are
+//! still pending. So leases and timers need no shorter durations for a test.
+//!
 //! # Upgrades
 //! [`Check::upgrade_from`] tests a rolling upgrade from the previous version of the service.
 //!
@@ -57,6 +61,7 @@
 //! while it looks for a smaller one, and reports the log that shows the difference.
 
 pub(crate) mod executed;
+mod exercised;
 mod explain;
 pub(crate) mod judge;
 pub(crate) mod observed;
@@ -79,6 +84,7 @@ use r2p2::client::{Kind as RequestKind, Outcome};
 use rand::rngs::SmallRng;
 
 pub use executed::{CallResult, Executed};
+pub use exercised::Exercised;
 pub use history::subject::{Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};
 pub use observed::PLANNED_PANIC;
@@ -342,7 +348,9 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
 #[cfg(feature = "shell")]
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
-    /// Executes `count` simulated runs on all processors.
+    /// Executes `count` simulated runs on all processors, and prints the request variants and callbacks
+    /// that never ran. A variant, or a timer that was set but never fired, is reported even if the test
+    /// harness captures the output.
     ///
     /// # Panics
     /// If a run fails. The message contains the reason, the executed log, the command that repeats

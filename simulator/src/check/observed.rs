@@ -101,6 +101,7 @@ impl Observed {
         // All replicas have the same state, or another check fails.
         if is_first {
             self.check_invariants(log, &call, &done);
+            lock(log).has_set_timer |= !context.effects().timers.is_empty();
         }
         let next_timer = context.effects().timers.iter().next();
         let has_partitions = self.machine.partitions().is_some();

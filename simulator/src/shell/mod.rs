@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::check::Simulation;
+use crate::check::{Exercised, Simulation};
 use crate::page::{About, page};
 use crate::swarm::shrink::{Shrunk, run_again, shrink_simulation};
 use crate::swarm::{Case, Report, Verdict};
@@ -55,13 +55,29 @@ pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
 /// Executes `count` runs whose seeds derive from the seed `swarm`. Returns the first failure,
 /// together with the smallest run found that fails in the same way.
 pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Failure> {
-    let (number, report) = first_failure(simulation, swarm, count)?;
+    let exercised = Mutex::default();
+    let Some((number, report)) = first_failure(simulation, swarm, count, &exercised) else {
+        summarize(count, &exercised.into_inner().unwrap_or_else(PoisonError::into_inner));
+        return None;
+    };
+
     let case = Case::of(report.seed);
     let start = Instant::now();
     let goes_on = |tried| tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME;
     let shrunk = shrink_simulation(simulation, &case, &report, |progress| goes_on(progress.tried));
     let page = write_page(simulation, &shrunk.case, &shrunk.report);
     Some(Failure { runs: number + 1, first: report, command: replay_command(simulation, &shrunk.case), shrunk, page })
+}
+
+fn summarize(count: u64, exercised: &Exercised) {
+    let test = test_name().map(|name| format!(" of {name}")).unwrap_or_default();
+    let summary = format!("{count} simulated runs{test} passed; {exercised}");
+    if exercised.has_gaps() {
+        // The test harness hides what `eprintln!` writes in a test that passes.
+        _ = std::io::Write::write_all(&mut std::io::stderr(), format!("warning: {summary}\n").as_bytes());
+    } else {
+        eprintln!("{summary}");
+    }
 }
 
 /// A failed run of a swarm.
@@ -123,7 +139,12 @@ fn write_log(f: &mut impl fmt::Write, report: &Report) -> fmt::Result {
 
 /// Executes up to `count` runs of a swarm in parallel. Returns the number and the report of the
 /// failed run with the lowest number.
-fn first_failure(simulation: &Simulation, swarm: u64, count: u64) -> Option<(u64, Report)> {
+fn first_failure(
+    simulation: &Simulation,
+    swarm: u64,
+    count: u64,
+    exercised: &Mutex<Exercised>,
+) -> Option<(u64, Report)> {
     let next = AtomicU64::new(0);
     // Runs from this number on need not be executed.
     let end = AtomicU64::new(count);
@@ -137,6 +158,7 @@ fn first_failure(simulation: &Simulation, swarm: u64, count: u64) -> Option<(u64
                         return;
                     }
                     let report = simulation.run(&Case::of(simulation.seed_of(swarm, number)));
+                    exercised.lock().unwrap_or_else(PoisonError::into_inner).merge(&report.exercised);
                     if !report.has_failed() {
                         continue;
                     }

@@ -160,6 +160,8 @@ impl fmt::Display for Options {
             ("slow-steps", self.slow_steps),
             ("outages", self.outage_min().is_some()),
             ("tails", self.tails),
+            ("leaps", self.has_leaps()),
+            ("late-commands", self.late_commands),
             ("power-losses", self.loses_power()),
             ("vote-rot", self.vote_rot && self.disk.is_some()),
             ("intruder", self.intruder),

@@ -32,6 +32,10 @@ pub enum FaultKind {
     Break,
     /// A clock jumps ahead.
     Jump,
+    /// Hours or days pass: all clocks jump ahead together.
+    Leap,
+    /// A command of an operator is withheld until the cluster has moved on.
+    LateCommand,
     /// A clock is set back, and stands still.
     Stall,
     /// A durable node or a router's worker crashes between any two outputs, and restarts.
@@ -124,7 +128,8 @@ pub enum FaultKind {
     /// No node can reach any other node, for longer than the expiry time of short sessions.
     Outage,
     /// The leader is cut off together with all clients. Their burst of requests gives its log a
-    /// long uncommitted tail that diverges from the next leader's.
+    /// long uncommitted tail that diverges from the next leader's. In every other fault, the clients
+    /// then move to that leader, whose snapshot may replace the tail.
     Tail,
     /// A machine with durability `os` (no syncs) loses power, and with it writes that it had
     /// acknowledged.
@@ -168,6 +173,8 @@ pub(super) const PROFILES: &[Profile] =
         kind(FaultKind::Kill, "kill", (6, 0), |o| o.kills.into()),
         kind(FaultKind::Break, "break", (6, 0), |o| any(o.breaks)),
         kind(FaultKind::Jump, "jump", (6, 0), |o| any(!o.jump_max.is_zero())),
+        kind(FaultKind::Leap, "leap", (5, 0), |o| if o.has_leaps() { 3 } else { 0 }),
+        kind(FaultKind::LateCommand, "latecommand", (1, 0), |o| any(o.late_commands && o.mode != Mode::Unreplicated)),
         kind(FaultKind::Stall, "stall", (6, 0), |o| any(!o.stall_max.is_zero())),
         // A router's workers have no disks, but they restart all the same.
         kind(FaultKind::Crash, "crash", (3, 2), |o| any(o.crashes && (o.disk.is_some() || o.router().is_some()))),

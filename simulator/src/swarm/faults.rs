@@ -47,6 +47,7 @@ pub fn schedule(options: &Options) -> Vec<Fault> {
             let lasts = if lasts == 0 { Duration::ZERO } else { wait(&mut rng, options.fault_every * lasts) };
             let lasts = match kind {
                 FaultKind::Isolation => lasts + options.tick * 20,
+                FaultKind::Tail if number % 2 == 1 => lasts + options.tick * 70,
                 FaultKind::Tail => lasts + options.tick * 40,
                 FaultKind::Outage => lasts + options.outage_min().unwrap_or_default(),
                 _ => lasts,

@@ -14,6 +14,8 @@ use super::faults::{Fault, schedule};
 use super::forger::Forger;
 use super::intruder;
 use super::lasting;
+use super::late_commands::LateCommands;
+use super::leaps;
 use super::operator::Operator;
 use super::options::Options;
 use super::partitions::{
@@ -75,6 +77,7 @@ pub(super) struct Injector {
     /// Nodes that restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
+    late_commands: LateCommands,
     /// For each active fault that slows a service or fills a snapshot store: the affected node.
     impaired: BTreeMap<FaultId, u16>,
     paths: PathFaults,
@@ -99,6 +102,8 @@ enum FaultChange {
     Start(Fault),
     /// Pauses this node until the end of this fault, which has already begun.
     Pause(FaultId, u16),
+    /// Lets the clients cross the partition of this fault, and makes them send a burst.
+    FreeClients(FaultId),
     End(FaultId),
 }
 
@@ -169,6 +174,7 @@ impl Injector {
         self.operator.act(world);
         self.backups.act(world);
         self.stragglers.act(world);
+        self.late_commands.act(world);
         self.traps.act(world, &self.operator);
         self.supervisor.act(world, &self.operator);
         self.service.act(options, world);
@@ -179,6 +185,13 @@ impl Injector {
                     if self.cuts.contains_key(&id) && world.node(node).is_some() && !self.paused.contains_key(&node) {
                         self.paused.insert(node, id);
                         world.pause(node);
+                    }
+                }
+                Some((_, FaultChange::FreeClients(id))) => {
+                    if let Some(pairs) = self.cuts.get_mut(&id) {
+                        pairs.retain(|(from, _)| matches!(from, Party::Node(_)));
+                        self.block(world);
+                        self.wants_burst = true;
                     }
                 }
                 Some((_, FaultChange::End(id))) => self.end_fault(options, world, id),
@@ -240,6 +253,8 @@ impl Injector {
                 let party = clock_owner(options, world, rng)?;
                 world.jump_clock(party, up_to(options.jump_max, rng));
             }
+            FaultKind::Leap => leaps::inject(world, rng),
+            FaultKind::LateCommand => self.late_commands.withhold_any(world, victim(world, rng)?, rng),
             FaultKind::Stall => {
                 let party = clock_owner(options, world, rng)?;
                 world.set_clock_back(party, up_to(options.stall_max, rng));
@@ -369,6 +384,9 @@ impl Injector {
                 }
                 self.cut(world, fault.id, pairs);
                 self.wants_burst = world.leader().is_some();
+                if fault.id.number % 2 == 1 {
+                    self.schedule(world.now() + fault.lasts / 2, FaultChange::FreeClients(fault.id));
+                }
             }
             FaultKind::WrongDate => {
                 for id in 1..=world.hosts() {

@@ -86,7 +86,8 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
                 session = Some(Session { client, seq, first_unacked });
             }
             // A clock that jumps far ahead makes a node forget sessionless requests too early.
-            if write.body.len() > BODY_MAX || session.is_none() && !options.jump_max.is_zero() {
+            if write.body.len() > BODY_MAX || session.is_none() && (!options.jump_max.is_zero() || options.has_leaps())
+            {
                 return None;
             }
             let RequestHead { rid: first, bundling, .. } = write.entry.request;

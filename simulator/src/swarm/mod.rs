@@ -21,6 +21,8 @@ pub mod forger;
 mod injector;
 mod intruder;
 mod lasting;
+pub mod late_commands;
+mod leaps;
 #[cfg(feature = "mutations")]
 pub mod mutants;
 mod neighbour;

@@ -29,7 +29,7 @@ use super::rollout::is_outdated;
 use super::terminal::{BRIEFLY, Purpose, Terminal, UNLIMITED};
 use crate::World;
 use crate::checkers::Violation;
-use crate::world::{DataCopy, Launch};
+use crate::world::{DataCopy, Launch, Unmounted};
 
 /// Interval between two steps of the operator. The end of a command triggers the next step at once.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
@@ -72,6 +72,10 @@ pub struct Operator {
     /// The old copy of a node's data for [`Task::KeepsCopy`]. `None` if that task simulates a power
     /// loss instead.
     copy: Option<DataCopy>,
+    /// The volume for [`Task::LacksVolume`].
+    unmounted: Option<Unmounted>,
+    /// Whether a failed machine may have its old volume again later.
+    returns_volumes: bool,
     attempt_at: Instant,
     /// Nodes that never return.
     dead: BTreeSet<u16>,
@@ -95,6 +99,8 @@ enum Task {
     KeepsCopy { id: u16, number: u64, epoch: u64, until: Instant },
     /// Waits until the group has replaced the member whose data directory was rolled back.
     RollsBack { id: u16, member: MemberId },
+    /// Waits until a node has rejoined without its volume, and then restarts it with that volume.
+    LacksVolume { id: u16 },
     /// Restarts a node that has lost its state under the same identity, as a careless operator
     /// would, until the group refuses it.
     ReusesIdentity { id: u16, until: Instant },
@@ -122,6 +128,8 @@ impl Default for Operator {
             commanded: BTreeMap::new(),
             deaths: 0,
             copy: None,
+            unmounted: None,
+            returns_volumes: false,
             attempt_at: Instant::ZERO,
             dead: BTreeSet::new(),
             healed: false,
@@ -136,7 +144,9 @@ impl Operator {
     pub(super) fn new(options: &Options) -> Self {
         let upgrades = options.upgrades();
         let launch = Launch { crashes: options.launch_crashes, ..Launch::default() };
-        Self { upgrades, launch, replaces_all: upgrades && options.disk.is_none(), ..Self::default() }
+        // Without `--join`, a node does not replace a successor that has had another address.
+        let returns_volumes = options.disk.is_some() && !upgrades && !options.moves;
+        Self { upgrades, launch, returns_volumes, replaces_all: upgrades && options.disk.is_none(), ..Self::default() }
     }
 
     pub(super) fn terminal(&mut self) -> &mut Terminal<Agrees> {
@@ -300,6 +310,8 @@ impl Operator {
                 let over = world.node(id).is_none() || world.now() >= until;
                 if over { self.admits(world, id, true) } else { Some(task) }
             }
+            Task::LacksVolume { id } if self.joining.is_some() || self.commanded.contains_key(&id) => Some(task),
+            Task::LacksVolume { id } => self.return_volume(world, id),
             Task::Admits => self.joining.map(|_| task),
             Task::Follows => self.follow_recipe(world, agrees),
             _ if agrees.is_none() => Some(task),
@@ -392,6 +404,12 @@ impl Operator {
                     return None;
                 }
                 let member = world.host(anybody).member()?;
+                let is_intact = world.node(anybody).is_some() && !world.host(anybody).began_alone();
+                if self.returns_volumes && is_intact && members.voters().count() >= 3 && rng.random_bool(0.5) {
+                    self.unmounted = Some(world.unmount(anybody));
+                    self.start_empty(world, anybody, true, self.launch.speed);
+                    return Some(Task::LacksVolume { id: anybody });
+                }
                 world.kill(anybody);
                 world.replace_disk(anybody);
                 // A node refuses a reused identity only if it has heard the first process. A node
@@ -446,6 +464,18 @@ impl Operator {
         }
         world.kill(id);
         world.put_back_data(id, copy);
+        world.start(id);
+        Some(Task::RollsBack { id, member: world.host(id).member()? })
+    }
+
+    /// Restarts a node with the volume of its previous incarnation, if the group can do without the
+    /// current one.
+    fn return_volume(&mut self, world: &mut World, id: u16) -> Option<Task> {
+        let volume = self.unmounted.take()?;
+        if self.is_dead(id) || !self.can_spare(world, id) {
+            return None;
+        }
+        world.mount(id, volume);
         world.start(id);
         Some(Task::RollsBack { id, member: world.host(id).member()? })
     }
@@ -540,7 +570,12 @@ impl Operator {
 fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
     use RefusalReason::{Conflict, LastVoter, NoQuorum, Other, UnknownNode};
     let is_final = |reason| matches!(reason, Conflict | LastVoter | NoQuorum | Other | UnknownNode);
-    if !matches!(error, OperatorError::Refused(refusal) if is_final(refusal.reason)) {
+    let is_refused = match error {
+        OperatorError::Refused(refusal) => is_final(refusal.reason),
+        OperatorError::OtherIncarnation(_) => true,
+        _ => false,
+    };
+    if !is_refused {
         world.report(Violation::RecipeFails { what: format!("a command fails before its time limit: {error}") });
     }
     false

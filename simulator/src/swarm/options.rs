@@ -182,6 +182,12 @@ pub struct Options {
     pub jump_max: Duration,
     /// Maximum standstill of a clock that is set back; zero for none.
     pub stall_max: Duration,
+    /// Whether hours or days pass during the faults; see [`Options::has_leaps`].
+    pub leaps: bool,
+    /// Whether the run ends by leaping to the timers that are still pending.
+    pub final_leaps: bool,
+    /// Whether commands of an operator arrive after the cluster has moved on.
+    pub late_commands: bool,
     /// If set, only these temporary faults happen.
     pub only: Option<BTreeSet<FaultId>>,
     /// A fault that never ends, if the group can afford it.
@@ -462,6 +468,12 @@ impl Options {
         Some(self.tick * 120 + counted + if expiry < LONG { expiry } else { Duration::ZERO })
     }
 
+    /// Returns whether all clocks leap ahead during the faults. A leap would make the nodes forget
+    /// sessionless requests whose copies are still in flight.
+    pub fn has_leaps(&self) -> bool {
+        self.leaps && self.without_sessions() == 0
+    }
+
     /// Returns whether requests must name their cluster. Sessionless clients cannot.
     pub fn names_cluster(&self) -> bool {
         self.cluster_ids && self.without_sessions() == 0
@@ -728,6 +740,9 @@ impl Options {
             // A clock that jumps far ahead makes a node forget sessionless requests too early.
             jump_max: if plain_clients > 0 { Duration::ZERO } else { *draw.pick("jump", &JUMPS) },
             stall_max: if draw.chance("stalls", 0.25) { draw.micros("stall", 1_000..=500_000) } else { Duration::ZERO },
+            leaps: draw.chance("leaps", 0.3),
+            final_leaps: true,
+            late_commands: draw.chance("late commands", 0.3),
             only: None,
             lasting: if draw.chance("lasting", 0.4) { *draw.pick("lasting fault", &LASTING) } else { None },
             steady_state: true,
@@ -794,7 +809,7 @@ impl Options {
             outage: draw
                 .chance("outage", if short_sessions || draw.chance("keep-alives", 0.2) { 0.2 } else { 0.03 })
                 .then(|| Duration::from_millis(*draw.pick("leaderless time", &[10, 10, 10, 1_000]))),
-            tails: draw.chance("tails", 0.12),
+            tails: draw.chance("tails", 0.25),
             power_losses: draw.chance("power losses", 0.8),
             vote_rot: draw.chance("vote rot", 0.3),
         };
@@ -831,6 +846,11 @@ impl Options {
         if options.stragglers && !options.panics() && !options.damages_state() && draw.chance("late snapshots", 0.4) {
             // A follower then needs a snapshot while its Appends are held back.
             options.retained_entries_max = options.retained_entries_max.min(super::traps::RETAINED_MAX);
+        }
+        if options.tails && !options.panics() && !options.damages_state() && draw.chance("tails at snapshots", 0.5) {
+            // The former leader then receives a snapshot that ends within its divergent tail.
+            options.retained_entries_max = options.retained_entries_max.min(super::traps::RETAINED_MAX);
+            options.snapshot_after = 10;
         }
         // Laggards must miss more than the log keeps, and their transfers must last.
         if options.laggards {

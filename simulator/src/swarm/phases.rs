@@ -16,11 +16,11 @@ use super::quota::QuotaOperator;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
 use super::verdict::{Report, Verdict};
 use super::workload::{Workload, age_of_client};
-use super::{background_work, budget, damage, disk_space, steady_state};
+use super::{background_work, budget, damage, disk_space, leaps, steady_state};
 use crate::check::executed::Logs;
-use crate::check::judge;
 use crate::check::observed::Observed;
 use crate::check::plan::{Age, Plan};
+use crate::check::{Exercised, judge};
 use crate::checkers::Violation;
 use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
@@ -99,6 +99,7 @@ pub(crate) fn run_plan(
         time: world.map_or(Duration::ZERO, |world| world.now().since(Instant::ZERO)),
         operations: workload.map_or(0, Workload::executed_count),
         answered: workload.map_or(0, |workload| workload.answered),
+        exercised: panics::catch(|| Exercised::of(plan, &logs)).unwrap_or_default(),
         recent: world.map_or(Vec::new(), |world| world.recent().map(ToString::to_string).collect()),
         log: if has_failed { judge::evidence(plan, &logs) } else { Vec::new() },
     };
@@ -177,6 +178,10 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
         && let Err(violation) = budget::come_to_rest(world, !injector.affected().is_empty())
     {
         world.report(violation);
+    }
+    if options.final_leaps && result.is_ok() && goes_on(world, workload) {
+        workload.check_sessions(options, world);
+        leaps::fire_remaining_timers(world);
     }
     workload.check_sessions(options, world);
     world.finish_workers();

@@ -90,21 +90,20 @@ struct SteadyStateCheck<'a> {
     /// While retransmissions are dropped: the id of that loss rule, and the [`setbacks`] counts
     /// from when it was installed.
     losing: Option<(u64, Vec<u64>)>,
-    /// The count of [`refused_as_old`] when the check began.
+    /// The count of [`refused_feedback`] when the check began.
     refused_before: u64,
 }
 
-/// Number of packets that the gateway or router has refused as possible recordings.
-fn refused_as_old(world: &World) -> u64 {
-    let counters = world.seals().and_then(|seals| seals.counters(Party::Gateway));
-    counters.map_or(0, |counters| counters.packets_refused_copies)
+/// Number of FEEDBACK packets that the gateway or router has refused, for example as too old.
+fn refused_feedback(world: &World) -> u64 {
+    world.counted("feedback_refused")
 }
 
 type Result = std::result::Result<(), String>;
 
 impl<'a> SteadyStateCheck<'a> {
     fn new(options: &'a Options, world: &World, workload: &'a mut Workload, is_healthy: bool) -> Self {
-        Self { options, workload, is_healthy, losing: None, refused_before: refused_as_old(world) }
+        Self { options, workload, is_healthy, losing: None, refused_before: refused_feedback(world) }
     }
 
     fn all(&mut self, world: &mut World) -> Result {
@@ -272,7 +271,7 @@ impl<'a> SteadyStateCheck<'a> {
                 // After several jumps of the clocks, FEEDBACK may count only from the node's next salt on.
                 // Until then its credits return at their deadline (protocol.md §3.5).
                 Some(Outcome::NotExecuted(NotExecuted::Dropped))
-                    if self.options.protector_clocks && refused_as_old(world) > self.refused_before =>
+                    if self.options.protector_clocks && refused_feedback(world) > self.refused_before =>
                 {
                     return Ok(());
                 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 
+use crate::check::Exercised;
 use crate::checkers::Violation;
 use crate::world::{CounterTotals, Faults, Traffic};
 
@@ -104,6 +105,8 @@ pub struct Report {
     pub operations: u64,
     /// Number of operations that ended with a successful reply.
     pub answered: u64,
+    /// The request variants and callbacks that the run has executed.
+    pub exercised: Exercised,
     /// Most recent events, oldest first.
     pub recent: Vec<String>,
     /// If the run failed: the last writes that the service has executed, with their replies.
@@ -127,6 +130,7 @@ impl Report {
             failovers: Vec::new(),
             operations: 0,
             answered: 0,
+            exercised: Exercised::default(),
             recent: Vec::new(),
             log: Vec::new(),
         }

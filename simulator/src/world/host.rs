@@ -94,6 +94,8 @@ pub struct Host {
     volume: Volume,
     /// Whether the data on the disk was replaced by an earlier copy since the last process started.
     is_put_back: bool,
+    /// Time that has passed in [leaps](super::World::leap), on top of the world's time.
+    leaped: Duration,
     settings: HostSettings,
     /// Number of further outputs after which the node crashes, if it is to crash.
     crash_after: Option<u32>,
@@ -164,6 +166,7 @@ impl Host {
             timer: Timer::default(),
             volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
             is_put_back: false,
+            leaped: Duration::ZERO,
             settings: HostSettings { may_halt: world.may_halt, ..HostSettings::default() },
             crash_after: None,
             is_report_pending: false,
@@ -243,7 +246,14 @@ impl Host {
     /// Returns the host's time of day at the moment `now` of the world. Jumps and stalls of the
     /// monotonic clock do not change it.
     pub fn time_of_day(&self, now: Instant) -> UnixTime {
-        UnixTime::from_nanos(true_time_of_day(now).as_nanos().saturating_add_signed(self.settings.time_of_day_error))
+        UnixTime::from_nanos(
+            true_time_of_day(now + self.leaped).as_nanos().saturating_add_signed(self.settings.time_of_day_error),
+        )
+    }
+
+    /// Advances the time of day and the uptime.
+    pub(super) fn leap(&mut self, by: Duration) {
+        self.leaped += by;
     }
 
     /// Returns the disk and the snapshot store.
@@ -654,7 +664,9 @@ impl Host {
 
     fn take_outputs(&mut self, now: Instant, checkers: &mut Checkers, drained: &mut Drained) -> End {
         let rested = self.volume.rest_if_idle(now);
-        let (uptime, time_of_day, now) = (now.since(Instant::ZERO), self.time_of_day(now), self.timer.local(now));
+        let uptime = now.since(Instant::ZERO) + self.leaped;
+        let time_of_day = self.time_of_day(now);
+        let now = self.timer.local(now);
         let is_busy = self.is_busy();
         let Some(process) = &mut self.process else { return End::Waits(Instant::FAR_FUTURE) };
         if self.volume.has_crashed() {

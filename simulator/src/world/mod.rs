@@ -145,7 +145,10 @@ const START_COUNTERS: [&str; 6] = [
 ];
 
 /// Names of the counters of rare faults, and of the situations that they cause.
-const RARE_COUNTERS: [&str; 9] = [
+const RARE_COUNTERS: [&str; 12] = [
+    "late_commands",
+    "volumes_returned",
+    "feedback_refused",
     "restarts_for_space",
     "disks_freed_by_operator",
     "outages",
@@ -163,6 +166,13 @@ const LONG_TAIL: u64 = 16;
 
 /// Maximum delay before the simulated supervisor retries a start that has failed.
 const RESTART_WITHIN: Duration = Duration::from_millis(10);
+
+/// The volume of a node while it is [not mounted](World::unmount).
+#[derive(Debug)]
+pub struct Unmounted {
+    identity: Identity,
+    data: DataCopy,
+}
 
 /// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
 pub struct World {
@@ -199,6 +209,8 @@ pub struct World {
     latest_cluster: (ClusterId, ClusterId),
     /// Length of the longest snapshot or file of tables on a small disk so far.
     longest_state: u64,
+    /// Time that has passed in [leaps](Self::leap).
+    leaped: Duration,
     /// Summed counters of the nodes and aggregators that have ended, plus the world's own counters,
     /// such as that of replaced programs.
     ended_totals: CounterTotals,
@@ -250,6 +262,7 @@ impl World {
             clusters: Clusters::default(),
             latest_cluster: (ClusterId::UNKNOWN, ClusterId::UNKNOWN),
             longest_state: 0,
+            leaped: Duration::ZERO,
             ended_totals: CounterTotals::from([("programs_replaced", 0), ("programs_refused", 0)]),
             config,
             programs,
@@ -877,6 +890,27 @@ impl World {
         self.observer.faults_mut().rollbacks += 1;
     }
 
+    /// Kills a durable node and takes its volume away, as if the machine booted without it.
+    ///
+    /// # Panics
+    /// If the node has no stored data.
+    pub fn unmount(&mut self, id: u16) -> Unmounted {
+        self.kill(id);
+        let host = self.host(id);
+        let identity = host.stored_identity().expect("the node has data").clone();
+        let volume = Unmounted { identity, data: host.volume().copy() };
+        self.replace_disk(id);
+        volume
+    }
+
+    /// Kills a node and mounts its earlier volume, which hides the data that it has stored since.
+    pub fn mount(&mut self, id: u16, volume: Unmounted) {
+        self.kill(id);
+        self.count("volumes_returned");
+        self.hosts[slot(id)].write(Write::Store(volume.identity), &self.config);
+        self.host_mut(id).put_back(volume.data);
+    }
+
     // Nodes: commands of an operator (protocol.md §7.5, §7.6).
 
     /// Runs a command on the leader.
@@ -1037,7 +1071,7 @@ impl World {
 
     /// Calls a node with the time of its clock, and executes its outputs. Returns `None` if the node
     /// does not run.
-    fn call_node<T>(&mut self, id: u16, call: impl FnOnce(&mut Node, Instant) -> T) -> Option<T> {
+    pub(crate) fn call_node<T>(&mut self, id: u16, call: impl FnOnce(&mut Node, Instant) -> T) -> Option<T> {
         let now = self.local_now(Party::Node(id));
         let result = call(self.host_mut(id).node_mut()?, now);
         self.drive_node(id);
@@ -1480,6 +1514,11 @@ impl World {
         *self.ended_totals.entry(name).or_default() += 1;
     }
 
+    /// Returns how often [`World::count`] was called with `name`.
+    pub(crate) fn counted(&self, name: &str) -> u64 {
+        self.ended_totals.get(name).copied().unwrap_or(0)
+    }
+
     /// Returns the highest log index in any successful reply that a client has received.
     pub(crate) fn acknowledged(&self) -> LogIndex {
         self.acknowledged
@@ -1911,6 +1950,9 @@ impl World {
         }
         let (opened, found) = seals.open(now, date, &datagram);
         self.judge(found);
+        if opened.is_none() && datagram.what == "feedback" {
+            self.count("feedback_refused");
+        }
         let source = match me {
             Party::Node(_) if datagram.address.port() == START_PORT => datagram.address,
             Party::Node(id) if datagram.address.port() == PEER_PORT => self.host(id).addresses().peers,
@@ -2131,7 +2173,7 @@ impl World {
 
     /// Returns the true time of day.
     pub fn true_time_of_day(&self) -> UnixTime {
-        clock::true_time_of_day(self.now())
+        clock::true_time_of_day(self.now() + self.leaped)
     }
 
     /// Sets the drift of a party's clock in parts per million, until its process restarts. The rate
@@ -2145,6 +2187,20 @@ impl World {
         self.observer.faults_mut().clock_jumps += 1;
         self.record(EventKind::ClockJumped { party, by });
         self.change_clock(party, |clock, now| clock.jump(now, by));
+    }
+
+    /// Lets time pass without simulating it: all clocks jump ahead together, and so does the time of
+    /// day. [`World::now`] stays the same, so datagrams and disks take as long as before.
+    pub fn leap(&mut self, by: Duration) {
+        self.observer.faults_mut().leaps += 1;
+        self.record(EventKind::Leap { by });
+        self.leaped += by;
+        self.hosts.iter_mut().for_each(|host| host.leap(by));
+
+        let roles = (0..self.aggregators()).map(Party::Aggregator).chain([Party::Gateway]);
+        for party in self.nodes_and_clients().chain(roles) {
+            self.change_clock(party, |clock, now| clock.jump(now, by));
+        }
     }
 
     /// Sets a clock back. Because no clock goes back, it stands still until it reaches its old time

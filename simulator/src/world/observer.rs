@@ -27,6 +27,8 @@ pub struct Faults {
     pub clock_jumps: u64,
     /// Clocks that were set back, and therefore stood still.
     pub clock_stalls: u64,
+    /// Times that all clocks jumped ahead together.
+    pub leaps: u64,
     /// Nodes killed.
     pub kills: u64,
     /// Processes paused.

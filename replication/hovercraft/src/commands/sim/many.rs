@@ -223,6 +223,7 @@ impl Swarm {
             let shares = shares.map(|(name, gap)| format!("{name} {gap:.3?}")).join(", ");
             say(format!("failovers: {}; time until clients got replies again: {shares}", grouped(count as u64)));
         }
+        say(&summary.exercised);
         for &seed in &summary.undecided {
             let case = Case { seed, overrides: overrides.clone() };
             say(format!("undecided, the history is too complex to check: {}", target.replay_command(&case)));

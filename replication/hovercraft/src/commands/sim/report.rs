@@ -116,7 +116,7 @@ pub(super) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: 
 }
 
 /// Number of injected faults of each kind.
-pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 17] {
+pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 18] {
     let faults = &report.faults;
     [
         ("datagrams lost", faults.lost),
@@ -126,6 +126,7 @@ pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 17] {
         ("datagrams without room in a queue", faults.overflowed),
         ("clocks that jumped ahead", faults.clock_jumps),
         ("clocks that stood still", faults.clock_stalls),
+        ("leaps of all clocks", faults.leaps),
         ("nodes killed", faults.kills),
         ("nodes paused", faults.pauses),
         ("connections broken though both live", faults.breaks),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use hovercraft_program::output::{Table, grouped};
 use serde::Serialize;
 use serde_json::{Value, json};
+use simulator::check::Exercised;
 use simulator::flight::KINDS;
 use simulator::swarm::Report;
 use simulator::swarm::coverage::STATES;
@@ -32,6 +33,7 @@ pub(super) struct Summary {
     failovers: Vec<Duration>,
     /// Seeds of runs whose history was too complex to check.
     pub(super) undecided: Vec<u64>,
+    pub(super) exercised: Exercised,
     #[cfg(feature = "mutations")]
     pub(super) guards: super::guards::GuardCounts,
 }
@@ -71,6 +73,7 @@ impl Summary {
         self.operations += report.operations;
         self.answered += report.answered;
         self.virtual_time += report.time;
+        self.exercised.merge(&report.exercised);
         self.failovers.extend(&report.failovers);
         *self.modes.entry(report.mode.name()).or_default() += 1;
         for (name, count) in report::injected_faults(report) {
@@ -140,6 +143,7 @@ impl Summary {
             "faults": self.faults,
             "messages": messages,
             "counters": self.tally,
+            "never_ran": self.exercised.never_ran(),
             "undecided": self.undecided,
         })
     }

@@ -1,0 +1,103 @@
+//! Which request variants and callbacks of a service the simulated runs have executed.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use hovercraft_core::SessionEnd;
+
+use super::executed::{Action, CallResult, Logs, lock};
+use super::plan::Plan;
+
+const TIMER: &str = "timer";
+const SESSION_OPENED: &str = "session_opened";
+const SESSION_CLOSED: &str = "session_closed";
+const SESSION_EXPIRED: &str = "session_closed(Expired)";
+
+/// The parts of a service that runs have executed. A clean run says nothing about the others.
+///
+/// It displays as a sentence that lists the parts that never ran.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Exercised {
+    /// Whether each variant of the request type has run. Empty unless that type is an enum.
+    variants: BTreeMap<String, bool>,
+    /// Whether each callback has run. `timer` is only listed once the service has set one.
+    callbacks: BTreeMap<&'static str, bool>,
+}
+
+impl Exercised {
+    /// Collects the calls of one run.
+    pub(crate) fn of(plan: &Plan, logs: &Logs) -> Self {
+        let declared = plan.new.versions().own().request_variants();
+        let mut has_run = vec![false; declared.len()];
+        let mut callbacks = BTreeMap::from([SESSION_OPENED, SESSION_CLOSED, SESSION_EXPIRED].map(|name| (name, false)));
+        // After such an upgrade, the variants of earlier requests mean something else.
+        let first_version = if plan.changes_interface() { plan.new.version() } else { 0 };
+
+        for log in logs.all() {
+            let log = lock(&log);
+            if log.has_set_timer {
+                callbacks.entry(TIMER).or_default();
+            }
+            for (call, done, _) in log.calls.values().chain(log.reads.values().flatten()) {
+                let callback = match &call.action {
+                    Action::Timer(_) => TIMER,
+                    Action::SessionOpened(_) => SESSION_OPENED,
+                    Action::SessionClosed(_, SessionEnd::Expired) => SESSION_EXPIRED,
+                    Action::SessionClosed(..) => SESSION_CLOSED,
+                    Action::Write(request) | Action::Read(request) => {
+                        let is_executed = !matches!(done.answer, CallResult::Refused(_));
+                        if let Some(has_run) = variant_of(request).and_then(|variant| has_run.get_mut(variant)) {
+                            *has_run |= is_executed && call.context.version() >= first_version;
+                        }
+                        continue;
+                    }
+                };
+                callbacks.insert(callback, true);
+            }
+        }
+
+        let names = declared.iter().map(|variant| variant.names.first().to_owned());
+        Self { variants: names.zip(has_run).collect(), callbacks }
+    }
+
+    /// Adds the calls of further runs.
+    pub fn merge(&mut self, other: &Self) {
+        for (name, has_run) in &other.variants {
+            *self.variants.entry(name.clone()).or_default() |= has_run;
+        }
+        for (name, has_run) in &other.callbacks {
+            *self.callbacks.entry(name).or_default() |= has_run;
+        }
+    }
+
+    /// Returns the request variants and callbacks that never ran.
+    pub fn never_ran(&self) -> Vec<&str> {
+        let variants = self.variants.iter().map(|(name, has_run)| (name.as_str(), has_run));
+        let callbacks = self.callbacks.iter().map(|(name, has_run)| (*name, has_run));
+        variants.chain(callbacks).filter(|(_, has_run)| !**has_run).map(|(name, _)| name).collect()
+    }
+
+    /// Returns whether code that the service certainly has never ran. It may well have no session
+    /// callbacks, so those do not count.
+    pub fn has_gaps(&self) -> bool {
+        self.variants.values().any(|has_run| !has_run) || self.callbacks.get(TIMER) == Some(&false)
+    }
+}
+
+impl fmt::Display for Exercised {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.never_ran().as_slice() {
+            [] => write!(f, "every request variant and callback ran"),
+            parts => write!(f, "never ran: {}; add runs, or generate requests that lead there", parts.join(", ")),
+        }
+    }
+}
+
+/// Returns the number of an encoded request's variant, which postcard writes first, as a varint.
+fn variant_of(request: &[u8]) -> Option<usize> {
+    match *request {
+        [low @ ..0x80, ..] => Some(low.into()),
+        [low, high @ ..0x80, ..] => Some(usize::from(low & 0x7f) | usize::from(high) << 7),
+        _ => None,
+    }
+}

@@ -1,0 +1,85 @@
+//! Commands of an operator that arrive after the cluster has moved on (protocol.md §7.10).
+//!
+//! Each is composed for the state that a node reports, and then withheld across elections, restarts
+//! and recoveries. It is delivered when it would do harm, and must have no effect.
+
+use hovercraft_core::admin::{AdminCommand, Precondition, Setting};
+use hovercraft_core::node::AdminRequest;
+use hovercraft_core::{LogIndex, Node};
+use r2p2::Address;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use crate::World;
+use crate::checkers::Violation;
+
+/// The commands that are being withheld.
+#[derive(Debug, Default)]
+pub struct LateCommands(Vec<Withheld>);
+
+#[derive(Debug)]
+struct Withheld {
+    node: u16,
+    command: AdminCommand,
+    seen: Precondition,
+}
+
+impl LateCommands {
+    /// Withholds `command`, for the current state of `node`. Does nothing if the node is down.
+    pub fn withhold(&mut self, world: &World, node: u16, command: AdminCommand) {
+        let seen = world.node(node).map(|node| node.members_report().precondition());
+        self.0.extend(seen.map(|seen| Withheld { node, command, seen }));
+    }
+
+    /// Withholds a random command to `node`.
+    pub(super) fn withhold_any(&mut self, world: &World, node: u16, rng: &mut SmallRng) {
+        let other = rng.random_range(1..=world.hosts()).into();
+        let command = match rng.random_range(0..6) {
+            0 => AdminCommand::Remove(other),
+            1 => AdminCommand::Transfer(other),
+            2 => AdminCommand::Set(Setting { name: "timing.lease_wait_s".to_owned(), value: 999 }),
+            3 => AdminCommand::Hold(()),
+            _ => AdminCommand::Recover(node.into()),
+        };
+        self.withhold(world, node, command);
+    }
+
+    /// Delivers the commands that are outdated, and that their nodes would otherwise obey.
+    pub fn act(&mut self, world: &mut World) {
+        let due: Vec<_> = self.0.extract_if(.., |withheld| withheld.is_due(world)).collect();
+        for Withheld { node: id, command, seen } in due {
+            let from = Address::new([10, 9, 8, 8], 888);
+            let request = AdminRequest { from, rid: 1, key: None, nonce: None, body: command.encode_with(seen) };
+            let has_effect = world.call_node(id, |node, now| {
+                let before = traces_of_commands(node);
+                node.serve_admin(now, &request);
+                traces_of_commands(node) != before
+            });
+
+            world.count("late_commands");
+            if has_effect == Some(true) {
+                let what = format!("n{id} obeys {command:?}, which was sent for {seen:?}");
+                world.report(Violation::RecipeFails { what });
+            }
+        }
+    }
+}
+
+impl Withheld {
+    fn is_due(&self, world: &World) -> bool {
+        let Some(node) = world.node(self.node).filter(|_| !world.host(self.node).is_paused()) else {
+            return false;
+        };
+        let raft = node.consensus();
+        let would_obey = match self.command {
+            AdminCommand::Recover(_) => raft.leader().is_none() && raft.membership().members.len() > 1,
+            _ => raft.is_leader() && raft.commit() == raft.log().last(),
+        };
+        would_obey && Precondition::new(node.cluster(), raft.term(), raft.log().config_index()) != self.seen
+    }
+}
+
+/// Returns values of which every withheld command would change one.
+fn traces_of_commands(node: &Node) -> (LogIndex, bool) {
+    (node.consensus().log().last(), node.consensus().is_transferring())
+}

@@ -1,0 +1,59 @@
+//! Lets hours and days pass, so that leases, sessions and timers of realistic length expire.
+//!
+//! Simulating every heartbeat of a day would take minutes. In a *leap*, all clocks of the world jump
+//! ahead together instead, as if every machine had been suspended.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::recovery::HEAL_BOUND;
+use crate::World;
+
+/// The range of a leap that does not aim at a timer.
+const SHORTEST: Duration = Duration::from_secs(60);
+const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// A run does not wait for timers beyond this, which a service may use to mean "never".
+const HORIZON: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// Number of leaps to pending timers at the end of a run. A timer often sets the next one.
+const FINAL_LEAPS: usize = 3;
+
+/// Leaps during the faults: to about the time of a distant timer, or else by a random time.
+pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
+    let distant: Vec<_> = pending_timers(world).into_iter().filter(|(_, wait)| *wait > SHORTEST / 60).collect();
+    let by = match distant.get(rng.random_range(0..2 * distant.len().max(1))) {
+        // The timer fires in the following milliseconds, among requests and faults.
+        Some((_, wait)) => *wait - Duration::from_micros(rng.random_range(0..20_000)),
+        // Whole doublings, because floating-point functions differ between machines.
+        None => (SHORTEST * (1 << rng.random_range(0..14)) + SHORTEST * rng.random_range(0..60) / 60).min(LONGEST),
+    };
+    world.leap(by);
+}
+
+/// Ends a run by leaping past the timers that are still pending.
+pub(super) fn fire_remaining_timers(world: &mut World) {
+    for _ in 0..FINAL_LEAPS {
+        let Some((due, wait)) = pending_timers(world).pop() else { return };
+        world.leap(wait);
+
+        let has_fired = |world: &mut World| {
+            let applier = world.leader().and_then(|leader| world.applier(leader));
+            applier.is_some_and(|applier| applier.sessions().time() >= due || applier.timers().is_empty())
+        };
+        // An election during the leap limits the log time that passes. The next leap makes up for it.
+        world.run_until(HEAL_BOUND / 20, has_fired);
+    }
+}
+
+/// Returns the due time of each of the leader's timers and the log time until then, earliest first.
+fn pending_timers(world: &World) -> Vec<(Instant, Duration)> {
+    let Some(applier) = world.leader().and_then(|leader| world.applier(leader)) else {
+        return Vec::new();
+    };
+    let waits = applier.timers().iter().map(|(due, _)| (due, due.since(applier.sessions().time())));
+    waits.take_while(|(_, wait)| *wait <= HORIZON).collect()
+}
