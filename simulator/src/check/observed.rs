@@ -184,7 +184,11 @@ impl Machine for Observed {
     }
 
     fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
-        self.machine.repeat_reply(context, request, reply)
+        let is_repeated = self.machine.repeat_reply(context, request, reply);
+        if is_repeated && let Some(log) = &self.log {
+            lock(log).repeated(context.index(), request, CallResult::of(reply));
+        }
+        is_repeated
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
