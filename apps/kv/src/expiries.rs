@@ -67,10 +67,14 @@ impl Expiries {
     #[inline(never)]
     fn delete(&mut self, key: &[u8], context: &mut Context<'_>) {
         if let Some(deadline) = self.deadlines.delete(key) {
-            self.queue.delete(&[&deadline, key].concat());
-            if self.queue.is_empty() {
-                context.cancel_timer(TIMER);
-            }
+            self.dequeue(&[&deadline, key].concat(), context);
+        }
+    }
+
+    fn dequeue(&mut self, entry: &[u8], context: &mut Context<'_>) {
+        self.queue.delete(entry);
+        if self.queue.is_empty() {
+            context.cancel_timer(TIMER);
         }
     }
 
@@ -90,20 +94,25 @@ impl Expiries {
     /// Removes and returns the next batch of expired keys, and sets the timer for the one after it.
     pub(super) fn take_batch(&mut self, context: &mut Context<'_>) -> Vec<Bytes> {
         let now = context.now();
-        let mut batch = Vec::new();
+        let mut due = Vec::new();
         let mut next = None;
         for (entry, _) in self.queue.range(&self.earliest.to_be_bytes()[..]..) {
             let deadline = u64::from_be_bytes(*entry.first_chunk().expect("each entry starts with its deadline"));
-            if deadline > now.as_nanos() || batch.len() == BATCH_MAX {
+            if deadline > now.as_nanos() || due.len() == BATCH_MAX {
                 next = Some(deadline);
                 break;
             }
-            batch.push(entry.slice(size_of::<u64>()..));
+            due.push(entry);
         }
 
-        for key in &batch {
-            self.delete(key, context);
+        let mut batch = Vec::with_capacity(due.len());
+        for entry in due {
+            let key = entry.slice(size_of::<u64>()..);
+            self.deadlines.delete(&key);
+            self.dequeue(&entry, context);
+            batch.push(key);
         }
+
         if let Some(deadline) = next {
             self.earliest = deadline;
             let pause = if self.may_be_overdue(now) { BATCH_PAUSE } else { COLLECTED_FOR };
