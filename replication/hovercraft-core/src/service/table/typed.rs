@@ -4,6 +4,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
+use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::key_codec::{REMEDY, decode_key, encode_key, with_key};
@@ -12,6 +13,7 @@ use super::range::{Decode, Source};
 use super::scope::{self, Read};
 use super::{ByteTable, Pairs, Range, StartsWith};
 use crate::service::audit::{self, Mistake};
+use crate::service::schema::Mapping;
 use crate::service::{Message, encode, encode_behind, type_name};
 
 /// An ordered map in the state of a service, which may be larger than memory (docs/tables.md).
@@ -114,16 +116,17 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Deletes the row of a key, and returns it.
     pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<V> {
-        with_key(key, |key| self.remove(key))
+        with_key(key, |key| self.remove(key).map(|(row, mapping)| decode_row(&row, mapping)))
     }
 
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<V> {
+    /// Deletes the row of an encoded key. Returns the encoded row, and the mapping needed to decode it.
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<(Bytes, Option<&Mapping>)> {
         let row = self.pairs.delete(key);
-        let Some(layouts) = &mut self.layouts else { return row.map(|row| decode_row(&row, None)) };
+        let Some(layouts) = &mut self.layouts else { return row.map(|row| (row, None)) };
         layouts.forget_premature(key);
         match row {
-            Some(row) => Some(decode_row(&row, layouts.mapping())),
-            None => layouts.delete_earlier(key).map(|(row, mapping)| decode_row(&row, Some(mapping))),
+            Some(row) => Some((row, layouts.mapping())),
+            None => layouts.delete_earlier(key).map(|(row, mapping)| (row, Some(mapping))),
         }
     }
 
