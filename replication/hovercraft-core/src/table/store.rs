@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ use super::saved::Saved;
 use super::stream::Image;
 use super::view::{Export, Step, View};
 use super::{Batch, ByteTable, EngineFiles, TableId};
-use crate::panics::catch;
+use crate::panics::{catch, lock};
 use crate::service::table::bytewise::WeakTable;
 use crate::service::table::file::{Base, Directory, TableFile};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotWanted};
@@ -428,10 +428,6 @@ impl Store {
         let saved = import.finish(self.owner, wanted)?;
         Ok(saved.record().info())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for Store {

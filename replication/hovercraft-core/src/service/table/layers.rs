@@ -18,6 +18,7 @@ use super::key::Key;
 use super::page::Page;
 use super::pair_hash::pair_hash;
 use super::{Scan, scope};
+use crate::panics::lock;
 use crate::small_bytes::SmallBytes;
 
 /// Number of changes that each write to a table moves from one in-memory layer into the layer
@@ -408,8 +409,4 @@ fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
 #[inline]
 fn unshared(layer: &mut Arc<Layer>) -> &mut Layer {
     Arc::get_mut(layer).expect("only the table itself can share a layer that no copy has")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

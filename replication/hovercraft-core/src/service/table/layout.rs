@@ -16,10 +16,11 @@
 use std::any::TypeId;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::key_codec::check_order;
 use super::{ByteTable, scope};
+use crate::panics::lock;
 use crate::service::schema::{
     Defaults, Mapping, NewVariants, Rules, Schema, ShapeId, compare, decode_older, encode_older,
 };
@@ -89,7 +90,7 @@ impl TableType {
     /// Returns the schemas of the table's key type and value type, in that order.
     fn schemas(&self) -> Result<Arc<[Schema; 2]>, String> {
         static TRACED: Mutex<BTreeMap<TypeId, Arc<[Schema; 2]>>> = Mutex::new(BTreeMap::new());
-        let traced = || TRACED.lock().unwrap_or_else(PoisonError::into_inner);
+        let traced = || lock(&TRACED);
         let known = traced().get(&self.id).cloned();
         let schemas = known.map_or_else(|| (self.trace)().map(Arc::new), Ok)?;
         Ok(Arc::clone(traced().entry(self.id).or_insert(schemas)))

@@ -3,7 +3,7 @@
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::ClientHello;
 use crate::Format;
 use crate::mixing::mix_bytes;
+use crate::panics::lock;
 use crate::service::schema::{Rules, Schema, Shape, ShapeId, Variant, compare};
 use crate::service::table::TableType;
 use crate::service::{Service, encode};
@@ -240,7 +241,7 @@ impl Schemas {
         // The result depends only on the type. A simulation starts thousands of nodes, and an HTTP
         // server opens a client for each session.
         static TRACED: Mutex<BTreeMap<TypeId, Result<Traced, String>>> = Mutex::new(BTreeMap::new());
-        let mut traced = TRACED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut traced = lock(&TRACED);
         traced.entry(TypeId::of::<S>()).or_insert_with(Self::trace::<S>).clone()
     }
 
