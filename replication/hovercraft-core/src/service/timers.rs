@@ -126,12 +126,11 @@ impl Timers {
 
     /// Removes and returns the next timer that is due at `now`.
     pub fn take_due(&mut self, now: Instant) -> Option<u64> {
-        self.next().filter(|at| *at <= now)?;
-        let pending = self.pending.as_mut()?;
-        let (at, id) = pending.by_time.pop_first()?;
-        pending.by_id.remove(&id);
-        pending.unhash(id, at);
-        self.pending.take_if(|pending| pending.by_id.is_empty());
+        let (at, id) = *self.pending.as_ref()?.by_time.first()?;
+        if at > now {
+            return None;
+        }
+        self.cancel(id);
         Some(id)
     }
 
@@ -209,10 +208,6 @@ impl Pending {
     /// of all timers. Also forgets which partitions of the service it needs.
     fn forget(&mut self, id: u64, at: Instant) {
         self.by_time.remove(&(at, id));
-        self.unhash(id, at);
-    }
-
-    fn unhash(&mut self, id: u64, at: Instant) {
         let partitions = self.across.remove(&(at, id)).unwrap_or(0);
         self.sum = self.sum.wrapping_sub(hash(id, at, partitions));
     }
