@@ -168,12 +168,16 @@ fn head(saved: &Saved) -> Vec<u8> {
 /// Callback for each item of a checkpoint that is serialized as a snapshot. It gets the number of
 /// the item's section, such as the header or one table. It also gets the key and value if the item
 /// is a table row, and the item's encoded bytes. It returns whether to continue.
-type Visitor<'a> = dyn FnMut(usize, Option<(&[u8], &[u8])>, &[&[u8]]) -> bool + 'a;
+type ItemCallback<'a> = dyn FnMut(usize, Option<(&[u8], &[u8])>, &[&[u8]]) -> bool + 'a;
 
 /// Serializes a checkpoint in the snapshot format, starting at the position `from`. Passes each
 /// header, each key-value pair and each piece of the remaining state to `each`, until that returns
 /// false.
-fn walk((saved, version): (&Saved, &dyn Version), from: &Place, each: &mut Visitor<'_>) -> Result<(), StorageError> {
+fn walk(
+    (saved, version): (&Saved, &dyn Version),
+    from: &Place,
+    each: &mut ItemCallback<'_>,
+) -> Result<(), StorageError> {
     let (record, mut goes_on) = (saved.record(), from.section > 0 || each(0, None, &[&head(saved)]));
     for (section, (id, totals)) in (1..).zip(record.tables()).skip(from.section.saturating_sub(1)) {
         let first = from.key.as_deref().filter(|_| section == from.section);

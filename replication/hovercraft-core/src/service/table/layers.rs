@@ -38,7 +38,7 @@ const CHANGE_OVERHEAD: usize = 128;
 const REPORTED_GAPS_MAX: usize = 16;
 
 /// Receives each key of a scan, with `None` for a deleted row.
-type Visitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
+type KeyCallback<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
 /// Changes by key; `None` for a deleted key.
 type Layer = BTreeMap<Key, Option<Value>>;
@@ -256,10 +256,10 @@ impl Layers {
     }
 
     /// Merges the file with the changes in memory, and passes each key to `each` until that breaks.
-    fn visit(&self, scan: Scan<'_>, each: &mut Visitor<'_>) -> ControlFlow<()> {
+    fn visit(&self, scan: Scan<'_>, each: &mut KeyCallback<'_>) -> ControlFlow<()> {
         let mut changes = self.newest_changes(scan).peekable();
         let mut buffer = Vec::new();
-        let mut visit_change = |each: &mut Visitor<'_>, (key, value): (&Key, &Option<Value>)| {
+        let mut visit_change = |each: &mut KeyCallback<'_>, (key, value): (&Key, &Option<Value>)| {
             key.copy_to(&mut buffer);
             each(&buffer, value.as_ref().map(|value| &value.bytes[..]))
         };
