@@ -119,8 +119,9 @@ impl LimitsSection {
     /// half of it. This is the node's memory, unless the replicated state needs more than the other half.
     fn share_base(&self) -> usize {
         let replicated = replicated_bytes(self.sessions_max, self.reply_cache_bytes_max, self.reply_max);
-        let left = self.memory().saturating_sub(MEMORY_FIXED + 2 * replicated);
-        (2 * left).clamp(MEMORY_MIN, self.memory())
+        let memory = self.memory();
+        let left = memory.saturating_sub(MEMORY_FIXED + 2 * replicated);
+        (2 * left).clamp(MEMORY_MIN, memory)
     }
 
     /// Size of the cache of the tables in bytes.
@@ -148,12 +149,13 @@ impl LimitsSection {
             needed += self.cache_bytes() as usize + 4 * snapshots.checkpoint_bytes_max + replicated;
         }
 
-        (needed > self.memory()).then(|| {
+        let memory = self.memory();
+        (needed > memory).then(|| {
             format!(
                 "this node has {} MiB of memory, but may need {} MiB if sessions, cached replies, events and idempotency \
                  keys reach their limits. Raise `limits.memory_bytes`, or lower `limits.reply_cache_bytes_max`, \
                  `limits.sessions_max`, `limits.request_max` or `limits.reply_max` for the whole cluster",
-                self.memory() >> 20,
+                memory >> 20,
                 needed.div_ceil(1 << 20),
             )
         })
