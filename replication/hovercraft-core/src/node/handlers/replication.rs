@@ -118,7 +118,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     let displaced = parts.out.counters().direct_reads_displaced;
     let cx = context!(parts);
     if parts.snapshots.permits_execution(&parts.execution, cx.out) {
-        let limit = parts.snapshots.execution_limit(parts.execution.applied());
+        let limit = parts.snapshots.update_execution_limit(parts.execution.applied());
         parts.execution.dispatch(limit, parts.snapshots.restorable(), &mut parts.bodies, cx);
     }
     let reads = if parts.execution.is_verified() { parts.reads.dispatch(parts.execution.dispatched(), cx) } else { 0 };

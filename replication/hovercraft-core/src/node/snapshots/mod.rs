@@ -409,10 +409,11 @@ impl Snapshots {
         !is_paused
     }
 
-    /// The last entry that the applier may get before it has reported the changes of earlier ones.
+    /// Adapts the pacer to the `applied` index. Returns the last entry that the applier may get before
+    /// it has reported the changes of earlier ones.
     #[inline]
-    pub(super) fn execution_limit(&mut self, applied: LogIndex) -> LogIndex {
-        if self.config.durable { applied.saturating_add(self.pacer.window(applied)) } else { LogIndex::MAX }
+    pub(super) fn update_execution_limit(&mut self, applied: LogIndex) -> LogIndex {
+        if self.config.durable { applied.saturating_add(self.pacer.adapt_window(applied)) } else { LogIndex::MAX }
     }
 
     fn saving(&self) -> Option<Progress> {

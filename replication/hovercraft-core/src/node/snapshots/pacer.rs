@@ -76,9 +76,13 @@ impl Pacer {
         self.unsaved() >= self.limit
     }
 
-    /// Returns how many entries the applier may have after the `applied` one.
+    /// Adapts the window to the entries applied since the last call. Returns how many entries the
+    /// applier may have after the `applied` one.
+    ///
+    /// The window has no upper bound until a table has grown, because [`WINDOW_MAX`] would throttle
+    /// a service without tables. So the first entries that change a table may overfill a checkpoint.
     #[inline]
-    pub(super) fn window(&mut self, applied: LogIndex) -> u64 {
+    pub(super) fn adapt_window(&mut self, applied: LogIndex) -> u64 {
         let (index, growth) = self.measured;
         if applied > index {
             let entries = applied - index;
@@ -146,16 +150,16 @@ mod tests {
     #[test]
     fn the_window_shrinks_at_once_and_reopens_gradually() {
         let mut pacer = Pacer::new(at(0), 10_000);
-        assert_eq!([0, 1_000_000].map(|applied| pacer.window(applied)), [32, 64]);
+        assert_eq!([0, 1_000_000].map(|applied| pacer.adapt_window(applied)), [32, 64]);
 
         let mut applied = 1_000_000;
         let mut growth = 0;
         let windows = [1000, 50_000, 1, 1, 1, 1, 1, 1, 1].map(|bytes_per_entry| {
-            let entries = pacer.window(applied);
+            let entries = pacer.adapt_window(applied);
             applied += entries;
             growth += entries * bytes_per_entry;
             pacer.set_growth(growth);
-            pacer.window(applied)
+            pacer.adapt_window(applied)
         });
         assert_eq!(windows, [10, 4, 8, 16, 32, 64, 128, 256, 256]);
     }
