@@ -245,6 +245,9 @@ impl Run<'_> {
         } else {
             say(TABLE_HEAD);
             self.subjects.iter().for_each(|subject| say(subject.history().row(period)));
+            for warning in self.subjects.iter().filter_map(|subject| subject.history().warning()) {
+                say(format_args!("WARNING {warning}"));
+            }
             failed.iter().for_each(|check| say(format_args!("FAILED  {}", check.says)));
         }
         Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })

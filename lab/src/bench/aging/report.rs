@@ -82,7 +82,7 @@ impl History {
 
     /// Checks that no operation has failed, and that the last `period` was about as cheap as the first.
     pub(super) fn checks(&self, period: Duration) -> [Check; 2] {
-        // The fill of the other clusters saturates the machine on purpose.
+        // The fill of the other clusters saturates the machine on purpose, so earlier failures only cause a warning.
         let failed: u64 = self.steady().iter().map(|sample| sample.failed).sum();
         let [first, last] = self.cpu_at_ends(period);
         let slowdown = last / first;
@@ -101,6 +101,19 @@ impl History {
                 ),
             },
         ]
+    }
+
+    /// Returns a warning if operations failed before the measurement, which the checks do not cover.
+    pub(super) fn warning(&self) -> Option<String> {
+        let failed = self.samples.first()?.failed;
+        if failed == 0 {
+            return None;
+        }
+        Some(format!(
+            "{}: {failed} operations had no reply or a wrong one before the measurement started. Run this workload \
+             alone (--workloads) to rule out overload from the other clusters",
+            self.workload
+        ))
     }
 
     /// Formats a row of [`TABLE_HEAD`].
@@ -171,6 +184,24 @@ mod tests {
         assert_eq!(failed_checks(1.25, 0), [""; 0]);
         assert_eq!(failed_checks(1.35, 0), ["cpu"]);
         assert_eq!(failed_checks(1.0, 1), ["replies"]);
+    }
+
+    #[test]
+    fn failures_before_the_measurement_only_cause_a_warning() {
+        for failed in [0, 3] {
+            let mut history = History::new(Workload::Queue);
+            history.push(Sample {
+                at_s: 0.0,
+                operations: 100,
+                failed,
+                cpu_us: 1.0,
+                p99_ms: 1.0,
+                memory_bytes: 1,
+                disk_bytes: 1,
+            });
+            assert!(history.checks(Duration::from_secs(60))[0].passed);
+            assert_eq!(history.warning().is_some(), failed > 0);
+        }
     }
 
     #[test]
