@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hovercraft_core::MemberId;
+use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::Member;
 use hovercraft_core::node::StatusReport;
+use hovercraft_core::{ClusterId, MemberId};
 use hovercraft_runtime::client::OperatorError;
 use serde_json::{Value, json};
 
@@ -31,6 +32,16 @@ pub(super) struct Args {
 /// Time limit for the status report of one member.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Returns whether `status` comes from the member `id` of the cluster that `members` describes.
+/// Another node, incarnation or cluster may answer at a member's address.
+fn is_of_member(status: &StatusReport, id: MemberId, members: &MembersReport) -> bool {
+    let is_of_cluster = ClusterId(status.cluster).agrees_with(members.cluster) || members.is_unreplicated();
+    status.group == members.group.0
+        && is_of_cluster
+        && status.node == u32::from(id.node())
+        && status.incarnation == id.incarnation().0
+}
+
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     // Without a leader the search takes all of its time, and silent members take the other half.
@@ -42,11 +53,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Err(error @ OperatorError::Forbidden(_)) = status {
             return Err(error.into());
         }
-        // Another node or incarnation may answer at that address. Its report says nothing about
-        // this member.
-        let is_member =
-            |status: &StatusReport| (status.node, status.incarnation) == (id.node().0.into(), id.incarnation().0);
-        let status = status.ok().filter(is_member);
+        let status = status.ok().filter(|status| is_of_member(status, *id, &report));
         all.push((*id, *member, status));
     }
     let statuses: Vec<_> = all.iter().filter_map(|(_, _, status)| status.as_ref()).collect();

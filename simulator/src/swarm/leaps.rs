@@ -12,9 +12,9 @@ use rand::rngs::SmallRng;
 use super::recovery::HEAL_BOUND;
 use crate::World;
 
-/// The range of a leap that does not aim at a timer.
+/// A leap that does not aim at a timer takes this long, doubled up to `DOUBLINGS` times: about 6 days.
 const SHORTEST: Duration = Duration::from_secs(60);
-const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
+const DOUBLINGS: u32 = 13;
 
 /// A run does not wait for timers beyond this, which a service may use to mean "never".
 const HORIZON: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -29,7 +29,7 @@ pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
         // The timer fires in the following milliseconds, among requests and faults.
         Some((_, wait)) => *wait - Duration::from_micros(rng.random_range(0..20_000)),
         // Whole doublings, because floating-point functions differ between machines.
-        None => (SHORTEST * (1 << rng.random_range(0..14)) + SHORTEST * rng.random_range(0..60) / 60).min(LONGEST),
+        None => SHORTEST * (1 << rng.random_range(0..=DOUBLINGS)) + SHORTEST * rng.random_range(0..60) / 60,
     };
     world.leap(by);
 }

@@ -17,7 +17,6 @@ pub use inventory;
 #[derive(Debug)]
 pub struct Guard {
     name: &'static str,
-    scenario: Option<&'static str>,
     file: &'static str,
     line: u32,
 }
@@ -40,18 +39,13 @@ static IS_TRACED: LazyLock<bool> = LazyLock::new(|| std::env::var_os("HOVERCRAFT
 
 impl Guard {
     #[doc(hidden)]
-    pub const fn new(name: &'static str, scenario: Option<&'static str>, file: &'static str, line: u32) -> Self {
-        Self { name, scenario, file, line }
+    pub const fn new(name: &'static str, file: &'static str, line: u32) -> Self {
+        Self { name, file, line }
     }
 
     /// Returns the name, which says what the guard prevents.
     pub const fn name(&self) -> &'static str {
         self.name
-    }
-
-    /// Returns the name of the test that reaches the guard, if random runs cannot.
-    pub const fn scenario(&self) -> Option<&'static str> {
-        self.scenario
     }
 
     /// Returns the source location of the mark, as `file:line`.

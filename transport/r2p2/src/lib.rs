@@ -29,18 +29,16 @@ macro_rules! mutated {
 /// Marks a safety guard, and evaluates to its condition. The condition is true when the guard
 /// decides; see the `guard` module.
 ///
-/// Without a condition, the mark belongs in the branch that is taken when the guard decides. A
-/// guard that random runs cannot reach names the test that does, as `scenario = "name"`.
+/// Without a condition, the mark belongs in the branch that is taken when the guard decides.
 #[cfg(feature = "mutations")]
 #[doc(hidden)]
 #[macro_export]
 macro_rules! guard {
-    ($name:literal $(, scenario = $scenario:literal)? $(,)?) => {{
-        $crate::guard!($name, true $(, scenario = $scenario)?);
+    ($name:literal $(,)?) => {{
+        $crate::guard!($name, true);
     }};
-    ($name:literal, $decides:expr $(, scenario = $scenario:literal)? $(,)?) => {{
-        static GUARD: $crate::guard::Guard =
-            $crate::guard::Guard::new($name, [$(Some($scenario),)? None][0], file!(), line!());
+    ($name:literal, $decides:expr $(,)?) => {{
+        static GUARD: $crate::guard::Guard = $crate::guard::Guard::new($name, file!(), line!());
         $crate::guard::inventory::submit!($crate::guard::Registration(&GUARD));
         let decides: bool = $decides;
         if decides {
@@ -49,13 +47,14 @@ macro_rules! guard {
         decides
     }};
 }
+
 /// Evaluates to the condition, so that a mark costs nothing without the `mutations` feature.
 #[cfg(not(feature = "mutations"))]
 #[doc(hidden)]
 #[macro_export]
 macro_rules! guard {
-    ($name:literal $(, scenario = $scenario:literal)? $(,)?) => {{}};
-    ($name:literal, $decides:expr $(, scenario = $scenario:literal)? $(,)?) => {{
+    ($name:literal $(,)?) => {{}};
+    ($name:literal, $decides:expr $(,)?) => {{
         let decides: bool = $decides;
         decides
     }};

@@ -91,6 +91,11 @@ impl Numbering {
         self.timeline.token(self.last).saturating_sub(of_settings.token(applied)) + self.token_offset
     }
 
+    /// Returns this numbering's part of the state hash, which is 0 while tokens follow the log index.
+    pub(super) const fn hash(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
+        self.timeline.token(self.last).wrapping_sub(of_settings.token(applied)).wrapping_add(self.token_offset)
+    }
+
     /// Returns the values that a snapshot stores: the number of the last operation, and the number and
     /// the token of the timeline's first one. If callbacks have taken tokens, the offsets of the whole
     /// service and of its `partitions` follow.

@@ -681,14 +681,8 @@ impl Replicated {
     fn hash_without_service(&self) -> u64 {
         let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
         let pending = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
-        let surplus = self.numbering.token_surplus(self.applied, self.settings.timeline);
-        mix(&[
-            self.sessions.hash(),
-            self.number(),
-            self.settings_hash.wrapping_add(surplus).wrapping_add(self.effects.tokens.hash()),
-            pending,
-            self.replies_hash,
-        ])
+        let tokens = self.numbering.hash(self.applied, self.settings.timeline).wrapping_add(self.effects.tokens.hash());
+        mix(&[self.sessions.hash(), self.number(), self.settings_hash.wrapping_add(tokens), pending, self.replies_hash])
     }
 
     /// Returns a copy of the whole replicated state, which another thread can write as a snapshot.

@@ -241,12 +241,13 @@ impl Membership {
     /// Returns a reduced copy of the membership to send to `node`. Its length is bounded, so that
     /// it fits in a datagram.
     ///
-    /// The copy omits host names, the random ids of the members' data (boot ids), and the nodes
-    /// expected to rejoin. Of the removed nodes, it lists only `node`.
+    /// The copy omits host names and the random ids of the members' data (boot ids). Of the nodes
+    /// that are removed or expected to rejoin, it lists only `node`.
     #[must_use]
     pub fn as_sent_to(&self, node: NodeId) -> Self {
         let removed = self.removed.get(&node).map(|was| (node, *was)).into_iter().collect();
-        Self { epoch: self.epoch, members: self.members.clone(), removed, ..Self::default() }
+        let awaited = self.awaited.get(&node).copied().into_iter().collect();
+        Self { epoch: self.epoch, members: self.members.clone(), removed, awaited, ..Self::default() }
     }
 
     /// Encodes the membership.

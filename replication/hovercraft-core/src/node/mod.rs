@@ -639,7 +639,7 @@ impl Node {
     ///
     /// All entries in this node's log count as committed. Requests that the other members
     /// acknowledged, but that never reached this node's log, are lost. All other members are
-    /// removed, and are told so if they come back.
+    /// removed. This node begins a new cluster, and ignores them if they come back.
     ///
     /// # Errors
     /// [`CommandError::NotLost`] if this node knows a leader, or is the leader itself.

@@ -94,8 +94,8 @@ pub enum OperatorError {
     OtherIncarnation(NodeId),
     /// Recovery is refused, because a node knows a leader.
     #[error(
-        "the node at {address} reports that {leader} leads, so this group has a majority and nothing was changed. \
-         Recovering would split it into two clusters; remove lost nodes with `hovercraft cluster remove`"
+        "the node at {address} reports that {leader} leads, so there is nothing to recover, and nothing was \
+         changed. Recovering would split it into two clusters; remove lost nodes with `hovercraft cluster remove`"
     )]
     HasLeader {
         /// The node that has reported the leader.

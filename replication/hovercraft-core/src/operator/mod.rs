@@ -250,7 +250,7 @@ impl<T: Transport> Operator<T> {
             refusals.retain(|refusal| !matches!(refusal, OperatorError::Unreadable { .. }));
             let have_all_refused = !refusals.is_empty() && refusals.len() == known.len();
             if self.now() >= end || newest.is_none() && have_all_refused {
-                return newest.ok_or(refusals.into_iter().next().unwrap_or(OperatorError::NoReply { asked: known }));
+                return newest.ok_or_else(|| explain_absence(refusals, known));
             }
             self.pause().await?;
         }
@@ -934,6 +934,15 @@ type Replies = [(Address, Option<Bytes>)];
 fn reports_for(target: Target, replies: &Replies) -> Vec<(Address, MembersReport)> {
     let reports = replies.iter().filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)));
     reports.filter(|(_, report)| target.includes(report)).collect()
+}
+
+/// Returns why none of the `asked` addresses has reported a membership, given their `refusals`.
+fn explain_absence(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> OperatorError {
+    // A few nodes of another group or cluster do not explain why the others are silent.
+    let strangers = refusals.iter().filter(|refusal| !refusal.is_silence()).count();
+    let are_most_strangers = 2 * strangers > asked.len();
+    refusals.retain(|refusal| refusal.is_silence() != are_most_strangers);
+    refusals.into_iter().next().unwrap_or(OperatorError::NoReply { asked })
 }
 
 /// Returns a value by which reports sort from the oldest to the newest.

@@ -186,8 +186,8 @@ impl QueryContext {
     /// tokens and versions.
     ///
     /// In a [parallel service](super::Parallel), tokens only rise among calls that share a partition,
-    /// and two partitions may see the same one. For ids, use [`Context::new_id`]. A read takes no token,
-    /// so its value promises nothing.
+    /// and two partitions may see the same one. For ids, use [`Context::new_id`]. In a read, the
+    /// token promises nothing.
     ///
     /// Tokens stay below 2^53 until the year 2255, so JSON represents them exactly. Each [`Timeline`]
     /// starts from the time of day in microseconds. So its clocks must be roughly correct, and the

@@ -47,7 +47,7 @@ use r2p2::Address;
 use crate::admin::{AdminCommand, Applicant, MembersReport};
 use crate::config::StaleStore;
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
-use crate::membership::{Addresses, HostName, MemberRole, Membership};
+use crate::membership::{Addresses, HostName, MemberRole, Membership, UNCLAIMED};
 use crate::node::StatusReport;
 use crate::operator::{Operator, OperatorError, Transport};
 use crate::service::{Incompatibility, Versions};
@@ -428,6 +428,9 @@ impl<'a, H: Host> Start<'a, H> {
         if report.leader.is_none() {
             return Err(Setback::Wait(Wait::NoLeader));
         }
+        if let Some(address) = self.successor_elsewhere(last, &report.membership) {
+            return Err(Setback::Wait(Wait::Successor(address)));
+        }
         // The membership stays as it is for a program that could not run.
         config.versions.check(&*self.operator.service(SEARCH_TIMEOUT).await?).map_err(Setback::Incompatible)?;
         let command = AdminCommand::Add(self.apply(last, &report.membership).into());
@@ -435,6 +438,16 @@ impl<'a, H: Host> Start<'a, H> {
         let identity = identity_in(&report).ok_or(OperatorError::NotCommitted)?;
         tracing::info!(node = %config.node, member = ?identity.member, "the group has added the node");
         Ok(identity)
+    }
+
+    /// Returns the address at which an operator has announced a successor of this node's data, if
+    /// that is another machine. The leader would let any process claim such a member.
+    fn successor_elsewhere(&mut self, last: Option<Incarnation>, membership: &Membership) -> Option<Address> {
+        let (id, member) = membership.of_node(self.config.node)?;
+        let is_successor = id.incarnation() > last? && membership.boot_ids.get(&id) == Some(&UNCLAIMED);
+        let has_name = self.config.name.is_some() && membership.names.get(&id) == self.config.name.as_ref();
+        let is_here = has_name || member.addresses.peers == self.listener().host().addresses().peers;
+        (is_successor && !is_here && !self.config.join).then_some(member.addresses.peers)
     }
 
     /// Builds this process's request to join the group. The request replaces any earlier member

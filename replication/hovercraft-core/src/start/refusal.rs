@@ -1,5 +1,7 @@
 //! The reasons why a node does not start, or not yet.
 
+use r2p2::Address;
+
 use crate::operator::OperatorError;
 use crate::service::Incompatibility;
 
@@ -36,6 +38,9 @@ pub(super) enum Wait {
          `hovercraft cluster recover --help`"
     )]
     NoLeader,
+    /// The group expects this node at another address.
+    #[error("the group expects it at {0}, without this data. To let this machine take its place, start it with --join")]
+    Successor(Address),
     /// The leader has not added the node.
     #[error("{0}")]
     NotAdded(OperatorError),

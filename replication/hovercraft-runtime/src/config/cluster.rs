@@ -75,8 +75,8 @@ section! {
         pub request_group: Address = LocalPorts::default().request_group(), common true;
         /// Multicast address to which nodes send messages for all nodes.
         pub peer_group: Address = LocalPorts::default().peer_group(), common true;
-        /// Number of the group. Every internal message carries it, so that groups that share
-        /// addresses never mix.
+        /// Number of the group. Nodes, commands and clients with sessions check it, so that groups that
+        /// share addresses never mix.
         pub group: u32 = 1, range 0..=u32::MAX;
         /// TTL of multicast datagrams: the number of networks that they may cross, including the
         /// local one.

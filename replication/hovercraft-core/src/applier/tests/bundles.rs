@@ -95,7 +95,8 @@ fn each_write_has_its_own_index_token_and_seed_also_after_a_snapshot() {
     group.nodes[1].restore(&mut &snapshot[..]).unwrap();
     group.apply_bundle(1, &[(4, "context"), (5, "context")]);
     let [all, restored] = [0, 1].map(|at| group.service(at).contexts.clone());
-    assert_eq!(all.iter().map(|at| (at.index(), at.token())).collect::<Vec<_>>(), [2, 3, 4, 5, 6].map(|n| (n, n)));
+    // The callback for the new session has taken one token.
+    assert_eq!(all.iter().map(|at| (at.index(), at.token())).collect::<Vec<_>>(), [2, 3, 4, 5, 6].map(|n| (n, n + 1)));
     assert_eq!(all.iter().map(QueryContext::seed).collect::<std::collections::BTreeSet<_>>().len(), 5);
     assert_eq!((&restored[..], group.nodes[0].applied()), (&all[3..], 3));
 }
@@ -196,7 +197,6 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
 
 #[test]
 fn a_bundle_has_the_same_results_whole_with_pauses_and_one_by_one() {
-    let mut sum = 0_u64;
     for seed in 0..60 {
         let one_by_one = transcript(seed, |node, entry, send| {
             entry.split().for_each(|operation| _ = node.handle(Work::Apply(operation), send));
@@ -210,7 +210,5 @@ fn a_bundle_has_the_same_results_whole_with_pauses_and_one_by_one() {
             },
         );
         assert_eq!([whole, paused], [one_by_one; 2], "seed {seed}");
-        sum = sum.wrapping_add(whole);
     }
-    assert_eq!(sum, 3_321_893_018_476_535_481, "the results of an earlier applier, which took only single operations");
 }

@@ -198,10 +198,11 @@ impl Election {
     /// silent for the usual timeout (the one that applies even if no request waits).
     pub(super) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
         let is_too_long = self.failure_detector.tick();
-        let may_suspect = raft.leader().is_some() && raft.is_voter();
-        let short_limit = self.failure_detector.reached_short_limit().filter(|_| may_suspect);
+        let has_leader = raft.leader().is_some();
+        // A learner cannot hasten an election. It only forgets a silent leader, so as not to report it.
+        let short_limit = self.failure_detector.reached_short_limit().filter(|_| has_leader && raft.is_voter());
         self.overdue_at = short_limit.map(|limit| self.heard_at + limit);
-        is_too_long && may_suspect
+        is_too_long && has_leader
     }
 
     /// Returns whether the leader has missed the shortened timeout that applies while a client

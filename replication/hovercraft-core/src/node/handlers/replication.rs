@@ -220,6 +220,11 @@ fn order(parts: &mut Parts) {
 pub(super) fn propose_read_index(parts: &mut Parts) -> bool {
     let may_propose = |leader: &&Leader| leader.may_propose_entry(parts.now, &parts.replica, parts.execution.applied());
     let Some(leader) = parts.leader.as_ref().filter(may_propose) else { return false };
+    // The entry would advance the log time, and fire timers with tokens of the former timeline.
+    if !parts.peers.has_own_settings(parts.replica.raft()) {
+        return false;
+    }
+
     let entry = Entry { time: leader.time(parts.now), ..Entry::term_start() };
     let is_taken = parts.propose(vec![AppendEntry { entry, body: None }]);
     if is_taken {

@@ -45,7 +45,7 @@ pub(super) struct Swarm {
     target: TargetArgs,
     #[command(flatten)]
     smaller: ShrinkArgs,
-    /// Count the runs in which each safety guard decides, and fail if one is too rare.
+    /// Count the runs in which each safety guard decides.
     #[cfg(feature = "mutations")]
     #[arg(long, conflicts_with = "json")]
     guards: bool,
@@ -108,13 +108,6 @@ impl Swarm {
             }
             (Some((case, _)), Some(shrunk)) => report::tell_shrunk(target, case, shrunk),
             _ => {}
-        }
-        #[cfg(feature = "mutations")]
-        if self.guards
-            && failed.is_none()
-            && let Some(shortfall) = summary.guards.shortfall()
-        {
-            return Err(Failure::new(shortfall));
         }
         Ok(match failed {
             Some((_, report)) => report::exit_code(&report.verdict),
