@@ -298,6 +298,21 @@ fn unsuitable_packets_are_counted_and_ignored() {
 }
 
 #[test]
+fn a_request_for_another_cluster_is_ignored() {
+    let mut gateway = Gateway::new(GatewayConfig { receivers: [NODE].into(), ..config() }, 1);
+    let node = NodeAddresses { requests: NODE, group_requests: NODE };
+    hand_in(&mut gateway, at(0), NODE, &write_nodes(7, 1, 0, [node].into_iter()));
+
+    for (cluster, fate) in [(8, Fate::Ignored), (7, Fate::Passed)] {
+        let extensions = Extensions { session: session(1, 0), cluster: Some(cluster), ..Extensions::default() };
+        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 1, extensions };
+        let packets = head.packets(b"write", 1472).unwrap();
+        assert_eq!(hand_in(&mut gateway, at(0), client(1), &packets[0]), fate, "cluster {cluster}");
+    }
+    assert_eq!(gateway.gateway_counters().packets_refused_other_cluster, 1);
+}
+
+#[test]
 fn the_gateway_follows_changes_of_the_members() {
     let mut gateway = Gateway::new(GatewayConfig { receivers: [NODE, OTHER_NODE].into(), ..config() }, 1);
     let named = |epoch, nodes: &[Address]| {

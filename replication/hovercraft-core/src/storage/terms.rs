@@ -128,6 +128,14 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_snapshot_of_another_term_discards_the_entries_after_it() {
+        let mut terms = Terms::default();
+        terms.put(1, [1, 1, 1]);
+        terms.compact((2, 2));
+        assert_eq!(terms, Terms::after((2, 2)));
+    }
+
     proptest! {
         #[test]
         fn terms_match_those_of_a_plain_list(

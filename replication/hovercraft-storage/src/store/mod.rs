@@ -690,7 +690,7 @@ impl DiskStorage {
     /// durable. Does nothing if some batch is not durable yet, or if the log already records that
     /// they all are.
     fn write_marker(&mut self) -> Result<(), StorageError> {
-        if self.known_safe == self.safe || guard!("wal-marker-before-sync", self.safe != self.next) {
+        if self.known_safe == self.safe || self.safe != self.next {
             return Ok(());
         }
         let safe = self.safe;

@@ -218,6 +218,7 @@ mod tests {
     use crate::id::{Incarnation, MemberId, NodeId};
     use crate::membership::Addresses;
     use crate::snapshot::SnapshotInfo;
+    use crate::start::restore::Restored;
     use crate::storage::StorageError;
 
     fn sample() -> Meta {
@@ -271,6 +272,14 @@ mod tests {
     fn an_entry_known_in_a_term_before_its_own_is_refused() {
         let wrong = Meta { known_in: 2, ..sample() };
         assert_eq!(Meta::parse(&wrong.emit()), None);
+    }
+
+    #[test]
+    fn a_restored_node_starts_in_the_term_in_which_the_entry_was_known() {
+        let meta = sample();
+        let info = SnapshotInfo { id: 1, index: meta.index, term: meta.term, len: 9 };
+        let restored = Restored::new(NodeId(1), &meta.membership, &info, &meta.emit()).unwrap();
+        assert_eq!((info.term, restored.term), (3, 4));
     }
 
     proptest! {

@@ -70,6 +70,30 @@ fn every_flipped_bit_is_detected() {
 }
 
 #[test]
+fn a_received_chunk_that_the_disk_has_damaged_is_not_sealed() {
+    let mut source = MemorySnapshotStore::new();
+    let info = source.put(7, 3, b"meta", Box::new(state(20))).unwrap();
+    let directory = TestSnapshotStore::new();
+    let mut snapshot_store = directory.open();
+    snapshot_store.begin(info).unwrap();
+    snapshot_store.receive(&source.read(info.id, 0).unwrap().unwrap()).unwrap();
+
+    assert!(directory.0.flip(&Path::new("/").join(RECEIVING), HEADER_LEN as u64 + 10, 1));
+    assert!(matches!(snapshot_store.seal(), Err(StorageError::Damaged(_))));
+    assert_eq!(directory.count_files(), 0);
+}
+
+#[test]
+fn a_snapshot_with_the_name_of_a_damaged_file_is_not_removed() {
+    let directory = TestSnapshotStore::new();
+    let info = directory.open().put(7, 3, b"meta", Box::new(state(20))).unwrap();
+    directory.file(&info).write("damaged");
+
+    assert_eq!(directory.open().put(7, 3, b"meta", Box::new(state(20))), Ok(info));
+    assert_eq!(read_all(&directory), Ok(vec![(7, state(20))]));
+}
+
+#[test]
 fn a_new_backup_removes_no_file_of_the_operator() {
     let directory = TestSnapshotStore::new();
     let info = directory.open().put(7, 3, b"meta", Box::new(state(20))).unwrap();

@@ -167,6 +167,22 @@ proptest! {
 }
 
 #[test]
+fn a_snapshot_is_not_sealed_while_a_chunk_is_missing() {
+    let directory = TestSnapshotStore::new();
+    for mut snapshot_store in both(&directory) {
+        let mut source = MemorySnapshotStore::new();
+        let info = source.put(7, 3, b"meta", Box::new(state(CHUNK_LEN))).unwrap();
+        let chunks = all_chunks(&mut source, &info);
+        snapshot_store.begin(info).unwrap();
+        snapshot_store.receive(&chunks[1]).unwrap();
+        assert_eq!(snapshot_store.seal(), Ok(Sealed::Missing(0)));
+
+        snapshot_store.receive(&chunks[0]).unwrap();
+        assert_eq!(snapshot_store.seal(), Ok(Sealed::Whole(info)));
+    }
+}
+
+#[test]
 fn chunks_of_another_snapshot_are_detected_at_the_end() {
     let directory = TestSnapshotStore::new();
     for mut snapshot_store in both(&directory) {

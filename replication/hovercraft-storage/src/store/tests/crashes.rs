@@ -175,3 +175,12 @@ fn a_restart_after_a_failed_sync_loads_only_what_the_disk_has() {
         assert_eq!(directory.try_load(), Ok(stored), "seed {seed}");
     }
 }
+
+#[test]
+fn a_rest_before_the_sync_records_nothing_in_the_manifest() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    store.write(&batch(1, &[1], 10)).unwrap();
+    store.rest().unwrap();
+    assert_eq!(directory.copy().try_load(), Ok(Contents::default()));
+}

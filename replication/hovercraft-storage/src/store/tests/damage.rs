@@ -2,14 +2,30 @@
 
 use super::*;
 
+/// Asserts that loading fails with a report of damage that contains `expected`.
+#[track_caller]
+fn assert_damaged(directory: &TestStore, expected: &str) {
+    let found = directory.try_load();
+    assert!(matches!(&found, Err(StorageError::Damaged(what)) if what.contains(expected)), "{found:?}");
+}
+
+/// Appends `batch` to the first segment of a closed store, as a record with a valid checksum.
+fn append_record(directory: &TestStore, number: u64, batch: &Persist) {
+    let (salt, offsets) = records_in(&directory.segment(1));
+    let payload = crate::contents::Contents::default().payload(batch);
+    change_file(&directory.segment(1), |bytes| {
+        bytes.truncate(*offsets.last().unwrap());
+        record::put(bytes, salt, number, number, &payload).unwrap();
+    });
+}
+
 #[test]
 fn a_segment_of_another_store_is_damage() {
     let (directory, other) = (TestStore::new(), TestStore::with_seed(1));
     three_segments(&directory);
     three_segments(&other);
     directory.segment(2).write(other.segment(2).read());
-    let found = directory.try_load();
-    assert!(matches!(&found, Err(StorageError::Damaged(what)) if what.contains("another store")), "{found:?}");
+    assert_damaged(&directory, "another store");
 }
 
 #[test]
@@ -164,6 +180,15 @@ fn a_closed_store_knows_the_entries_of_a_lost_end() {
     assert_eq!(expected.repair(&directory), Ok(vec![7]));
 }
 
+/// A store creates the directory of its manifest before its first segment, so no crash leaves this state.
+#[test]
+fn an_unused_segment_without_a_manifest_is_damage() {
+    let directory = TestStore::new();
+    drop(directory.open().unwrap());
+    directory.file("registers").remove();
+    assert_damaged(&directory, "manifest");
+}
+
 #[test]
 fn a_missing_manifest_is_damage() {
     for segments in [1, 3] {
@@ -267,4 +292,68 @@ fn an_idle_store_knows_the_entries_of_a_truncated_end() {
     let (copy, expected) = (directory.copy(), directory.copy().load().1);
     change_file(&copy.segment(1), |bytes| bytes.truncate(at + 40));
     assert_eq!(expected.repair(&copy), Ok(vec![2]));
+}
+
+#[test]
+fn a_batch_that_leaves_a_hole_in_the_log_is_damage() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    write_synced(&mut store, 1, &[1], 10);
+    drop(store);
+
+    append_record(&directory, 2, &batch(3, &[1], 10));
+    assert_damaged(&directory, "batch 2 continues at entry 3");
+}
+
+/// A misdirected write may leave such a copy.
+#[test]
+fn a_later_copy_of_a_batch_does_not_bring_back_a_replaced_entry() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    write_synced(&mut store, 1, &[1], 10);
+    write_synced(&mut store, 1, &[2], 10);
+    store.begin_next().unwrap();
+    drop(store);
+
+    append_record(&directory, 1, &batch(1, &[1], 10));
+    assert_eq!(terms(&directory.load().1), [2]);
+}
+
+/// Only the header of the second segment still shows that the batch with the vote was safe.
+#[test]
+fn a_lost_vote_is_damage_if_the_summary_of_the_next_segment_is_lost_too() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    let at = store.current_mut().len() as usize;
+    write_synced(&mut store, 1, &[2], 10);
+    store.begin_next().unwrap();
+
+    let copy = directory.copy();
+    change_file(&copy.segment(1), |bytes| bytes[at..].fill(0));
+    change_file(&copy.segment(2), |bytes| bytes[SEGMENT_HEADER_LEN..].fill(0));
+    assert_damaged(&copy, "batch 1 of the journal is missing");
+}
+
+/// The store was not closed, so nothing else shows that the segment had a safe batch.
+#[test]
+fn a_blank_last_segment_is_damage() {
+    let directory = TestStore::new();
+    let mut store = three_segments(&directory);
+    store.sync().unwrap();
+
+    let copy = directory.copy();
+    change_file(&copy.segment(3), |bytes| bytes.fill(0));
+    assert_damaged(&copy, "segment 3, the last one");
+}
+
+#[test]
+fn an_unreadable_last_batch_is_not_dropped_as_an_incomplete_write() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    write_synced(&mut store, 1, &[1], PAGE as usize);
+
+    let copy = directory.copy();
+    copy.0.spoil(&copy.segment(1).1, PAGE);
+    let found = copy.try_load();
+    assert!(matches!(found, Err(StorageError::Io(_))), "{found:?}");
 }

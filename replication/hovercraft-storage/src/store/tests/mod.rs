@@ -1,6 +1,8 @@
 mod crashes;
 mod damage;
+mod high_water_mark;
 mod histories;
+mod races;
 mod reading;
 mod unsynced;
 mod versions;

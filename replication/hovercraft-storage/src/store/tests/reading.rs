@@ -1,8 +1,11 @@
 //! The reader of the journal.
 
+use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotInfo};
 use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
+use hovercraft_core::table::Store;
 
 use super::*;
+use crate::simulated::{ReadFault, table_files};
 
 fn write(store: &mut DiskStorage, batches: &[Persist]) {
     batches.iter().for_each(|batch| store.write(batch).unwrap());
@@ -184,5 +187,21 @@ fn a_compaction_at_the_start_removes_all_covered_segments_and_keeps_the_batch_nu
 
         let after = directory.copy().open().unwrap().load().unwrap();
         assert_eq!((after.number, after.log.base(), after.log.last()), (before.number, (covered, 1), 6));
+    }
+}
+
+#[test]
+fn a_start_on_a_full_disk_compacts_only_a_log_that_has_the_entry_of_the_snapshot() {
+    for (term, base) in [(1, (2, 1)), (2, (0, 0))] {
+        let directory = TestStore::new();
+        let (mut store, _) = directory.load();
+        write_synced(&mut store, 1, &[1, 1, 1], 10);
+        let tables = Store::open(table_files(&directory.files(), data(), &ReadFault::default()), 0).unwrap();
+        let info = SnapshotInfo { id: 1, index: 2, term, len: 9 };
+        let mut stored = Stored { snapshot: Some((info, Bytes::new())), ..store.contents.stored().clone() };
+
+        directory.0.set_size(1 << 20, 100_000);
+        space::free_at_start(&mut store, &mut MemorySnapshotStore::new(), &tables, &mut stored).unwrap();
+        assert_eq!((store.log().base(), stored.log.base()), (base, base), "snapshot of term {term}");
     }
 }
