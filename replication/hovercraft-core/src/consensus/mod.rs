@@ -284,10 +284,7 @@ impl Consensus {
     pub fn take_messages(&mut self) -> Vec<Message> {
         let messages = std::mem::take(&mut self.raft.msgs);
         for message in &messages {
-            if message.msg_type == MessageType::MsgAppendResponse
-                && !message.reject
-                && !guard!("verified-by-earlier-term", message.term != self.term())
-            {
+            if message.msg_type == MessageType::MsgAppendResponse && !message.reject && message.term == self.term() {
                 self.raise_verified(message.index);
             }
         }
@@ -393,7 +390,6 @@ impl Consensus {
         if let Some(reject) = ack.reject {
             message.reject = true;
             message.index = reject.index;
-            guard!("reject-hint-beyond-log", reject.hint > self.log().last());
             message.reject_hint = reject.hint.min(self.log().last());
             message.log_term = if reject.hint <= self.log().last() { reject.hint_term } else { 0 };
         }
@@ -498,7 +494,7 @@ impl Consensus {
     fn commit_to(&mut self, index: LogIndex, only_in_term: Option<Term>) -> bool {
         // Beyond the end of the log the crate accepts any term as a match, and panics. See
         // `tests/raft_traps/commit.rs`.
-        if index <= self.commit() || guard!("commit-beyond-log", index > self.log().last()) {
+        if index <= self.commit() || index > self.log().last() {
             return false;
         }
         let Some(term) = self.log().term_at(index) else { return false };

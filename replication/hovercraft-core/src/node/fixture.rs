@@ -283,6 +283,12 @@ pub(super) fn entry(seq: u64, replier: u16) -> AppendEntry {
     AppendEntry { entry, body: None }
 }
 
+/// The entry that changes the membership to `next`.
+pub(super) fn membership_entry(next: &Membership) -> AppendEntry {
+    let body = Bytes::from(next.emit());
+    AppendEntry { entry: Entry::membership(body.len(), START), body: Some(body) }
+}
+
 /// Entries without contents.
 pub(super) fn blanks(count: usize) -> Vec<AppendEntry> {
     vec![AppendEntry { entry: Entry::term_start(), body: None }; count]

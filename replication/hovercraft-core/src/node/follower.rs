@@ -952,7 +952,7 @@ fn after_commit(append: Append, raft: &Consensus) -> Append {
     let (commit, log) = (raft.commit(), raft.log());
     let overlaps = append.prev < commit && commit < append.last();
     // If the terms are equal, it is the same entry, and so are all entries before it.
-    if overlaps && !guard!("overlap-of-other-term", log.term_at(commit) != Some(append.entries_term)) {
+    if overlaps && log.term_at(commit) == Some(append.entries_term) {
         return rest_of(&append, (commit - append.prev) as usize);
     }
     append
@@ -985,7 +985,10 @@ fn rest_of(append: &Append, taken: usize) -> Append {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
+    use crate::config::Mode;
     use crate::log::entry::Entry;
     use crate::message::PeerHelloAck;
     use crate::node::context::context;
@@ -1020,6 +1023,15 @@ mod tests {
         parts.insert_request(2);
         let rest = follower.take_ready(parts.replica.raft()).unwrap();
         assert_eq!(take(&mut parts, &mut follower, rest), 3);
+    }
+
+    #[test]
+    fn an_inline_body_is_used_only_if_it_matches_the_identity_in_its_entry() {
+        for (body, acknowledged) in [("wrong", 0), ("write", 1)] {
+            let (mut parts, mut follower) = following(|_| {});
+            let inline = AppendEntry { body: Some(Bytes::from(body)), ..entry(1, 2) };
+            assert_eq!(take(&mut parts, &mut follower, append(0, vec![inline])), acknowledged, "{body}");
+        }
     }
 
     #[test]
@@ -1150,6 +1162,52 @@ mod tests {
             parts.receive(envelope(by), &peer_hello_ack);
             follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
             assert_eq!(parts.replica.raft().commit(), commit);
+        }
+    }
+
+    #[test]
+    fn a_commit_notice_counts_only_from_the_leader_in_the_current_term() {
+        let (mut parts, mut follower) = following(|_| {});
+        take(&mut parts, &mut follower, append(0, blanks(1)));
+        for (from, term, commit) in [(2, 2, 0), (3, 1, 0), (2, 1, 1)] {
+            follower.handle_notice(member(from), term, 1, &mut parts.replica, &mut parts.out);
+            assert_eq!(parts.replica.raft().commit(), commit, "{from} {term}");
+        }
+    }
+
+    #[test]
+    fn an_agg_commit_is_ignored_during_joint_consensus() {
+        let joint = group().without(NodeId(3)).unwrap();
+        let settled = joint.settled().unwrap();
+        for (membership, commit) in [(joint, 0), (settled, 1)] {
+            let (mut parts, mut follower) = following(|_| {});
+            take(&mut parts, &mut follower, append(0, vec![membership_entry(&membership)]));
+
+            let agg_commit = AggCommit { arm: 9, epoch: membership.epoch, commit: 1, members: Vec::new() };
+            follower.handle_agg_commit(1, &agg_commit, &mut parts.replica, &parts.peers, &mut parts.out);
+            assert_eq!(parts.replica.raft().commit(), commit);
+        }
+    }
+
+    #[test]
+    fn acknowledgements_bypass_the_aggregator_during_joint_consensus() {
+        let joint = group().without(NodeId(3)).unwrap();
+        let settled = joint.settled().unwrap();
+        for (membership, receiver) in [(joint, To::Member(2)), (settled, To::Aggregator)] {
+            let (mut parts, mut follower) = following(|config| {
+                config.mode = Mode::HovercraftPlusPlus;
+                config.aggregator = Some(address(6000));
+            });
+            let accepted = PeerHelloAck { boot_id: parts.config.boot_id, process: parts.config.process() };
+            parts.receive(envelope(2), &Message::PeerHelloAck(accepted));
+            let armed = Append { arm: 9, ..append(0, vec![membership_entry(&membership)]) };
+            let matched = take(&mut parts, &mut follower, armed);
+            parts.sent();
+
+            let ack = AppendAck { matched, ..AppendAck::default() };
+            follower.acknowledge(ack, Vec::new(), &parts.peers, context!(parts, START));
+            let receivers: Vec<To> = parts.sent().into_iter().map(|(to, _)| to).collect();
+            assert_eq!(receivers, [receiver]);
         }
     }
 

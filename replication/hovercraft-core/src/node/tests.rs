@@ -9,7 +9,7 @@ use r2p2::wire::{Extensions, MessageType, Policy};
 use r2p2::{Address, Digest, Instant};
 
 use super::Node;
-use super::fixture::{addresses, group, member, settings};
+use super::fixture::{addresses, append, blanks, group, member, settings};
 use super::snapshots::Meta;
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
@@ -17,10 +17,11 @@ use crate::id::{GroupId, LogIndex, NodeId, Term};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
-    Append, AppendAck, AppendEntries, AppendEntry, Behind, Envelope, Heartbeat, Installed, Message, RepairFetch,
-    SnapshotChunk, SnapshotFetch,
+    Append, AppendAck, AppendEntries, AppendEntry, Behind, Bodies, Envelope, ForwardIds, Heartbeat, Installed, Message,
+    Piece, RepairFetch, SnapshotChunk, SnapshotFetch,
 };
 use crate::node::output::{Destination, Output};
+use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::service::Class;
 use crate::snapshot::{MemorySnapshotStore, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use crate::storage::MemoryJournal;
@@ -250,6 +251,38 @@ fn a_leader_steps_down_for_a_damaged_member_of_a_later_term() {
     for (term, leads) in [(2, true), (3, false)] {
         core.receive(2, term, &fetch);
         assert_eq!(core.node.consensus().is_leader(), leads);
+    }
+}
+
+#[test]
+fn a_leader_ignores_and_counts_an_append_of_its_own_term() {
+    let mut core = Core::leading_a_learner(&[1]);
+    let rival = Append { prev_term: 2, entries_term: 2, ..append(2, blanks(1)) };
+    core.receive(2, 2, &Message::Append(rival));
+    assert!(core.node.consensus().is_leader());
+    assert_eq!(core.node.consensus().log().last(), 2);
+    assert_eq!(core.node.counters().peer_messages_ignored_unexpected, 1);
+}
+
+/// The entry of the write is in a snapshot, so the leader cannot recognize the id that a follower
+/// reports. Only the fetched request shows that it is a duplicate.
+#[test]
+fn a_fetched_sessionless_write_is_not_ordered_twice() {
+    for (was_ordered, pending) in [(false, 1), (true, 0)] {
+        let mut core = Core::leading_a_learner(&[1]);
+        let parts = &mut core.node.parts;
+        let body = Bytes::from_static(b"write");
+        let mut head = RequestHead { client: SESSIONLESS, rid: 5, body_len: 5, ..RequestHead::NONE };
+        head.identity = parts.bodies.identity_of(&head, &body);
+        if was_ordered {
+            let mut in_snapshot = SessionlessDedup::new(parts.config.limits.plain);
+            in_snapshot.remember(core.now, SESSIONLESS, head.identity);
+            parts.bodies.restore(core.now, in_snapshot, std::iter::empty(), &mut parts.out);
+        }
+
+        core.receive(2, 2, &Message::ForwardIds(ForwardIds { identities: vec![head.identity] }));
+        core.receive(2, 2, &Message::Bodies(Bodies { found: vec![Piece::of(head, &body, 0)], missing: Vec::new() }));
+        assert_eq!((core.node.counters().bodies_fetched, core.node.pending()), (1, pending));
     }
 }
 

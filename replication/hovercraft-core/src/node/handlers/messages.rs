@@ -37,10 +37,6 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
         parts.election.note_packet(parts.now, from, &mut parts.replica);
     }
     let cx = context!(parts);
-    guard!(
-        "installed-of-other-term",
-        !is_present && parts.leader.is_some() && matches!(message, Message::Installed(_))
-    );
     match (message, parts.leader.as_mut().filter(|_| is_present)) {
         (Message::Heartbeat(heartbeat), _) => handle_heartbeat(parts, from, term, &heartbeat),
         (Message::CommitNotice(notice), _) => {

@@ -266,7 +266,6 @@ pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> b
         parts.step(|raft| raft.step_heartbeat(from, term));
     }
     guard!("append-from-earlier-term", term < ours && parts.raft().leader() == Some(from));
-    guard!("append-from-non-leader", term >= ours && parts.raft().leader() != Some(from));
     let is_accepted = term >= ours && parts.raft().leader() == Some(from);
     if is_accepted {
         parts.peers.heard_leader(parts.now);

@@ -534,6 +534,7 @@ fn may_arm(raft: &Consensus) -> bool {
 mod tests {
     use super::*;
     use crate::config::Mode;
+    use crate::membership::Membership;
     use crate::node::context::context;
     use crate::node::fixture::*;
 
@@ -575,6 +576,18 @@ mod tests {
             assert_eq!(aggregation.accepts(term, &commit, context!(parts, START)), counts);
             assert_eq!(aggregation.awaited.is_some(), !counts);
         }
+    }
+
+    #[test]
+    fn the_aggregator_is_armed_again_if_a_whole_membership_change_went_unnoticed() {
+        let (mut parts, mut aggregation) = armed();
+        parts.extend(vec![membership_entry(&Membership { epoch: 2, ..group() })]);
+        parts.step(|raft| raft.step_ack(member(2), 1, &AppendAck { matched: 2, ..AppendAck::default() }));
+        assert!(may_arm(parts.replica.raft()), "the change is committed");
+
+        aggregation.maintain(false, &parts.peers, context!(parts, START));
+        assert_eq!(aggregation.arm(), None);
+        assert!(matches!(parts.sent()[..], [(To::Aggregator, Message::Arm(Arm { epoch: 2, .. }))]));
     }
 
     #[test]

@@ -610,6 +610,9 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Format;
+    use crate::log::entry::Entry;
+    use crate::log::settings::Settings;
     use crate::node::context::context;
     use crate::node::fixture::*;
 
@@ -619,6 +622,18 @@ mod tests {
         assert_eq!([100, 101].map(|millis| leader.may_propose(at(millis), &parts.replica)), [true, false]);
         parts.acknowledge(at(101), &mut leader, 3);
         assert!(leader.may_propose(at(101), &parts.replica));
+    }
+
+    #[test]
+    fn a_leader_orders_no_requests_for_a_later_version_or_format_than_its_own() {
+        let newest = Format::NEWEST;
+        for (version, format, may_order) in [(1, newest, true), (2, newest, false), (1, newest.next(), false)] {
+            let (mut parts, leader) = Parts::leading(|_| {});
+            let service = Arc::new(settings().service.with_version(version).with_format(format));
+            let body = Settings { service, ..settings() }.emit();
+            parts.extend(vec![AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) }]);
+            assert_eq!(leader.may_order(&parts.replica, &parts.peers), may_order, "{version} {format:?}");
+        }
     }
 
     #[test]

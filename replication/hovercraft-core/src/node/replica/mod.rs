@@ -532,6 +532,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Timing;
     use crate::message::Append;
     use crate::node::fixture::*;
 
@@ -542,6 +543,32 @@ mod tests {
         assert_eq!((parts.sent(), parts.replica.is_term_safe()), (vec![], false));
         parts.persist();
         assert_eq!(parts.sent(), [(To::Member(2), Message::VoteReply(granted()))]);
+    }
+
+    #[test]
+    fn a_sole_voter_starts_no_election_until_its_log_is_persisted() {
+        let mut parts = Parts::new(|config| config.durable = true);
+        let AppendEntry { entry, body } = membership_entry(&group().alone(member(1), []).unwrap());
+        parts.replica.append_alone(LogRecord { term: 1, entry, body: body.unwrap(), at: START });
+        let role_after_timeout = |parts: &mut Parts| {
+            for _ in 0..2 * Timing::ELECTION_TICKS {
+                parts.step(Consensus::tick);
+            }
+            parts.replica.raft().role()
+        };
+
+        assert_eq!(role_after_timeout(&mut parts), Role::Follower);
+        parts.persist();
+        assert_eq!(role_after_timeout(&mut parts), Role::Leader);
+    }
+
+    #[test]
+    fn only_the_leader_can_start_an_election_with_timeout_now() {
+        for (from, role) in [(3, Role::Follower), (2, Role::Candidate)] {
+            let mut parts = Parts::following(|_| {});
+            parts.step(|raft| raft.step_timeout_now(member(from), 1));
+            assert_eq!(parts.replica.raft().role(), role);
+        }
     }
 
     #[test]
