@@ -12,7 +12,8 @@ use super::Node;
 use super::fixture::{addresses, append, blanks, group, member, settings};
 use super::snapshots::Meta;
 use crate::applier::Work;
-use crate::config::{Mode, NodeConfig};
+use crate::applier::digests::StateDigest;
+use crate::config::{Mode, NodeConfig, Program};
 use crate::id::{GroupId, LogIndex, NodeId, Term};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
@@ -23,7 +24,9 @@ use crate::message::{
 use crate::node::output::{Destination, Output};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::service::Class;
-use crate::snapshot::{MemorySnapshotStore, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
+use crate::snapshot::{
+    MemorySnapshotStore, Reader, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
+};
 use crate::storage::MemoryJournal;
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
 use crate::table::carry_out;
@@ -76,6 +79,39 @@ fn a_snapshot_whose_last_entry_is_in_the_log_leaves_the_log_as_it_is() {
     let consensus = core.node.consensus();
     assert_eq!((consensus.commit(), consensus.log().first(), consensus.log().last()), (6, 1, 8));
     assert_eq!(core.node.counters().snapshots_outdated, 1);
+}
+
+#[test]
+fn a_node_that_is_elected_while_its_snapshot_is_checked_does_not_install_it() {
+    let mut core = Core::leading_a_learner(&[1, 1]);
+    core.outputs();
+    core.seal_snapshot(90);
+    assert!(core.node.consensus().is_leader());
+    assert_eq!((core.node.counters().snapshots_installed, core.node.counters().snapshots_outdated), (0, 1));
+}
+
+/// The majority runs another build, so this node may have the last correct state.
+#[test]
+fn a_snapshot_does_not_replace_a_state_whose_repair_is_held() {
+    let mut core = Core::new(&[1], 2);
+    core.diverge_from_build(7);
+    core.seal_snapshot(6);
+    assert_eq!((core.node.diverged_at(), core.node.consensus().log().last()), (Some(1), 1));
+    assert_eq!(core.node.counters().snapshots_outdated, 1);
+}
+
+#[test]
+fn a_chunk_is_not_sent_if_the_state_has_diverged_while_it_was_read() {
+    let mut core = Core::new(&[1, 1, 1, 2, 2, 2, 2, 2], 2);
+    let (info, mut giving) = snapshot(6, 2, 2);
+    core.hear_behind(6);
+    core.transfer(3, info, &mut giving);
+    let chunk = core.snapshot_store.read(info.id, 0).unwrap().unwrap();
+
+    core.diverge_from_build(0);
+    core.node.handle_snapshot_store(core.now, SnapshotStoreEvent::Read { to: Reader::Peer(NodeId(3)), info, chunk });
+    assert!(core.sent().iter().any(|(_, message)| matches!(message, Message::SnapshotMissing(_))));
+    assert_eq!(core.node.counters().snapshot_chunks_sent, 0);
 }
 
 /// Entries from before a restart were mostly executed long ago. If their requests were ordered
@@ -445,6 +481,25 @@ impl Core {
         };
         self.receive(from, term, &Message::Append(append));
         self.outputs();
+    }
+
+    /// Nodes 2 and 3, which run `build`, report another hash of entry 1 than this node of build 0.
+    fn diverge_from_build(&mut self, build: u64) {
+        let own = StateDigest { index: 1, version: 1, replies: 1, state: None, is_of_tables: false };
+        self.node.handle_digest(self.now, own);
+
+        let program = Program { build, ..self.node.parts.config.program() };
+        let other = Message::StateHash(StateDigest { replies: 2, ..own }.comparable(program));
+        for from in [2, 3] {
+            self.receive(from, 2, &other);
+        }
+    }
+
+    /// The snapshot store reports that it has received and checked a snapshot of `index` in term 2.
+    fn seal_snapshot(&mut self, index: LogIndex) {
+        let (info, mut giving) = snapshot(index, 2, 2);
+        let meta = giving.open(info.id).unwrap().map(|opened| opened.meta);
+        self.node.handle_snapshot_store(self.now, SnapshotStoreEvent::Sealed { sealed: Sealed::Whole(info), meta });
     }
 
     /// All outputs of the node at present.

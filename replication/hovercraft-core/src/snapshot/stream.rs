@@ -205,5 +205,19 @@ mod tests {
         assert_eq!(&kept[0].bytes[..], b"\0\0\0\x04metastate");
     }
 
+    #[test]
+    fn intact_chunks_of_another_snapshot_cannot_be_read() {
+        let mut kept = Vec::new();
+        let mut keep = |chunk: Chunk| {
+            kept.push(chunk);
+            Ok(())
+        };
+        let own = cut(7, 2, b"meta", Box::new(b"state".to_vec()), &mut keep).unwrap();
+        let other = cut(7, 2, b"meta", Box::new(b"other".to_vec()), &mut |_| Ok(())).unwrap();
+
+        let is_read = |info| Joined::new(info, |number: u64| Ok(kept[number as usize].clone())).meta().is_ok();
+        assert_eq!([own, other].map(is_read), [true, false]);
+    }
+
     const FIXED: [u64; 3] = [0xbd60_acb6_58c7_9e45, 0xabeb_e8bc_1303_bbd2, 0x94a4_5831_397a_0651];
 }

@@ -520,6 +520,23 @@ mod tests {
     }
 
     #[test]
+    fn a_replaced_sessionless_write_waits_for_a_new_entry_unless_the_snapshot_contains_it() {
+        let mut parts = Parts::following(|_| {});
+        let heads = [1, 2].map(|seq| RequestHead { session: None, ..request(seq).0 });
+        let replaced = heads.map(|head| LogRecord {
+            term: 1,
+            entry: Entry { request: head, ..entry(1, 2).entry },
+            body: request(1).1,
+            at: START,
+        });
+        let mut in_snapshot = SessionlessDedup::new(parts.config.limits.plain);
+        in_snapshot.remember(START, CLIENT, heads[0].identity);
+
+        parts.bodies.restore(START, in_snapshot, replaced.into_iter(), &mut parts.out);
+        assert_eq!(heads.map(|head| parts.bodies.unordered().contains(&head.identity)), [false, true]);
+    }
+
+    #[test]
     fn a_full_set_still_takes_a_body_that_an_entry_needs() {
         let mut parts = Parts::following(|config| config.limits.unordered.count_max = 1);
         parts.insert_request(1);

@@ -307,7 +307,7 @@ impl Repair {
         info: SnapshotInfo,
         meta: Bytes,
     ) -> Result<(), StorageError> {
-        if !guard!("repair-snapshot-not-newer", info.index <= self.stored().snapshot_index()) {
+        if info.index > self.stored().snapshot_index() {
             let stored = Stored { snapshot: Some((info, meta)), ..self.stored().clone() };
             self.restoration = Restoration::new(now, &self.config, stored)?;
             self.search = None;
@@ -343,5 +343,89 @@ fn describe(needed: Needed) -> String {
     match needed {
         Needed::Snapshot(index, _) => format!("the snapshot or file of tables with the entries up to {index}"),
         Needed::Entry(index, term) => format!("entry {index} of term {term}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::Term;
+    use crate::membership::{MemberRole, Membership};
+    use crate::message::{Message, StateHash};
+    use crate::node::fixture::*;
+
+    #[test]
+    fn an_entry_is_dropped_only_after_all_members_have_denied_it_twice() {
+        let mut node = Damaged::new(group(), stored(1));
+        assert_eq!([START, START].map(|now| node.drops_after_poll(now, 0)), [false, true]);
+    }
+
+    #[test]
+    fn a_sole_voter_keeps_an_entry_that_no_learner_has() {
+        let mut membership = group();
+        for learner in membership.members.values_mut().skip(1) {
+            learner.role = MemberRole::Learner { promote: false };
+        }
+        let mut node = Damaged::new(membership, stored(1));
+        assert_eq!([0, 100, 200].map(|millis| node.drops_after_poll(at(millis), 0)), [false; 3]);
+    }
+
+    /// The node may have acknowledged the entry to the leader of its own term.
+    #[test]
+    fn an_entry_is_not_dropped_for_a_log_that_ends_before_the_term_of_the_node() {
+        for (last_term, is_dropped) in [(2, false), (3, true)] {
+            let mut node = Damaged::new(group(), stored(3));
+            assert_eq!(node.drops_after_poll(START, last_term), is_dropped);
+        }
+    }
+
+    #[test]
+    fn an_entry_that_a_stored_hash_covers_is_never_dropped() {
+        for (confirmed, is_dropped) in [(None, true), (Some(1), false)] {
+            let hashes = confirmed.into_iter().map(|index| StateHash { index, ..StateHash::default() }).collect();
+            let mut node = Damaged::new(group(), Stored { hashes, ..stored(1) });
+            assert_eq!(node.drops_after_poll(START, 2), is_dropped);
+        }
+    }
+
+    /// The storage of a node in `term` that has two entries of term 1.
+    fn stored(term: Term) -> Stored {
+        let mut stored = Stored::default();
+        stored.log.extend_to(2, 1);
+        stored.hard_state.term = term;
+        stored
+    }
+
+    /// A node that cannot read entry 1, and searches for it among members 2 and 3.
+    struct Damaged {
+        parts: Parts,
+        repair: Repair,
+    }
+
+    impl Damaged {
+        fn new(membership: Membership, stored: Stored) -> Self {
+            let mut parts = Parts::new(|config| config.durable = true);
+            let config = Arc::new(NodeConfig { durable: true, ..NodeConfig::new(member(1), membership) });
+            let restoration = Restoration::new(START, &config, stored).unwrap();
+            let mut repair = Repair::new(&config, restoration, &mut parts.out).unwrap();
+            repair.handle_read(START, 1, Ok(Vec::new()), &mut parts.out);
+            Self { parts, repair }
+        }
+
+        /// Lets both members reply that they have no leader, and that their logs end in `last_term`
+        /// without the entry. Returns whether the node has dropped it.
+        fn drops_after_poll(&mut self, now: Instant, last_term: Term) -> bool {
+            let Self { parts, repair } = self;
+            repair.advance(now, &parts.peers, &parts.replica, &mut Transfer::new(&parts.config), &mut parts.out);
+            let sent = parts.sent();
+            assert_eq!(sent.len(), 2, "both members are asked");
+
+            for message in sent {
+                let (To::Member(id), Message::RepairFetch(fetch)) = message else { panic!("{message:?}") };
+                let reply = RepairReply { fetch, holding: Holding::Absent { last_term, has_leader: false } };
+                repair.handle_reply(now, member(id), reply, &mut parts.replica, &mut parts.out);
+            }
+            repair.stored().log.last() == 0
+        }
     }
 }

@@ -468,6 +468,17 @@ mod tests {
     }
 
     #[test]
+    fn records_of_a_log_that_a_snapshot_has_replaced_do_not_count_as_persisted() {
+        let mut parts = Parts::following(|_| {});
+        let mut persistence = in_new_term(&mut parts);
+        parts.extend(blanks(3));
+        persistence.changed_from(1);
+        write(&mut persistence, &mut parts);
+        persistence.log_replaced();
+        assert_eq!(persistence.persisted_up_to(2), None);
+    }
+
+    #[test]
     fn news_about_other_members_wait_one_round_and_promise_nothing() {
         let mut parts = Parts::new(|_| {});
         let mut persistence = in_new_term(&mut parts);

@@ -821,6 +821,8 @@ fn ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Program;
+    use crate::message::StateHash;
     use crate::node::context::context;
     use crate::node::fixture::*;
     use crate::node::output::Output;
@@ -874,8 +876,12 @@ mod tests {
 
     /// Receives chunk 1 of a snapshot of this index. Returns whether the snapshot store gets it.
     fn receive(parts: &mut Parts, transfer: &mut Transfer, from: u16, index: LogIndex) -> bool {
+        receive_chunk(parts, transfer, from, index, 1)
+    }
+
+    fn receive_chunk(parts: &mut Parts, transfer: &mut Transfer, from: u16, index: LogIndex, number: u64) -> bool {
         let (info, bytes) = (SnapshotInfo { id: index, index, term: 1, len: 30_000 }, vec![7; CHUNK_LEN]);
-        let chunk = Chunk { number: 1, checksum: chunk_checksum(1, &bytes), bytes: bytes.into() };
+        let chunk = Chunk { number, checksum: chunk_checksum(number, &bytes), bytes: bytes.into() };
         transfer.handle_chunk(
             member(from),
             SnapshotChunk { info, chunk },
@@ -892,6 +898,29 @@ mod tests {
         let taken =
             [(2, 3), (3, 2), (3, 3), (3, 3)].map(|(from, index)| receive(&mut parts, &mut transfer, from, index));
         assert_eq!(taken, [false, false, true, false]);
+    }
+
+    #[test]
+    fn a_chunk_of_another_snapshot_does_not_join_the_transfer() {
+        let (mut parts, mut transfer) = asking();
+        assert!(receive(&mut parts, &mut transfer, 3, 3));
+        assert_eq!([4, 3].map(|index| receive_chunk(&mut parts, &mut transfer, 3, index, 2)), [false, true]);
+    }
+
+    /// A snapshot would hide that the new build executes requests differently.
+    #[test]
+    fn no_transfer_starts_before_the_replay_is_compared_with_the_hashes_of_another_build() {
+        for (build, starts) in [(1, true), (2, false)] {
+            let mut parts = Parts::following(|config| config.build = 1);
+            parts.extend(blanks(2));
+            let program = Program { build, ..parts.config.program() };
+            let stored = StateHash { index: 2, program, ..StateHash::default() };
+            parts.execution.expect_hashes([stored].into_iter().collect(), parts.replica.raft().log(), &mut parts.out);
+
+            let mut transfer = Transfer::new(&parts.config);
+            transfer.catch_up(3, parts.peers.sources(), &parts.execution, context!(parts, START));
+            assert_eq!(transfer.next_due().is_some(), starts);
+        }
     }
 
     #[test]
