@@ -12,7 +12,7 @@ use r2p2::{Address, Instant};
 use super::*;
 use crate::NodeId;
 use crate::admin::MembersReport;
-use crate::id::{ClusterId, Incarnation, MemberId};
+use crate::id::{ClusterId, GroupId, Incarnation, MemberId};
 use crate::membership::{Addresses, Membership};
 
 const MS: Duration = Duration::from_millis(1);
@@ -210,6 +210,19 @@ fn an_invalid_report_is_ignored() {
 }
 
 #[test]
+fn a_report_of_another_group_is_ignored() {
+    let mut world = World::new(&[1, 2, 3], 1);
+    world.submit();
+    world.open(1, 1);
+    world.answer_all(1, 2);
+
+    world.group = GroupId(8);
+    world.report(1, 2, &[4, 5, 6]);
+    assert_eq!(ids(&world), [1, 2, 3]);
+    assert_eq!(world.endpoint.search_counters().other_group, 1);
+}
+
+#[test]
 fn a_sessionless_client_asks_no_questions() {
     let mut world = World::with(ClientConfig { sessions: false, ..ClientConfig::default() }, &[1, 2, 3], 0);
     world.submit();
@@ -330,6 +343,8 @@ struct World {
     timeout: Instant,
     /// The last question of the client.
     question: Option<Sent>,
+    /// Group in the replies to questions.
+    group: GroupId,
     /// Cluster and leader in the replies to questions.
     cluster: (ClusterId, Option<NodeId>),
 }
@@ -341,7 +356,7 @@ impl World {
 
     fn with(config: ClientConfig, nodes: &[u16], epoch: u64) -> Self {
         let contacts = Contacts {
-            group_id: crate::id::GroupId(1),
+            group_id: GroupId(1),
             epoch,
             nodes: nodes.iter().map(|node| (NodeId(*node), at(*node))).collect(),
             group: Receivers::Unicast(nodes.iter().map(|node| group_at(*node)).collect()),
@@ -355,6 +370,7 @@ impl World {
             done: Vec::new(),
             timeout: Instant::FAR_FUTURE,
             question: None,
+            group: GroupId(1),
             cluster: (ClusterId::UNKNOWN, None),
         }
     }
@@ -476,8 +492,7 @@ impl World {
         let membership = Membership { epoch, ..Membership::of_voters(nodes.iter().map(voter)) };
         let (cluster, leader) = self.cluster;
         let report =
-            MembersReport { group: crate::id::GroupId(1), cluster, membership, leader, term: 1, ..Default::default() }
-                .encode();
+            MembersReport { group: self.group, cluster, membership, leader, term: 1, ..Default::default() }.encode();
         let question = self.take_question();
         let extensions = Extensions { epoch: Some(epoch), ..question.header.extensions };
         self.respond(from, &question, extensions, &report);

@@ -46,6 +46,15 @@ fn a_node_is_replaced_step_by_step() {
 }
 
 #[test]
+fn a_learner_gets_a_later_incarnation_than_both_it_and_the_group_know() {
+    let two = three().without(NodeId(3)).unwrap().settled().unwrap();
+    for (node, after, expected) in [(3, 0, 2), (3, 5, 6), (4, 5, 6)] {
+        let (new, _) = two.with_learner(NodeId(node), addresses(node), true, Incarnation(after)).unwrap();
+        assert_eq!(new, id(node, expected));
+    }
+}
+
+#[test]
 fn two_majorities_decide_while_a_voter_leaves() {
     let joint = three().without(NodeId(3)).unwrap();
     assert!(quorum(&joint, &[1, 2]));

@@ -843,6 +843,23 @@ mod tests {
     }
 
     #[test]
+    fn a_request_to_join_from_before_a_removal_is_refused() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        let announced = || Applicant::announced(NodeId(4), addresses(4), true);
+        for command in [AdminCommand::Add(announced().into()), AdminCommand::Remove(4)] {
+            let decided = changes(&parts, Some(&leader), START).command(&command, current_state(&parts));
+            let Ok(Change::Propose(entry)) = decided else { panic!("{command:?}: {decided:?}") };
+            parts.extend(vec![entry]);
+            parts.acknowledge(START, &mut leader, 2);
+        }
+
+        let changes = changes(&parts, Some(&leader), START);
+        let admit = |after| changes.admit(&Applicant { boot_id: 77, after: Incarnation(after), ..announced() });
+        assert_eq!(admit(0).err(), Some(ChangeError::Outdated(NodeId(4)).into()));
+        assert!(matches!(admit(1), Ok(Change::Propose(_))));
+    }
+
+    #[test]
     fn each_part_of_a_precondition_must_match() {
         let parts = Parts::new(|_| {});
         let changes = changes(&parts, None, START);
@@ -862,6 +879,20 @@ mod tests {
     fn a_leader_steps_down_instead_of_removing_itself() {
         let (parts, leader) = Parts::leading(|_| {});
         assert!(matches!(changes(&parts, Some(&leader), START).remove(NodeId(1)), Ok(Change::StepDown(Some(_)))));
+    }
+
+    #[test]
+    fn a_leaving_leader_transfers_leadership_instead_of_completing_its_removal() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        // A real leader would have inherited this entry from its predecessor.
+        let joint = changes(&parts, Some(&leader), START).membership(&group().without(NodeId(1)).unwrap());
+        let Ok(Change::Propose(entry)) = joint else { panic!("{joint:?}") };
+        parts.extend(vec![entry]);
+        parts.acknowledge(START, &mut leader, 2);
+        parts.acknowledge(START, &mut leader, 3);
+
+        let step = changes(&parts, Some(&leader), START).next_step();
+        assert!(matches!(step, Some(Change::Transfer(_))), "{step:?}");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use super::*;
-use crate::service::{BoxError, SessionEnd};
+use crate::service::{BoxError, SessionEnd, Timeline, UnixTime};
 
 /// Writes down when it is called. A request `timer ID MS` sets a timer, `tell ID TEXT` sends a
 /// message.
@@ -31,6 +31,9 @@ impl StateMachine for Diary {
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         *self.0.get_mut() += &format!("{id}@{} ", context.index());
+        if id == 3 {
+            *self.0.get_mut() += &format!("token {} ", context.token());
+        }
         if id == 9 {
             context.set_timer(9, Instant::ZERO).unwrap();
         }
@@ -144,6 +147,18 @@ fn a_timer_in_the_past_fires_once_with_a_later_entry() {
     node.tick_entry(14, 1, &[]);
     node.tick_entry(15, 1, &[]);
     assert_eq!(node.diary(), "9@6 9@7 ");
+}
+
+#[test]
+fn a_timer_that_fires_with_the_first_entry_of_a_timeline_gets_its_first_token() {
+    let mut node = Node::new();
+    node.write(1, "timer 3 5").unwrap();
+
+    let timeline = Timeline::default().next(2, Instant::ZERO, UnixTime::from_nanos(700_000));
+    let cluster = ClusterId::UNKNOWN.drawn(1);
+    let body = Settings { cluster, timeline, ..config(1).settings.with_service_version(1) }.emit();
+    node.apply(5, 2, Entry::settings(body.len(), Instant::ZERO), body).unwrap();
+    assert_eq!(node.diary(), "3@2 token 700 ");
 }
 
 #[test]

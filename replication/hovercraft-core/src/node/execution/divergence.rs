@@ -541,6 +541,28 @@ mod tests {
     }
 
     #[test]
+    fn a_late_hash_of_a_replaced_state_is_not_sent() {
+        let mut parts = Parts::new(|_| {});
+        let mut divergence = Divergence::new(&parts.config);
+        divergence.request_digest(5, &mut parts.out);
+        divergence.note_state_replaced(6, &mut parts.out);
+
+        assert!(!divergence.add_own(hash((1, Some(1), 0))));
+        divergence.send_hash(START, 6, &[member(2)], 1, &mut parts.out);
+        assert!(parts.sent().is_empty());
+    }
+
+    #[test]
+    fn a_replica_does_not_defer_to_a_hash_from_before_the_term_of_its_leader() {
+        let (mut parts, mut divergence, _) = judged([(2, None, 0), (3, None, 0)]);
+        parts.step(|raft| raft.step_heartbeat(member(2), 2));
+
+        divergence.defer();
+        divergence.judge(6, context!(parts, START + DISPUTE_TIMEOUT));
+        assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (Some(5), None));
+    }
+
+    #[test]
     fn a_dispute_is_reported_after_a_while_and_convicts_only_a_replica_that_defers() {
         let (mut parts, mut divergence, _) = judged([(2, None, 0), (3, None, 0)]);
         for (millis, disputed_at) in [(1999, None), (2000, Some(5))] {

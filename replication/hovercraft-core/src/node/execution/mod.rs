@@ -739,8 +739,10 @@ fn stop_unless(fits: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Program;
     use crate::log::settings::Settings;
     use crate::message::AppendEntry;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     /// Index of each entry in this work, and whether it is executed without a reply.
@@ -872,6 +874,50 @@ mod tests {
             parts.extend(vec![settings_entry(&settings().with_service_version(service_version))]);
             assert_eq!((parts.commit().is_empty(), parts.out.is_stopped()), (stops, stops));
         }
+    }
+
+    /// A follower of build 0 whose hash of entry 1 differs from that of a quorum which runs `build`.
+    fn diverged_from(build: u64) -> Parts {
+        let mut parts = Parts::following(|_| {});
+        parts.extend(blanks(1));
+        parts.commit();
+        parts.execution.handle_applied(START, 1);
+
+        let own = StateHash { index: 1, replies: 1, program: parts.config.program(), ..StateHash::default() };
+        let other = StateHash { replies: 2, program: Program { build, ..own.program }, ..own };
+        parts.execution.divergence.add_own(own);
+        for from in [2, 3] {
+            parts.execution.note_state_hash(member(from), other);
+        }
+        parts.execution.judge_state(0, context!(parts, START));
+        assert_eq!(parts.execution.divergence().diverged_at(), Some(1));
+        parts
+    }
+
+    /// Offers a snapshot of entry `index` for the repair, and returns whether it is installed.
+    fn repairs_from(parts: &mut Parts, index: LogIndex) -> bool {
+        let snapshot = SnapshotInfo { id: 1, index, term: 1, len: 1 };
+        parts.execution.repair_state(std::iter::once(snapshot), context!(parts, START));
+        parts.execution.installing() == Some(index)
+    }
+
+    #[test]
+    fn a_repair_waits_until_the_last_entry_of_its_snapshot_is_committed_here() {
+        let mut parts = diverged_from(0);
+        parts.extend(blanks(1));
+        assert!(!repairs_from(&mut parts, 2));
+
+        parts.commit();
+        assert!(repairs_from(&mut parts, 2));
+    }
+
+    #[test]
+    fn a_state_that_differs_from_that_of_another_build_is_replaced_only_on_command() {
+        let mut parts = diverged_from(7);
+        assert!(!repairs_from(&mut parts, 1));
+
+        parts.execution.defer_to_leader();
+        assert!(repairs_from(&mut parts, 1));
     }
 
     #[test]

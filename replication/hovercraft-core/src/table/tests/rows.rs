@@ -331,6 +331,20 @@ proptest::proptest! {
 }
 
 #[test]
+fn a_failed_transaction_restores_changed_rows_and_deletes_inserted_ones() {
+    let mut rows = Table::<u8, u8>::from_iter([(1, 10), (2, 20)]);
+    let mut effects = Effects::default();
+    let mut context = Context::<()>::new(QueryContext::at(1), &mut effects);
+    _ = context.transaction(&mut rows, |rows, _| {
+        rows.put(&1, &11);
+        rows.delete(&2);
+        rows.put(&3, &30);
+        Err::<(), _>(())
+    });
+    assert_eq!(Vec::from_iter(rows.iter()), [(1, 10), (2, 20)]);
+}
+
+#[test]
 fn an_audit_finds_a_failed_transaction_that_has_changed_another_field() {
     let mistake = |write: fn(&mut Counted), result: Result<(), ()>| {
         let (mut effects, mut state) = Default::default();
