@@ -231,8 +231,8 @@ pub struct Executed {
     pub(crate) has_set_timer: bool,
     /// Requests that any replica has refused.
     refused: BTreeSet<Bytes>,
-    /// Writes above the quota that were answered by their idempotency key, with index and answer.
-    repetitions: Vec<(LogIndex, Bytes, CallResult)>,
+    /// Writes above the quota that were answered by their idempotency key, with their answers.
+    repetitions: Vec<(Bytes, CallResult)>,
     /// For each request: all indices at which any replica has executed it.
     indices: BTreeMap<Bytes, BTreeSet<LogIndex>>,
     /// Remaining budget for snapshots that are taken for comparison, in bytes. Each call adds
@@ -377,19 +377,16 @@ impl Executed {
     }
 
     /// Records that a replica has answered a write by its idempotency key, without a call.
-    pub(super) fn repeated(&mut self, index: LogIndex, request: &[u8], answer: CallResult) {
-        self.repetitions.push((index, Bytes::copy_from_slice(request), answer));
+    pub(super) fn repeated(&mut self, request: &[u8], answer: CallResult) {
+        self.repetitions.push((Bytes::copy_from_slice(request), answer));
     }
 
-    /// Returns whether a replica has answered `request` by its idempotency key with `answer`, at
-    /// `index` if that is known. A reply must be the one that an execution of the request has produced.
-    pub(crate) fn has_repeated(&self, index: Option<LogIndex>, request: &Bytes, answer: &CallResult) -> bool {
-        let is_given = |(at, other, given): &(LogIndex, Bytes, CallResult)| {
-            index.is_none_or(|index| index == *at) && other == request && given == answer
-        };
+    /// Returns whether a replica has answered `request` by its idempotency key with `answer`.
+    /// A reply must be the one that an execution of the request has produced.
+    pub(crate) fn has_repeated(&self, request: &Bytes, answer: &CallResult) -> bool {
         let was_produced = |index| self.answers(index, request).any(|(_, original)| original == answer);
         let is_original = matches!(answer, CallResult::Error(_)) || self.indices(request).any(was_produced);
-        is_original && self.repetitions.iter().any(is_given)
+        is_original && self.repetitions.iter().any(|(other, given)| other == request && given == answer)
     }
 
     fn note(&mut self, call: &Call, done: &Done) {

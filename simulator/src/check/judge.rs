@@ -129,7 +129,7 @@ fn wrong_reply(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Opera
         Some(index) => log.answers(index, &operation.request).any(is_right),
         None => log.indices(&operation.request).any(|index| log.answers(index, &operation.request).any(is_right)),
     };
-    if logs.iter().any(|log| is_known(log) || log.has_repeated(operation.index, &operation.request, &received)) {
+    if logs.iter().any(|log| is_known(log) || log.has_repeated(&operation.request, &received)) {
         return None;
     }
     let received = plan.build(operation.age).texts.answer(&received);

@@ -186,7 +186,7 @@ impl Machine for Observed {
     fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
         let is_repeated = self.machine.repeat_reply(context, request, reply);
         if is_repeated && let Some(log) = &self.log {
-            lock(log).repeated(context.index(), request, CallResult::of(reply));
+            lock(log).repeated(request, CallResult::of(reply));
         }
         is_repeated
     }

@@ -62,7 +62,9 @@ impl Guard {
             }
             decided.push(self);
             if *IS_TRACED {
-                eprintln!("guard {} decides in {}", self.name, std::thread::current().name().unwrap_or("a thread"));
+                // A single write, which the output of other threads cannot split.
+                let line = format!("guard {} decides in {}\n", self.name, std::thread::current().name().unwrap_or("a thread"));
+                eprint!("{line}");
             }
         });
     }

@@ -225,6 +225,8 @@ impl<T: Transport> Operator<T> {
     pub async fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.now() + timeout;
         let mut newest: Option<MembersReport> = None;
+        // The last round may be too short for any reply, so earlier refusals are kept.
+        let mut refusals = BTreeMap::new();
         loop {
             let known = self.known_addresses();
             let target = self.target;
@@ -245,12 +247,16 @@ impl<T: Transport> Operator<T> {
                 }
             }
 
-            let mut refusals: Vec<_> =
-                replies.iter().filter_map(|(at, reply)| self.decode_members(*at, reply.as_ref()?).err()).collect();
-            refusals.retain(|refusal| !matches!(refusal, OperatorError::Unreadable { .. }));
-            let have_all_refused = !refusals.is_empty() && refusals.len() == known.len();
+            for (at, reply) in &replies {
+                match reply.as_ref().map(|reply| self.decode_members(*at, reply)) {
+                    None => {}
+                    Some(Ok(_) | Err(OperatorError::Unreadable { .. })) => _ = refusals.remove(at),
+                    Some(Err(refusal)) => _ = refusals.insert(*at, refusal),
+                }
+            }
+            let have_all_refused = !known.is_empty() && known.iter().all(|at| refusals.contains_key(at));
             if self.now() >= end || newest.is_none() && have_all_refused {
-                return newest.ok_or_else(|| explain_absence(refusals, known));
+                return newest.ok_or_else(|| explain_absence(refusals.into_values().collect(), known));
             }
             self.pause().await?;
         }
