@@ -3,15 +3,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use history::linearizability::Model;
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
-use simulator::check::{Check, Valuewise};
+use simulator::check::{Check, Simulation, Valuewise};
 use simulator::checkers::Violation;
 use simulator::rand::Rng;
 use simulator::shell::Failure;
-use simulator::swarm::Verdict;
+use simulator::swarm::{Case, Verdict};
 
 /// Number of runs in which each mistake must be found.
 const RUNS: u64 = 200;
@@ -342,4 +343,67 @@ fn a_history_that_contradicts_the_model_is_found() {
     let failure = check().model_by_part::<Lossy, u8>(|vote| Some((vote, vote)), Some).find(RUNS);
     let failure = failure.expect("some run has ten votes for one candidate");
     assert!(matches!(failure.first.verdict, Verdict::Safety(Violation::NotLinearizable { .. })), "{failure}");
+}
+
+/// A service whose timer panics, an hour after the last request. It counts its requests.
+#[derive(Default, Serialize, Deserialize)]
+struct Alarm(u64);
+
+#[derive(Serialize, Deserialize)]
+enum AlarmRequest {
+    Set,
+    Clear,
+}
+
+impl Service for Alarm {
+    type Request = AlarmRequest;
+    type Reply = u64;
+    type Event = ();
+
+    fn classify(_: &AlarmRequest) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, request: AlarmRequest, context: &mut Context<'_>) -> u64 {
+        let due = context.now() + Duration::from_secs(3600);
+        match request {
+            AlarmRequest::Set => context.set_timer(1, due).expect("there is only one timer"),
+            AlarmRequest::Clear => _ = context.cancel_timer(1),
+        }
+        self.0 += 1;
+        self.0
+    }
+
+    fn query(&self, _: AlarmRequest, _: &QueryContext) -> u64 {
+        self.0
+    }
+
+    fn timer(&mut self, _: u64, _: &mut Context<'_>) {
+        panic!("the alarm rings");
+    }
+}
+
+fn alarm_that_is_never_cleared() -> Check<Alarm, Valuewise> {
+    simulator::check(Alarm::default).requests(|_, _| AlarmRequest::Set)
+}
+
+#[test]
+fn a_panic_in_a_timer_of_an_hour_is_found() {
+    let failure = alarm_that_is_never_cleared().find(20).expect("a run fires the timer");
+    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else { panic!("{failure}") };
+    assert!(what.contains("the alarm rings"), "{what}");
+}
+
+#[test]
+fn the_summary_lists_a_request_variant_and_a_callback_that_never_ran() {
+    let simulation = Simulation::from(alarm_that_is_never_cleared());
+    // `all` includes the leaps in time, so the timer stays pending.
+    let case = Case::parse(&simulation, "--seed 1 --mode hovercraft --without all --faults none").unwrap();
+    let report = simulation.run(&case);
+    assert!(!report.has_failed(), "{}", report.verdict);
+
+    let summary = report.exercised.to_string();
+    assert!(report.exercised.has_gaps());
+    assert!(summary.starts_with("never ran: Clear, ") && summary.contains("timer"), "{summary}");
+    assert!(!summary.contains("Set"), "{summary}");
 }

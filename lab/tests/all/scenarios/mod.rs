@@ -109,6 +109,7 @@
 //! - §5.6, 7.5, 8, a process that has forgotten its promises commits early, counts through the
 //!   aggregator, or is refused by members that have moved: `forgetful`
 //! - §7.5, the data of a node is replaced by an old copy: `stale_stores`
+//! - §7.5, a node rejoins, and meets the data or the log entries of its predecessor: `rejoins`
 //! - §7.5, two processes have the same node id:
 //!   `strangers::a_second_process_with_a_known_node_id_is_refused`
 //! - §7.5, a node without its old state rejoins:
@@ -164,6 +165,7 @@
 //!   `leaders::a_deposed_leader_serves_no_stale_read_after_a_pause`
 //! - §7.7, heartbeats without acknowledgements prevent the election of a leader with a quorum:
 //!   `leaders::a_leader_that_receives_no_acknowledgements_is_replaced`
+//! - §7.10, `recover` arrives late, or while the group has a leader: `recoveries`
 //! - §7.13, a bug of the service damages the state of one replica, or of all: `divergence`
 //! - §7.13, nodes restart with a program that executes the log differently: `replay`
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
@@ -206,6 +208,8 @@ mod quota;
 mod random;
 mod reads;
 mod recordings;
+mod recoveries;
+mod rejoins;
 mod repairs;
 mod replay;
 mod routers;

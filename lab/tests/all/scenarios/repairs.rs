@@ -181,6 +181,44 @@ fn a_committed_entry_that_is_intact_nowhere_stops_the_cluster() {
     assert!(world.run_until(SECOND, |world| world.leader() == Some(other)));
 }
 
+/// A node that stayed in the old cluster with a truncated log would vote without its acknowledged
+/// entries.
+#[test]
+fn a_crash_during_the_recovery_of_a_damaged_node_leaves_the_old_cluster_or_the_new_one() {
+    for outputs in 0.. {
+        assert!(outputs < 200, "a recovery has few outputs");
+        // The checkers would object to the loss that the operator accepts.
+        let mut world = cluster(3, |config| (config.node.durable, config.checks) = (true, false));
+        let id = world.elect();
+        let [_, damaged, acknowledged] = [(); 3].map(|()| write(&mut world, 0));
+        damage(&mut world, id, damaged);
+        (1..=3).for_each(|id| world.kill(id));
+        world.start(id);
+        world.run_for(30 * MS);
+        assert_eq!(world.node(id).unwrap().damaged_at(), Some(damaged));
+        let old_cluster = world.node(id).unwrap().cluster();
+
+        world.host_mut(id).crash_after(outputs);
+        assert_eq!(world.recover(id), Ok(()));
+        world.run_for(10 * MS);
+        let has_survived = world.node(id).is_some();
+        world.kill(id);
+        world.start(id);
+        world.run_for(30 * MS);
+
+        if world.node(id).unwrap().cluster() == old_cluster {
+            assert!(!has_survived, "a complete recovery is durable");
+            assert_eq!(world.node(id).unwrap().damaged_at(), Some(damaged), "after {outputs} outputs");
+            assert!(world.host(id).volume().stored().unwrap().log.last() >= acknowledged, "after {outputs} outputs");
+        } else {
+            assert!(world.run_until(SECOND, |world| world.leader() == Some(id)), "after {outputs} outputs");
+        }
+        if has_survived {
+            break;
+        }
+    }
+}
+
 #[test]
 fn an_entry_that_a_later_leader_lacks_is_dropped() {
     let (mut world, leader) = durable();

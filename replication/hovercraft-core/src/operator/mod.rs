@@ -1413,3 +1413,6 @@ fn source(overview: &Overview, from: Option<NodeId>) -> Result<(NodeId, Address,
     let address = member.addresses.requests;
     Ok((node, address, overview.status(node).cloned().ok_or(OperatorError::NoReply { asked: vec![address] })?))
 }
+
+#[cfg(test)]
+mod tests;

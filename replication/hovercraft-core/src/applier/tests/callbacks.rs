@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use super::*;
 use crate::service::{BoxError, SessionEnd, Timeline, UnixTime};
+use crate::table::Table;
 
 /// Writes down when it is called. A request `timer ID MS` sets a timer, `tell ID TEXT` sends a
 /// message.
@@ -227,4 +228,67 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
     assert_eq!(node.write(6, "timer 5 100"), Ok(Effect::Skipped));
     node.tick_entry(200, 1, &[]);
     assert_eq!((node.diary(), node.applier.timers().len()), (String::new(), 0));
+}
+
+/// Takes two ids in each call. Each write sets two timers, which fire before the next entry.
+#[derive(Default)]
+struct IdTaker(Vec<u128>);
+
+impl StateMachine for IdTaker {
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+        self.0.extend([context.new_id(), context.new_id()]);
+        for timer in [1, 2] {
+            context.set_timer(timer, Instant::ZERO).unwrap();
+        }
+    }
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+    fn timer(&mut self, _: u64, context: &mut Context<'_>) {
+        self.0.extend([context.new_id(), context.new_id()]);
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+/// Returns the ids of a write, two timers and another write, in a cluster whose timeline starts at
+/// the Unix time `start_s`.
+fn ids_in_cluster(cluster: u64, start_s: u64) -> Vec<u128> {
+    let date = UnixTime::EPOCH + Duration::from_secs(start_s);
+    let mut config = config(1);
+    config.settings.cluster = ClusterId::UNKNOWN.drawn(cluster);
+    config.settings.timeline = Timeline::default().next(1, Instant::ZERO, date);
+
+    let mut node = Node { applier: Applier::new(IdTaker::default(), config), sent: Vec::new() };
+    node.write(1, "first").unwrap();
+    node.write(2, "second").unwrap();
+    node.applier.service().downcast::<IdTaker>().0.clone()
+}
+
+#[test]
+fn new_ids_differ_between_uses_timers_and_clusters_and_are_keys_of_a_table() {
+    let start_s = 1_800_000_000;
+    let rising = [ids_in_cluster(1, start_s), ids_in_cluster(2, start_s + 60)].concat();
+    assert_eq!(rising.len(), 16);
+    assert!(rising.is_sorted_by(|earlier, later| earlier < later), "{rising:x?}");
+
+    let mut table: Table<u128, u64> = rising.iter().copied().zip(0..).collect();
+    assert_eq!(table.iter().map(|(id, _)| id).collect::<Vec<_>>(), rising);
+    assert_eq!(table.get(&rising[5]), Some(5));
+
+    // A wrong clock makes this cluster repeat the tokens of the first.
+    for id in ids_in_cluster(3, start_s) {
+        table.put(&id, &0);
+    }
+    assert_eq!(table.len(), 24);
 }

@@ -1,0 +1,100 @@
+//! When `cluster recover` may act, and when it must not (protocol.md §3.7, §7.10).
+
+use hovercraft_core::NodeId;
+use hovercraft_core::admin::{AdminCommand, MembersReport};
+use hovercraft_core::operator::OperatorError;
+use lab::Scenario;
+use simulator::Party;
+use simulator::swarm::late_commands::LateCommands;
+use simulator::swarm::terminal::{Purpose, Terminal};
+use simulator::world::{Launch, request_address};
+
+use super::operator::group;
+use crate::common::{MS, SECOND};
+
+/// Returns three durable voters, a spare host, and an operator.
+fn cluster() -> Scenario {
+    group(3, 1).durable().with(|config| config.operators = 1).registers()
+}
+
+/// Runs `cluster recover` for a node.
+fn recover(s: &mut Scenario, id: u16) -> Result<Option<MembersReport>, OperatorError> {
+    let mut terminal = Terminal::new(Purpose::Members);
+    terminal.start(s, "recover", Some(id), async move |operator| {
+        operator.recover(NodeId(id), request_address(id), 5 * SECOND).await
+    });
+    loop {
+        if let Some(result) = terminal.poll(s) {
+            return result;
+        }
+        s.run_for(MS);
+    }
+}
+
+#[track_caller]
+fn await_no_leader(s: &mut Scenario, id: u16) {
+    s.until("the node knows no leader", |world| world.node(id).unwrap().consensus().leader().is_none());
+}
+
+#[test]
+fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
+    let mut s = Scenario::cluster(3).durable().registers();
+    let [survivor, first, second] = s.cast();
+    s.kill(first);
+    s.kill(second);
+    await_no_leader(&mut s, survivor);
+    let mut copies = LateCommands::default();
+    copies.withhold(&s, survivor, AdminCommand::Recover(survivor.into()));
+    s.recover(survivor).unwrap();
+
+    for id in [first, second] {
+        s.replace_disk(id);
+        s.start_with(id, Launch { join: true, ..Launch::default() });
+        s.until("the node has joined", |world| world.node(id).is_some() && world.members_settled());
+    }
+    s.converge();
+
+    s.isolate(survivor, &[]);
+    await_no_leader(&mut s, survivor);
+    copies.act(&mut s);
+    assert_eq!(s.counter_totals()["late_commands"], 1, "the copy was delivered");
+    assert_eq!(s.counters(survivor).recoveries, 1);
+    assert_eq!(s.node(survivor).unwrap().cluster(), s.node(first).unwrap().cluster());
+}
+
+#[test]
+fn recover_is_refused_while_another_node_reports_a_leader() {
+    let mut s = cluster();
+    let [leader, cut_off, third] = s.cast();
+    for other in [leader, third] {
+        s.block(Party::Node(cut_off), Party::Node(other));
+        s.block(Party::Node(other), Party::Node(cut_off));
+    }
+    await_no_leader(&mut s, cut_off);
+
+    let result = recover(&mut s, cut_off);
+    assert!(matches!(result, Err(OperatorError::HasLeader { .. })), "{result:?}");
+    assert_eq!(s.counters(cut_off).recoveries, 0);
+}
+
+#[test]
+fn a_learner_forgets_a_silent_leader_and_does_not_block_recover() {
+    let mut s = cluster();
+    let [leader, follower, survivor] = s.cast();
+    s.repeat("the learner is admitted", |world| world.admit(4, false));
+    s.converge();
+    assert!(s.node(4).unwrap().consensus().leader().is_some());
+
+    // An isolated process exits unnoticed, so only its silence tells the learner.
+    for id in [leader, follower] {
+        s.isolate(id, &[]);
+        s.kill(id);
+    }
+    await_no_leader(&mut s, survivor);
+    await_no_leader(&mut s, 4);
+
+    s.permit_cluster();
+    let report = recover(&mut s, survivor).unwrap().expect("the survivor leads");
+    assert_eq!(report.leader, Some(NodeId(survivor)));
+    assert_eq!(report.membership.members.len(), 1);
+}

@@ -1,0 +1,132 @@
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use r2p2::client::ClientConfig;
+use r2p2::server::{Server, ServerConfig, ServerEvent, Via};
+use r2p2::wire::BASE_PACKET_MAX;
+
+use super::*;
+use crate::admin::AdminMessage;
+use crate::client::{Contacts, EndpointOutput, Receivers, Recipient};
+use crate::membership::Membership;
+use crate::node::AdminRequest;
+
+fn address(node: u16) -> Address {
+    Address::new([10, 0, 0, 1], 7000 + node)
+}
+
+/// A network in which only the `strangers` answer, which are nodes of group 1.
+struct Network {
+    now: Instant,
+    endpoint: Endpoint,
+    strangers: Vec<Address>,
+}
+
+impl Network {
+    /// Answers a query for the members, and panics if a stranger gets any other request.
+    fn deliver(&mut self, to: Address, packet: &[u8]) {
+        if !self.strangers.contains(&to) {
+            return;
+        }
+        let mut server = Server::new(ServerConfig::default());
+        server.handle_datagram(self.now, Via::Unicast, address(9), packet);
+        while let Some(event) = server.poll_event() {
+            let ServerEvent::Request(request) = event else { continue };
+            let request = AdminRequest::new(request.from, request.message);
+            assert!(matches!(request.decode(), Ok(AdminMessage::Query(Query::Members))), "only queries are sent");
+
+            let reply = report_of_stranger().encode();
+            request.respond(1, &reply, BASE_PACKET_MAX, &mut |packet| {
+                self.endpoint.handle_datagram(self.now, to, &packet);
+            });
+        }
+    }
+}
+
+impl Transport for Network {
+    fn now(&self) -> Instant {
+        self.now
+    }
+
+    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
+        call(&mut self.endpoint, self.now)
+    }
+
+    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
+        let mut completions = Vec::new();
+        loop {
+            match self.endpoint.poll_output(self.now) {
+                EndpointOutput::Transmit { to: Recipient::Address(to), packet } => self.deliver(to, &packet),
+                EndpointOutput::Transmit { .. } => panic!("an operator sends nothing to the group"),
+                EndpointOutput::Done(completion) => completions.push(completion),
+                EndpointOutput::Timeout(..) => break,
+            }
+        }
+        if completions.is_empty() {
+            self.now += timeout;
+        }
+        Ok(completions)
+    }
+}
+
+/// Returns the report of group 1, whose nodes have the same ids and addresses as those of group 2.
+fn report_of_stranger() -> MembersReport {
+    let voter = |node| {
+        let addresses = Addresses { peers: address(100 + node), requests: address(node), group_requests: None };
+        (MemberId::new(NodeId(node), Incarnation(1)), addresses)
+    };
+    MembersReport {
+        group: GroupId(1),
+        cluster: ClusterId::UNKNOWN.drawn(1),
+        membership: Membership::of_voters((1..=4).map(voter)),
+        leader: Some(NodeId(1)),
+        term: 1,
+        ..MembersReport::default()
+    }
+}
+
+/// Returns an operator of group 2 with four configured nodes. Group 1 answers at the addresses of
+/// the first `strangers`, and the others are silent.
+fn operator_among(strangers: u16) -> Operator<Network> {
+    let contacts = Contacts {
+        group_id: GroupId(2),
+        epoch: u64::MAX,
+        nodes: (1..=4).map(|node| (NodeId(node), address(node))).collect(),
+        group: Receivers::Unicast(Vec::new()),
+        group_stays: false,
+    };
+    Operator::new(Network {
+        now: Instant::ZERO,
+        endpoint: Endpoint::new(ClientConfig { sessions: false, ..ClientConfig::default() }, contacts, 1),
+        strangers: (1..=strangers).map(address).collect(),
+    })
+}
+
+#[track_caller]
+fn error_of<T>(command: impl Future<Output = Result<T, OperatorError>>) -> OperatorError {
+    let polled = pin!(command).poll(&mut Context::from_waker(Waker::noop()));
+    let Poll::Ready(Err(error)) = polled else { panic!("the command must fail without waiting") };
+    error
+}
+
+#[test]
+fn no_command_is_sent_to_another_group() {
+    for error in [
+        error_of(operator_among(4).remove(NodeId(2), TIMEOUT)),
+        error_of(operator_among(4).recover(NodeId(2), address(2), TIMEOUT)),
+        error_of(operator_among(4).command_to(address(2), &AdminCommand::Snapshot(0), TIMEOUT)),
+    ] {
+        let is_named = matches!(error, OperatorError::OtherGroup { found: GroupId(1), configured: GroupId(2), .. });
+        assert!(is_named, "{error}");
+    }
+}
+
+#[test]
+fn only_a_majority_of_strangers_explains_why_no_member_answers() {
+    for strangers in [1, 2] {
+        let error = error_of(operator_among(strangers).members(TIMEOUT));
+        assert!(matches!(error, OperatorError::NoReply { .. }), "{strangers} strangers: {error}");
+    }
+    let error = error_of(operator_among(3).members(TIMEOUT));
+    assert!(matches!(error, OperatorError::OtherGroup { .. }), "{error}");
+}
