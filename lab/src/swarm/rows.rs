@@ -14,6 +14,9 @@ const KEYS: u64 = 12;
 /// copying them.
 const SHARED_FROM: u64 = 129;
 
+/// Number of consecutive deleted rows that a scan remembers as a gap, which later scans skip.
+const GAP_ROWS: u64 = 16;
+
 /// The table of one partition. The first write that asks for it creates it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Rows(Option<Table<u64, u64>>);
@@ -93,6 +96,18 @@ fn delete_while_shared(table: &mut Table<u64, u64>, key: u64) {
     further.clone().for_each(|key| table.put(&key, &key));
     let clone = table.clone();
     table.delete(&key);
+    insert_into_gap(table, KEYS + key);
     drop(clone);
     further.for_each(|key| _ = table.delete(&key));
+}
+
+/// Deletes the first rows after [`KEYS`] so that a scan finds a gap, and checks that the gap does
+/// not hide a new row at `key`. The deletions leave tombstones only while a clone shares the rows.
+fn insert_into_gap(table: &mut Table<u64, u64>, key: u64) {
+    let first_key = |table: &Table<u64, u64>| table.range(KEYS..).next().map(|(key, _)| key);
+    (KEYS..KEYS + GAP_ROWS).for_each(|key| _ = table.delete(&key));
+    assert_eq!(first_key(table), Some(KEYS + GAP_ROWS), "a scan does not skip exactly the deleted rows");
+
+    table.put(&key, &key);
+    assert_eq!(first_key(table), Some(key), "a gap hides a new row");
 }
