@@ -14,7 +14,7 @@ use super::faults::{Fault, schedule};
 use super::forger::Forger;
 use super::intruder;
 use super::lasting;
-use super::late_commands::LateCommands;
+use super::late_commands::{self, LateCommands};
 use super::leaps;
 use super::operator::Operator;
 use super::options::Options;
@@ -254,7 +254,13 @@ impl Injector {
                 world.jump_clock(party, up_to(options.jump_max, rng));
             }
             FaultKind::Leap => leaps::inject(world, rng),
-            FaultKind::LateCommand => self.late_commands.withhold_any(world, victim(world, rng)?, rng),
+            FaultKind::LateCommand => {
+                let id = victim(world, rng)?;
+                self.late_commands.withhold_any(world, id, rng);
+                if rng.random_ratio(1, 8) {
+                    late_commands::recover_beside_leader(world, id);
+                }
+            }
             FaultKind::Stall => {
                 let party = clock_owner(options, world, rng)?;
                 world.set_clock_back(party, up_to(options.stall_max, rng));

@@ -47,20 +47,9 @@ impl LateCommands {
     /// Delivers the commands that are outdated, and that their nodes would otherwise obey.
     pub fn act(&mut self, world: &mut World) {
         let due: Vec<_> = self.0.extract_if(.., |withheld| withheld.is_due(world)).collect();
-        for Withheld { node: id, command, seen } in due {
-            let from = Address::new([10, 9, 8, 8], 888);
-            let request = AdminRequest { from, rid: 1, key: None, nonce: None, body: command.encode_with(seen) };
-            let has_effect = world.call_node(id, |node, now| {
-                let before = traces_of_commands(node);
-                node.serve_admin(now, &request);
-                traces_of_commands(node) != before
-            });
-
+        for Withheld { node, command, seen } in due {
             world.count("late_commands");
-            if has_effect == Some(true) {
-                let what = format!("n{id} obeys {command:?}, which was sent for {seen:?}");
-                world.report(Violation::RecipeFails { what });
-            }
+            deliver(world, node, &command, seen);
         }
     }
 }
@@ -76,6 +65,32 @@ impl Withheld {
             _ => raft.is_leader() && raft.commit() == raft.log().last(),
         };
         would_obey && Precondition::new(node.cluster(), raft.term(), raft.log().config_index()) != self.seen
+    }
+}
+
+/// Sends `recover` to node `id` if that knows a leader. The precondition is current, so only the
+/// leader is a reason to refuse.
+pub(super) fn recover_beside_leader(world: &mut World, id: u16) {
+    let Some(node) = world.node(id) else { return };
+    if node.consensus().leader().is_some() && !world.host(id).is_paused() {
+        let seen = node.members_report().precondition();
+        deliver(world, id, &AdminCommand::Recover(id.into()), seen);
+    }
+}
+
+/// Delivers a command to node `id`, and reports a violation if it has an effect.
+fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Precondition) {
+    let from = Address::new([10, 9, 8, 8], 888);
+    let request = AdminRequest { from, rid: 1, key: None, nonce: None, body: command.encode_with(seen) };
+    let has_effect = world.call_node(id, |node, now| {
+        let before = traces_of_commands(node);
+        node.serve_admin(now, &request);
+        traces_of_commands(node) != before
+    });
+
+    if has_effect == Some(true) {
+        let what = format!("n{id} obeys {command:?}, which was sent for {seen:?}");
+        world.report(Violation::RecipeFails { what });
     }
 }
 
