@@ -257,8 +257,11 @@ impl Injector {
             FaultKind::LateCommand => {
                 let id = victim(world, rng)?;
                 self.late_commands.withhold_any(world, id, rng);
-                if rng.random_ratio(1, 8) {
-                    late_commands::recover_beside_leader(world, id);
+                match rng.random_range(0..8) {
+                    0 => late_commands::recover_beside_leader(world, id),
+                    // This makes the command outdated within the same term.
+                    1 => settings::change_seed(world),
+                    _ => {}
                 }
             }
             FaultKind::Stall => {

@@ -12,6 +12,7 @@ use rand::seq::IndexedRandom;
 use super::options::Options;
 use crate::World;
 use crate::checkers::Violation;
+use crate::streams::scramble;
 
 /// Values to try for `limits.reply_max`, around the length of the test service's longest reply.
 /// None exceeds the default, so that the service's longest message always exceeds the limit.
@@ -48,6 +49,16 @@ pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
         world.report(Violation::WrongSettings { what });
     }
     Some(())
+}
+
+/// Asks the leader to change the `seed` setting, which adds a settings entry to its log and affects
+/// no limit. The leader may refuse.
+pub(super) fn change_seed(world: &mut World) {
+    let Some(leader) = world.leader().and_then(|id| world.node(id)) else { return };
+    if leader.cluster().is_complete() {
+        let seed = scramble(leader.consensus().log().last());
+        _ = world.command(|node, now| node.change_setting(now, "seed", seed));
+    }
 }
 
 /// Draws the name of a setting and a value. Also updates `settings` to what the leader must have
