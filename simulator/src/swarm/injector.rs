@@ -261,6 +261,7 @@ impl Injector {
                     0 => late_commands::recover_beside_leader(world, id),
                     // This makes the command outdated within the same term.
                     1 => settings::change_seed(world),
+                    2 | 3 => (1..=world.hosts()).for_each(|host| _ = late_commands::join_late(world, host)),
                     _ => {}
                 }
             }

@@ -3,15 +3,19 @@
 //! Each is composed for the state that a node reports, and then withheld across elections, restarts
 //! and recoveries. It is delivered when it would do harm, and must have no effect.
 
-use hovercraft_core::admin::{AdminCommand, Precondition, Setting};
+use hovercraft_core::admin::{AdminCommand, Applicant, Precondition, Setting};
+use hovercraft_core::membership::UNCLAIMED;
 use hovercraft_core::node::AdminRequest;
-use hovercraft_core::{LogIndex, Node};
+use hovercraft_core::{Incarnation, LogIndex, MemberId, Node, NodeId};
 use r2p2::Address;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
 use crate::World;
 use crate::checkers::Violation;
+
+/// Boot id of a process that has asked to join, and no longer runs.
+const FORMER_BOOT_ID: u64 = 0xdead;
 
 /// The commands that are being withheld.
 #[derive(Debug, Default)]
@@ -76,6 +80,29 @@ pub(super) fn recover_beside_leader(world: &mut World, id: u16) {
         let seen = node.members_report().precondition();
         deliver(world, id, &AdminCommand::Recover(id.into()), seen);
     }
+}
+
+/// Sends the leader a request to join from a process on host `id`, which predates the last
+/// incarnation of that node. That incarnation may be a member, or may have been removed since.
+pub(super) fn join_late(world: &mut World, id: u16) -> Option<()> {
+    let leader = world.leader()?;
+    let node = world.node(leader)?;
+    let membership = node.consensus().membership();
+    let member = membership.of_node(NodeId(id)).map(|(member, _)| member);
+    // Any process may claim a member that an operator has announced.
+    if member.is_some_and(|member| membership.boot_ids.get(&member) == Some(&UNCLAIMED)) {
+        return None;
+    }
+
+    let last = member.map(MemberId::incarnation).or_else(|| membership.removed.get(&NodeId(id)).copied())?;
+    let applicant = Applicant {
+        boot_id: FORMER_BOOT_ID,
+        after: Incarnation(last.0.checked_sub(1)?),
+        ..Applicant::announced(NodeId(id), world.host(id).addresses(), false)
+    };
+    let seen = node.members_report().precondition();
+    deliver(world, leader, &AdminCommand::Add(applicant.into()), seen);
+    Some(())
 }
 
 /// Delivers a command to node `id`, and reports a violation if it has an effect.
