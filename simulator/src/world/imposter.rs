@@ -156,7 +156,7 @@ fn for_node(
             | Message::RepairReply(_)
     );
     let (mut at, mut tail, mut is_counted) = (from, Tail::Whole, true);
-    let what = match rng.random_range(0..21) {
+    let what = match rng.random_range(0..23) {
         0 => {
             envelope.term = NUMBER_MAX;
             "a term beyond the limit"
@@ -239,6 +239,17 @@ fn for_node(
             said.chunk.checksum ^= 1;
             (envelope.term, is_counted) = (node.consensus().term(), false);
             "a damaged chunk of a snapshot"
+        }
+        21 if node.consensus().term() > 1
+            && matches!(message, Message::CommitNotice(_) | Message::Armed(_) | Message::AggCommit(_)) =>
+        {
+            envelope.term = node.consensus().term() - 1;
+            "an earlier term"
+        }
+        22 if is_node && node.consensus().term() > 0 && node.consensus().leader() != Some(sender) => {
+            envelope.term = node.consensus().term();
+            message = Message::TimeoutNow;
+            "a TimeoutNow from a node that does not lead"
         }
         11 | 12 => {
             spoil(rng, &mut message, node)?;
