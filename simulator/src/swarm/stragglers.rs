@@ -71,6 +71,9 @@ struct Held {
     /// Whether a heartbeat was dropped, so that a copy of the saved `heartbeat` must be delivered
     /// instead.
     owes_heartbeat: bool,
+    /// Whether the datagrams arrive newest first, so that chunks of earlier snapshots meet the
+    /// transfer of a later one.
+    is_reversed: bool,
 }
 
 impl Stragglers {
@@ -85,6 +88,10 @@ impl Stragglers {
         let misses_commits = lacks_entries && id.number.is_multiple_of(2);
         if lacks_entries {
             kinds = if misses_commits { vec![&"append", &"commit_notice", &"agg_commit"] } else { vec![&"append"] };
+        }
+        if lacks_entries && !misses_commits && rng.random_bool(0.4) {
+            kinds.push(&"snapshot_chunk");
+            shared.borrow_mut().is_reversed = true;
         }
         let held = shared.clone();
         let rule = world.lose_when(move |flight| {
@@ -186,7 +193,12 @@ impl Stragglers {
         if let Some(node) = held.borrow().node {
             world.host_mut(node).volume_mut().set_seal_delay(Duration::ZERO);
         }
-        deliver(world, held.take().datagrams);
+
+        let Held { mut datagrams, is_reversed, .. } = held.take();
+        if is_reversed {
+            datagrams.reverse();
+        }
+        deliver(world, datagrams);
     }
 }
 
