@@ -13,8 +13,8 @@ use crate::World;
 /// before the simulator restores their lost data.
 pub(super) const HELP_AFTER: Duration = Duration::from_millis(500);
 
-/// Flips a bit on the disk of the running node `id`, or on any number of disks at their next start.
-/// Returns `None` if no bit could be flipped.
+/// Flips a bit on the disk of the running node `id`, or on any number of disks at their next start
+/// and in their next received snapshot. Returns `None` if no bit could be flipped.
 pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option<()> {
     if rng.random_bool(0.6) {
         for id in (1..=world.hosts()).filter(|_| rng.random_bool(0.7)) {
@@ -22,6 +22,8 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
         }
         if rng.random_bool(0.5) {
             world.host_mut(id).volume_mut().rot_after_start(rng.random());
+        } else {
+            (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().rot_at_seal());
         }
         return Some(());
     }

@@ -47,6 +47,11 @@ const RESTORE_CHANGES_MAX: u32 = 30;
 /// sync. An audit reads all files, so larger files are audited less often.
 const AUDITED_PER_SYNC: u64 = 1 << 10;
 
+/// Length in bytes of the trailer of a snapshot file: the snapshot's identity and a checksum.
+const TRAILER_LEN: u64 = SnapshotInfo::LEN as u64 + 8;
+/// Offsets in a snapshot file that belong to its first chunk, however small that is.
+const FIRST_CHUNK: std::ops::Range<u64> = 40..48;
+
 /// Number of random outcomes of a fault that a drive tries, to find one with the wanted effect.
 const ATTEMPTS: u32 = 4;
 
@@ -394,6 +399,12 @@ impl Drive {
         is_flipped
     }
 
+    /// Flips a bit in the file of the snapshot that the node is receiving, if there is one.
+    pub(super) fn flip_received(&mut self) {
+        let choice = self.rng.random();
+        self.flip(Path::new(DATA).join(SNAPSHOTS).join("receiving.part"), FIRST_CHUNK, choice);
+    }
+
     /// Lets the next lookup in the file of the tables fail.
     pub(super) fn fail_next_lookup(&mut self) {
         self.read_fault.set(true);
@@ -440,6 +451,9 @@ impl Drive {
                 .choose(&mut self.rng);
             name.map(|name| directory.join(name)).and_then(|path| {
                 let len = files.open(&path, Access::Read).and_then(|file| file.size()).ok().filter(|len| *len > 0)?;
+                if path.to_string_lossy().ends_with(SNAPSHOT_SUFFIX) && self.rng.random_ratio(1, 3) {
+                    return Some((path, len.saturating_sub(TRAILER_LEN)..len));
+                }
                 // Most of a segment may be unused.
                 Some((path, 0..len.min(64 << self.rng.random_range(0..12))))
             })
@@ -657,7 +671,14 @@ impl Drive {
         };
         check().map_err(|what| format!("if it crashes now, {what}"))?;
         let Some(info) = snapshots.last() else { return Ok(()) };
-        let at = choice % info.len;
+        let Ok(len) = copy.files().open(&snapshot_path(info), Access::Read).and_then(|file| file.size()) else {
+            return Ok(());
+        };
+        let at = if self.audits.random_ratio(1, 4) {
+            len.saturating_sub(1 + choice % TRAILER_LEN)
+        } else {
+            choice % info.len
+        };
         if copy.flip(&snapshot_path(info), at, 1 << (choice >> 61)) && scrub(&copy, info).is_ok() {
             return Err(format!("a scrub misses a flipped bit at byte {at} of the snapshot of entry {}", info.index));
         }

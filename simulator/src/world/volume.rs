@@ -81,6 +81,8 @@ pub struct Volume {
     /// If set, a bit flips in the newest snapshot after the next start, and the value selects which
     /// bit; see [`Volume::rot_after_start`].
     rot_after_start: Option<u64>,
+    /// Whether a bit flips in the next received snapshot; see [`Volume::rot_at_seal`].
+    rots_at_seal: bool,
     /// Whether the next stored term or vote gets damaged; see [`Volume::rot_at_vote`].
     rots_at_vote: bool,
     /// Number of syncs until the newest term and vote are damaged, either in a copy of the disk for
@@ -120,6 +122,7 @@ impl Volume {
             trap: None,
             crashes_at_install: false,
             rot_after_start: None,
+            rots_at_seal: false,
             rots_at_vote: false,
             vote_due_in: None,
             votes: stream(world.seed, "votes", u64::from(id) << 32 | starts),
@@ -219,6 +222,11 @@ impl Volume {
     /// file.
     pub fn rot_after_start(&mut self, choice: u64) {
         self.rot_after_start = Some(choice);
+    }
+
+    /// Flips a bit in the file of the next received snapshot, just before the node checks it.
+    pub(crate) fn rot_at_seal(&mut self) {
+        self.rots_at_seal = true;
     }
 
     pub(super) fn break_store(&mut self, damage: StoreDamage) {
@@ -338,6 +346,7 @@ impl Volume {
     /// Cancels all injected crashes and disk faults (traps) that have not occurred yet.
     pub(super) fn spare(&mut self) {
         (self.trap, self.crashes_at_install, self.rots_at_vote) = (None, false, false);
+        self.rots_at_seal = false;
         self.drive.iter().for_each(|drive| drive.disk().set_trap(None));
     }
 
@@ -544,6 +553,9 @@ impl Volume {
         let (is_taking, is_sealing) = (snapshot_store.is_taking(), snapshot_store.is_sealing());
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {
+                if is_sealing && std::mem::take(&mut self.rots_at_seal) {
+                    drive.flip_received();
+                }
                 if is_taking && self.trap == Some(DiskTrap::CrashAtTake)
                     || is_sealing && std::mem::take(&mut self.crashes_at_install)
                 {
