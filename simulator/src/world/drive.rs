@@ -705,10 +705,10 @@ impl Drive {
         (result, checked.map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}")))
     }
 
-    /// Checks that a flipped bit near a record would change neither term and vote, nor the log, nor
-    /// that record. In half of the audits the power fails first. That may destroy the safety marker
-    /// after the last group of batches, and the store then treats that group as an incomplete
-    /// write.
+    /// Checks that a flipped bit near a record, or an unreadable page near the last one, would change
+    /// neither term and vote, nor the log, nor that record. In half of the audits the power fails
+    /// first. That may destroy the safety marker after the last group of batches, and the store then
+    /// treats that group as an incomplete write.
     ///
     /// # Errors
     /// A description of what would be lost or changed.
@@ -723,7 +723,14 @@ impl Drive {
         if !is_marked {
             copy.lose_power(Loss::Everything);
         }
-        copy.flip(&path, self.audits.random_range(offsets.start..end), 1 << self.audits.random_range(0..8));
+        let at = self.audits.random_range(offsets.start..end);
+        let damage = if index == last && self.audits.random_ratio(1, 4) {
+            copy.spoil(&path, at);
+            "a page becomes unreadable"
+        } else {
+            copy.flip(&path, at, 1 << self.audits.random_range(0..8));
+            "a bit flips"
+        };
         let checked = match self.inspect(&copy) {
             Ok((stored, _)) if stored.number < number && is_marked => {
                 Err(format!("it drops the safe batch {}", stored.number + 1))
@@ -740,7 +747,7 @@ impl Drive {
             },
             Err(_) => Ok(()),
         };
-        checked.map_err(|what| format!("if a bit flips near the batch of entry {index}, {what}"))
+        checked.map_err(|what| format!("if {damage} near the batch of entry {index}, {what}"))
     }
 
     /// Checks that flipped bits in the batches that hold the term and the vote would change neither
