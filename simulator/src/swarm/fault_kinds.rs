@@ -129,7 +129,8 @@ pub enum FaultKind {
     Outage,
     /// The leader is cut off together with all clients. Their burst of requests gives its log a
     /// long uncommitted tail that diverges from the next leader's. In every other fault, the clients
-    /// then move to that leader, whose snapshot may replace the tail.
+    /// then move to that leader, whose snapshot may replace the tail. If the nodes are durable and
+    /// keep few entries in memory, the clients stay, so that the snapshot ends within the tail.
     Tail,
     /// A machine with durability `os` (no syncs) loses power, and with it writes that it had
     /// acknowledged.

@@ -28,7 +28,8 @@ use super::seal_faults::{self, SealFaults};
 use super::service_faults::ServiceFaults;
 use super::settings;
 use super::stragglers::Stragglers;
-use super::traps::Traps;
+use super::tails::Tail;
+use super::traps::{RETAINED_MAX, Traps};
 use crate::streams::stream;
 use crate::world::{DiskConfig, DiskFault, DiskTrap, Squeeze, Step};
 use crate::{NetworkConfig, Party, World};
@@ -104,6 +105,9 @@ enum FaultChange {
     Pause(FaultId, u16),
     /// Lets the clients cross the partition of this fault, and makes them send a burst.
     FreeClients(FaultId),
+    /// Reconnects the nodes of this fault, but not the clients, once only a snapshot can replace the
+    /// tail. It repeats every tick until then.
+    ReplaceTail(FaultId, Tail),
     End(FaultId),
 }
 
@@ -194,9 +198,24 @@ impl Injector {
                         self.wants_burst = true;
                     }
                 }
+                Some((_, FaultChange::ReplaceTail(id, tail))) => self.replace_tail(options, world, id, tail),
                 Some((_, FaultChange::End(id))) => self.end_fault(options, world, id),
                 None => return,
             }
+        }
+    }
+
+    fn replace_tail(&mut self, options: &Options, world: &mut World, id: FaultId, tail: Tail) {
+        let Some(pairs) = self.cuts.get_mut(&id) else { return };
+        if !tail.compact_successor(world) {
+            self.schedule(world.now() + options.tick, FaultChange::ReplaceTail(id, tail));
+            return;
+        }
+
+        pairs.retain(|(from, _)| !matches!(from, Party::Node(_)));
+        self.block(world);
+        if options.crashes {
+            world.host_mut(tail.leader).volume_mut().crash_at_install();
         }
     }
 
@@ -394,7 +413,10 @@ impl Injector {
                 }
                 self.cut(world, fault.id, pairs);
                 self.wants_burst = world.leader().is_some();
-                if fault.id.number % 2 == 1 {
+                let compacts_early = world.is_durable() && options.log_entries_max() <= RETAINED_MAX;
+                if compacts_early && let Some(tail) = Tail::begin(world) {
+                    self.schedule(world.now() + options.tick, FaultChange::ReplaceTail(fault.id, tail));
+                } else if fault.id.number % 2 == 1 {
                     self.schedule(world.now() + fault.lasts / 2, FaultChange::FreeClients(fault.id));
                 }
             }

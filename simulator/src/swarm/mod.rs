@@ -46,6 +46,7 @@ pub mod shrink;
 mod steady_state;
 mod stragglers;
 mod tables;
+mod tails;
 pub mod terminal;
 mod traps;
 mod variation;

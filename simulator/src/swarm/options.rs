@@ -847,10 +847,15 @@ impl Options {
             // A follower then needs a snapshot while its Appends are held back.
             options.retained_entries_max = options.retained_entries_max.min(super::traps::RETAINED_MAX);
         }
-        if options.tails && !options.panics() && !options.damages_state() && draw.chance("tails at snapshots", 0.5) {
+        let at_snapshots = draw.chance("tails at snapshots", if durable { 0.8 } else { 0.5 });
+        if options.tails && !options.panics() && !options.damages_state() && at_snapshots {
             // The former leader then receives a snapshot that ends within its divergent tail.
             options.retained_entries_max = options.retained_entries_max.min(super::traps::RETAINED_MAX);
             options.snapshot_after = 10;
+            if durable {
+                // That takes an election and a transfer, before the end of the faults frees the clients.
+                options.fault_time += options.tick * 30;
+            }
         }
         // Laggards must miss more than the log keeps, and their transfers must last.
         if options.laggards {
