@@ -32,6 +32,10 @@ const REPLIES_MAX: usize = 48;
 /// entries to arrive meanwhile.
 const SEAL_DELAY: Duration = Duration::from_millis(8);
 
+/// Alternative to [`SEAL_DELAY`] that is shorter than most syncs, so that the snapshot replaces the
+/// log while the held entries are still being written.
+const BRIEF_SEAL_DELAY: Duration = Duration::from_micros(500);
+
 /// Groups of message kinds. A fault that draws a group delays all kinds in it.
 const KINDS: &[&[&str]] = &[
     &["append"],
@@ -79,7 +83,8 @@ struct Held {
 impl Stragglers {
     /// Begins to hold back messages to a node, or copies of them.
     pub(super) fn start(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
-        world.host_mut(node).volume_mut().set_seal_delay(SEAL_DELAY);
+        let is_brief = !id.number.is_multiple_of(2) && rng.random_bool(0.5);
+        world.host_mut(node).volume_mut().set_seal_delay(if is_brief { BRIEF_SEAL_DELAY } else { SEAL_DELAY });
         let shared = Rc::new(RefCell::new(Held { node: Some(node), ..Held::default() }));
         let (node, keeps_copies) = (Party::Node(node), rng.random_bool(0.3));
         let mut kinds: Vec<_> = KINDS.iter().filter(|_| rng.random_bool(0.25)).flat_map(|kinds| *kinds).collect();
