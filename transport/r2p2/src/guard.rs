@@ -63,7 +63,8 @@ impl Guard {
             decided.push(self);
             if *IS_TRACED {
                 // A single write, which the output of other threads cannot split.
-                let line = format!("guard {} decides in {}\n", self.name, std::thread::current().name().unwrap_or("a thread"));
+                let line =
+                    format!("guard {} decides in {}\n", self.name, std::thread::current().name().unwrap_or("a thread"));
                 eprint!("{line}");
             }
         });

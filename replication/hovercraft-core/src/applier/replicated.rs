@@ -432,7 +432,10 @@ impl Replicated {
     #[cold]
     pub(super) fn prepare_for_settings(&mut self, index: LogIndex, settings: &Settings) {
         if settings.timeline.begins_at(index) {
-            guard!("callback-at-start-of-timeline", self.apply_report().due <= self.sessions.time());
+            guard!(
+                "callback-at-start-of-timeline",
+                self.apply_report().due <= self.sessions.time() || self.sessions.has_ended()
+            );
             self.begin_timeline(settings.timeline);
             self.seed = seed_of(settings);
         }

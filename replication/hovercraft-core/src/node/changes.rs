@@ -337,6 +337,8 @@ impl Changes<'_> {
             Err(ChangeError::AlreadyMember(id).into())
         } else if boot_id == UNCLAIMED || owner == Some(boot_id) {
             Ok(self.raft().committed_membership().get(id).map_or(Change::None, |_| Change::Admitted(id)))
+        } else if guard!("join-over-later-incarnation", id.incarnation() > after) {
+            Err(ChangeError::Outdated(node).into())
         } else if owner == Some(UNCLAIMED) {
             // No process has had this identity, so it has no promises that this one could break.
             self.membership(&latest.with_addresses(&[(id, addresses)])?.claimed_by(id, boot_id))
@@ -353,9 +355,7 @@ impl Changes<'_> {
         let at = located.get(id).ok_or(ChangeError::Unknown(id.node()))?.addresses.peers;
         let has_name = applicant.name.is_some() && located.names.get(&id) == applicant.name.as_ref();
         let runs = id == self.config.me || self.must_lead()?.replicator().may_run(self.now, id);
-        if guard!("join-over-later-incarnation", id.incarnation() > applicant.after) {
-            Err(ChangeError::Outdated(id.node()).into())
-        } else if !applicant.join && at != applicant.addresses.peers && !has_name {
+        if !applicant.join && at != applicant.addresses.peers && !has_name {
             Err(ChangeError::Elsewhere(id, at).into())
         } else if runs {
             Err(ChangeError::StillRuns(id, at).into())

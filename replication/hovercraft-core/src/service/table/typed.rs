@@ -84,7 +84,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
             }
             if let Some(layouts) = &mut self.layouts {
                 if self.pairs.put(buffer, &layouts.encode((key, buffer), row)).is_none() {
-                    guard!("row-stays-in-earlier-layout", layouts.delete_earlier(buffer).is_some());
+                    let was_earlier = layouts.delete_earlier(buffer).is_some();
+                    guard!("row-stays-in-earlier-layout", was_earlier);
                 }
             } else {
                 let key_len = buffer.len();
