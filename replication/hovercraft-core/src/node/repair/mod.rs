@@ -404,7 +404,8 @@ mod tests {
 
     impl Damaged {
         fn new(membership: Membership, stored: Stored) -> Self {
-            let mut parts = Parts::new(|config| config.durable = true);
+            let mut parts = Parts::following(|config| config.durable = true);
+            parts.outputs();
             let config = Arc::new(NodeConfig { durable: true, ..NodeConfig::new(member(1), membership) });
             let restoration = Restoration::new(START, &config, stored).unwrap();
             let mut repair = Repair::new(&config, restoration, &mut parts.out).unwrap();
