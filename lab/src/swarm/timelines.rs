@@ -234,7 +234,7 @@ impl<'a> Phase<'a> {
             self.settle()?;
         }
 
-        // What the last restore or recovery has left behind may only show in later faults.
+        // Damage from the last restore or recovery may only show in later faults.
         self.begin_faults();
         for _ in 0..3 {
             self.disturb(100)?;

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::snapshot::SnapshotStore as _;
+use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::client::{BackupError, Copied};
 use hovercraft_runtime::storage::backups::{Backup, latest};
 use hovercraft_runtime::storage::files;
@@ -29,7 +30,8 @@ use crate::output::{Failure, say, tell, tell_progress};
         hovercraft cluster backup ./backup-monday\n  \
         hovercraft cluster backup ./backup --from 2      read from n2, to spare the leader")]
 pub(super) struct Args {
-    /// Directory for the backup. It may be new, or contain earlier backups, which are all kept.
+    /// Directory for the backup. It may be new, or contain earlier backups, which are all kept. Only
+    /// one backup at a time can write to it.
     #[arg(value_name = "DIRECTORY")]
     directory: PathBuf,
     /// Node to read from [default: the leader].
@@ -45,6 +47,11 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
+    let _lock = FileSnapshotStore::lock_backups(&files(), &args.directory).map_err(|error| match error {
+        StorageError::InUse(path) => Failure::new(format!("another process is using {}", path.display()))
+            .todo("Wait until the other backup has finished, or choose another directory."),
+        error => Failure::new(error),
+    })?;
     let mut snapshot_store =
         FileSnapshotStore::open_backups(&files(), &args.directory, args.resume).map_err(Failure::new)?;
     let earlier = snapshot_store.list();

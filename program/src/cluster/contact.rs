@@ -11,7 +11,7 @@ use hovercraft_runtime::client::{Operator, OperatorError};
 use hovercraft_runtime::config::ClusterConfig;
 
 use crate::command::{load_config, within};
-use crate::output::{Failure, say};
+use crate::output::{Failure, say, tell};
 use crate::place::find_config;
 
 /// Options of every `cluster` subcommand except `restore`.
@@ -49,6 +49,18 @@ impl Contact {
         let (config, timeout) = within(options.timeout, || load_config(&path))?;
         let operator = Operator::connect(&config.client_options()).map_err(Failure::new)?;
         Ok(Self { config, operator, timeout })
+    }
+}
+
+impl Drop for Contact {
+    /// Warns if the command had a choice, because the cluster with a leader may be an abandoned one.
+    fn drop(&mut self) {
+        if let Some((cluster, address)) = self.operator.ignored_cluster() {
+            tell(format_args!(
+                "warning: this command has ignored the node at {address}, which belongs to another cluster ({cluster}) \
+                 without a leader. Check with `hovercraft status` that the right cluster is serving"
+            ));
+        }
     }
 }
 

@@ -38,10 +38,11 @@ enum NewQuota {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let Contact { mut operator, timeout, config, .. } = Contact::new(&args.options)?;
+    let mut contact = Contact::new(&args.options)?;
+    let Contact { ref mut operator, timeout, ref config } = contact;
     let quota = match args.quota {
-        Some(NewQuota::Default) => set(&mut operator, None, timeout)?,
-        Some(NewQuota::Bytes(bytes)) => set(&mut operator, Some(bytes), timeout)?,
+        Some(NewQuota::Default) => set(operator, None, timeout)?,
+        Some(NewQuota::Bytes(bytes)) => set(operator, Some(bytes), timeout)?,
         None => {
             let report = operator.members(timeout / 2)?;
             let (_, leader) = report.leader.and_then(|node| report.membership.of_node(node)).ok_or_else(no_leader)?;
@@ -52,7 +53,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     // The quota is already set, so a failed check is no failure of the command.
     if args.quota.is_some()
-        && let Ok(interval) = Observer::new(&config).and_then(|mut observer| observer.observe())
+        && let Ok(interval) = Observer::new(config).and_then(|mut observer| observer.observe())
         && let Some(finding) = interval.nodes.iter().filter(|node| has_applied(node, quota)).find_map(quota_too_large)
     {
         tell(format_args!("warning: {}\n{}", finding.what, finding.todo));

@@ -4,11 +4,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
+use hovercraft_core::node::StatusReport;
+use hovercraft_runtime::client::OperatorError;
 use r2p2_udp::Clock;
 
 use super::contact::{Contact, Options, parse_node};
 use super::members;
 use crate::output::{Failure, tell};
+
+/// Time limit for the status of each other node. Most of them are dead.
+const OTHERS_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// LAST RESORT: continue with a single node after a majority was lost for good.
 ///
@@ -52,14 +57,12 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::new(format!("{node} still finds a leader from time to time, so nothing was changed"))
             .todo("Check `hovercraft cluster status`: a majority may be left."));
     };
-    tell(format_args!(
-        "warning: asking {node} to continue alone with its log up to entry {}, of which it knows {} to be committed; later \
-         writes that other nodes acknowledged are lost, and those nodes must not return with their data",
-        status.last, status.commit
-    ));
+    if status.leader == 0 {
+        warn_of_loss(&mut contact, node, &status);
+    }
     // The step cannot be undone, so its result is worth a second beyond the time limit.
     let timeout = end.since(clock.now()).max(Duration::from_secs(1));
-    let Some(report) = contact.operator.recover(node, address, timeout)? else {
+    let Some(report) = contact.operator.recover(node, address, timeout).map_err(explain)? else {
         return Err(Failure::new(format!("{node} has begun to continue alone, but does not lead yet"))
             .todo("Read its log, and wait with `hovercraft cluster wait`."));
     };
@@ -70,4 +73,35 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
          `hovercraft cluster add`.",
     );
     Ok(ExitCode::SUCCESS)
+}
+
+/// Says what `node` loses by continuing alone, and names the running nodes that have more.
+fn warn_of_loss(contact: &mut Contact, node: NodeId, status: &StatusReport) {
+    tell(format_args!(
+        "warning: asking {node} to continue alone with its log up to entry {}, of which it knows {} to be committed; later \
+         writes that other nodes acknowledged are lost, and those nodes must not return with their data",
+        status.last, status.commit
+    ));
+
+    let others = contact.config.nodes.iter().filter(|entry| entry.id != node.0);
+    for other in others.filter_map(|entry| contact.operator.status(entry.requests, OTHERS_TIMEOUT).ok()) {
+        if other.cluster == status.cluster && other.commit > status.last {
+            tell(format_args!(
+                "warning: n{} has committed entries up to {}, which {node} does not have. Keep its data, or take a \
+                 backup with `hovercraft cluster backup --from {0}`",
+                other.node, other.commit
+            ));
+        }
+    }
+}
+
+/// Unlike other commands, an unconfirmed recovery makes it dangerous to start the missing nodes.
+fn explain(error: OperatorError) -> Failure {
+    match error {
+        OperatorError::Undecided(_) => Failure::new("the recovery was not confirmed, and may have taken effect").todo(
+            "Keep the other nodes off, and repeat this command when the node answers. If you return to the old \
+             majority instead, follow \"Late commands\" in the security guide.",
+        ),
+        error => error.into(),
+    }
 }

@@ -1,6 +1,7 @@
 //! The rules that find a cluster's problems. Their thresholds are those of the
 //! Prometheus alerts.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
@@ -99,12 +100,22 @@ pub(crate) fn other_group<'a>(
 /// Unreplicated nodes behind a router are ignored, because each of them is a separate cluster by
 /// design.
 pub(crate) fn two_clusters<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<Finding> {
-    let mut known =
-        reports.into_iter().filter(|report| report.cluster != 0 && report.mode != Mode::Unreplicated.name());
-    let first = known.next()?;
-    let other = known.find(|report| report.cluster != first.cluster)?;
+    let mut clusters: BTreeMap<u64, Vec<&StatusReport>> = BTreeMap::new();
+    for report in reports.into_iter().filter(|report| report.cluster != 0 && report.mode != Mode::Unreplicated.name()) {
+        clusters.entry(report.cluster).or_default().push(report);
+    }
+    if clusters.len() < 2 {
+        return None;
+    }
+
+    let describe = |(cluster, reports): (&u64, &Vec<&StatusReport>)| {
+        let nodes: Vec<_> = reports.iter().map(|report| format!("n{}", report.node)).collect();
+        let term = reports.iter().map(|report| report.term).max().unwrap_or(0);
+        format!("{} to {cluster:016x}, in term {term}", nodes.join(", "))
+    };
+    let listed: Vec<_> = clusters.iter().map(describe).collect();
     let what =
-        format!("n{} and n{} belong to different clusters, and clients may reach either", first.node, other.node);
+        format!("the nodes belong to different clusters, and clients may reach any of them: {}", listed.join("; "));
     let todo = "Stop the nodes of the cluster that you do not want, and let them join with empty data directories.";
     Some(Critical.of("TwoClusters", what).todo(todo))
 }

@@ -41,9 +41,12 @@ pub fn schedule(options: &Options) -> Vec<Fault> {
     let mut faults = Vec::new();
     for &Profile { kind, name, pace: (every, lasts), count_max } in PROFILES {
         let mut rng = stream(options.seed, name, 0);
-        let mut at = Duration::ZERO;
+        let mut at = if options.tails && kind != FaultKind::Tail { options.tail_alone } else { Duration::ZERO };
         for number in 1..=count_max(options) {
             at += wait(&mut rng, options.fault_every * every);
+            if kind == FaultKind::Tail && number == 1 && !options.tail_alone.is_zero() {
+                at = at.min(options.tick * 5);
+            }
             let lasts = if lasts == 0 { Duration::ZERO } else { wait(&mut rng, options.fault_every * lasts) };
             let lasts = match kind {
                 FaultKind::Isolation => lasts + options.tick * 20,

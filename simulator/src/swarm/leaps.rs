@@ -8,6 +8,7 @@ use std::time::Duration;
 use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
 
 use super::recovery::HEAL_BOUND;
 use crate::World;
@@ -20,12 +21,19 @@ const DOUBLINGS: u32 = 13;
 const HORIZON: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// Number of leaps to pending timers at the end of a run. A timer often sets the next one.
-const FINAL_LEAPS: usize = 3;
+const FINAL_LEAPS: usize = 4;
 
 /// Leaps during the faults: to about the time of a distant timer, or else by a random time.
 pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
     let distant: Vec<_> = pending_timers(world).into_iter().filter(|(_, wait)| *wait > SHORTEST / 60).collect();
-    let by = match distant.get(rng.random_range(0..2 * distant.len().max(1))) {
+    // A leap past several deadlines ends the sessions first, which often cancels the timers. So the
+    // earliest timer is preferred.
+    let aim = match rng.random_range(0..4) {
+        0 | 1 => distant.first(),
+        2 => distant.choose(rng),
+        _ => None,
+    };
+    let by = match aim {
         // The timer fires in the following milliseconds, among requests and faults.
         Some((_, wait)) => *wait - Duration::from_micros(rng.random_range(0..20_000)),
         // Whole doublings, because floating-point functions differ between machines.
@@ -36,8 +44,10 @@ pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
 
 /// Ends a run by leaping past the timers that are still pending.
 pub(super) fn fire_remaining_timers(world: &mut World) {
-    for _ in 0..FINAL_LEAPS {
-        let Some((due, wait)) = pending_timers(world).pop() else { return };
+    for leap in 0..FINAL_LEAPS {
+        // The earliest timer gets a leap of its own, so that it may fire while its session lives.
+        let timers = pending_timers(world);
+        let Some(&(due, wait)) = (if leap == 0 { timers.first() } else { timers.last() }) else { return };
         world.leap(wait);
 
         let has_fired = |world: &mut World| {

@@ -309,6 +309,9 @@ pub struct Options {
     pub outage: Option<Duration>,
     /// Whether leaders are cut off together with all clients, which then send a burst.
     pub tails: bool,
+    /// Time for which the first of those faults has the cluster to itself. Other faults would
+    /// interrupt most of the elections and transfers that replace its tail.
+    pub tail_alone: Duration,
     /// Whether single machines lose their power with durability `os`; see [`Options::loses_power`].
     pub power_losses: bool,
     /// Whether bits flip in the journal batches that hold the term and the vote.
@@ -810,6 +813,7 @@ impl Options {
                 .chance("outage", if short_sessions || draw.chance("keep-alives", 0.2) { 0.2 } else { 0.03 })
                 .then(|| Duration::from_millis(*draw.pick("leaderless time", &[10, 10, 10, 1_000]))),
             tails: draw.chance("tails", 0.25),
+            tail_alone: Duration::ZERO,
             power_losses: draw.chance("power losses", 0.8),
             vote_rot: draw.chance("vote rot", 0.3),
         };
@@ -852,9 +856,9 @@ impl Options {
             // The former leader then receives a snapshot that ends within its divergent tail.
             options.retained_entries_max = options.retained_entries_max.min(super::traps::RETAINED_MAX);
             options.snapshot_after = 10;
-            if durable {
-                // That takes an election and a transfer, before the end of the faults frees the clients.
-                options.fault_time += options.tick * 30;
+            if durable && draw.chance("tail alone", 0.5) {
+                options.tail_alone = options.tick * 70;
+                options.fault_time += options.tail_alone;
             }
         }
         // Laggards must miss more than the log keeps, and their transfers must last.

@@ -215,12 +215,15 @@ impl<'a> SteadyStateCheck<'a> {
 
     /// Checks the time of day that a write sees.
     fn check_date(&mut self, world: &mut World) -> Result {
+        self.workload.check_sessions(self.options, world);
+        let earlier = self.workload.sessions.last_context();
         let before = self.workload.operations.len();
         self.call(world, world.clients().count() - 1, Kind::Write)?;
         self.workload.check_sessions(self.options, world);
-        // The service never sees the write of a client with another interface.
+        // The service never sees the write of a client with another interface, or one that its
+        // idempotency key answers above the quota.
         let is_executed = self.workload.operations[before..].last().is_some_and(|write| !write.is_refused());
-        let context = self.workload.sessions.last_context().filter(|_| is_executed);
+        let context = self.workload.sessions.last_context().filter(|context| is_executed && Some(*context) != earlier);
         let (Some(context), Some(members)) = (context, world.members()) else { return Ok(()) };
         // The leader may still count the clock of a dead voter, as it was long ago.
         let clocks = members

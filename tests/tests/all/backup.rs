@@ -61,6 +61,12 @@ fn a_damaged_backup_is_refused() {
     old.cluster(&["backup", &backup]).good();
     let nowhere = old.cluster(&["backup", &scratch.path("other"), "--from", "9"]);
     assert!(nowhere.bad(1).contains("no such node"), "{nowhere:?}");
+    // Two backups at once would damage each other.
+    let running = std::fs::File::open(&backup).expect("the directory can be opened");
+    running.try_lock().expect("the finished backup has released its lock");
+    let second = old.cluster(&["backup", &backup]);
+    assert!(second.bad(1).contains("another process is using"), "{second:?}");
+    drop(running);
     // The new cluster has a key of its own, so the old one has to be named.
     let key = scratch.path("old.key");
     std::fs::copy(old.directory.join("run/key"), &key).expect("the key can be copied");

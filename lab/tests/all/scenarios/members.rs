@@ -355,7 +355,7 @@ fn impossible_changes_are_refused_with_a_reason() {
     assert_eq!(s.remove(9), Err(because(ChangeError::Unknown(NodeId(9)))));
     assert_eq!(s.request_transfer(Some(9)), Err(because(ChangeError::Unknown(NodeId(9)))));
     s.repeat("the node is admitted", |world| world.admit(2, false));
-    assert_eq!(s.request_transfer(Some(2)), Err(because(ChangeError::NotCaughtUp(n2))));
+    assert_eq!(s.request_transfer(Some(2)), Err(because(ChangeError::NotVoter(n2))));
     let there = s.command(|node, now| node.admit(now, &Applicant::announced(NodeId(3), addresses(2), false)));
     assert_eq!(there, Err(because(ChangeError::AddressTaken(n2))));
     assert_eq!(s.remove(1), Err(because(ChangeError::LastVoter(n1))), "a learner does not count as a voter");

@@ -47,7 +47,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         None => {
             let mut contact = Contact::new(&args.options)?;
             let state = StoredState::of_cluster(contact.operator.service(contact.timeout)?);
-            ("the cluster", (contact.config, state))
+            ("the cluster", (contact.config.clone(), state))
         }
     };
     let in_force = state.in_force().ok_or_else(|| Failure::new(format!("{subject} names no service")))?;

@@ -481,7 +481,9 @@ impl Consensus {
             !self.is_leader() && self.is_voter() && self.membership.has_three_voters(),
             "two are a majority of three"
         );
-        let (verified, persisted, commit) = (self.verified(), self.persisted(), self.commit());
+        let verified = self.verified();
+        let persisted = self.persisted();
+        let commit = self.commit();
         guard!("early-commit-beyond-leader-disk", verified.min(persisted) > leader_persisted.max(commit));
         guard!("early-commit-beyond-verified", leader_persisted.min(persisted) > verified.max(commit));
         guard!("early-commit-beyond-own-disk", leader_persisted.min(verified) > persisted.max(commit));

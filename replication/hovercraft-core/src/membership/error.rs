@@ -49,7 +49,7 @@ pub enum ChangeError {
     /// The group has the maximum number of members.
     #[error("a group has at most {max} members, learners included; remove one first", max = super::MEMBERS_MAX)]
     Full,
-    /// The learner has not caught up with the log.
-    #[error("{0:?} has not caught up yet; it becomes a voter automatically when it has")]
-    NotCaughtUp(MemberId),
+    /// The member is not a voter.
+    #[error("{0:?} is not a voter, so it cannot lead; `hovercraft cluster members` shows its role")]
+    NotVoter(MemberId),
 }

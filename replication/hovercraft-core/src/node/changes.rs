@@ -396,11 +396,7 @@ impl Changes<'_> {
             Some(to) if to == self.config.me.node() => Ok(Change::None),
             Some(to) => {
                 let (id, member) = self.raft().membership().of_node(to).ok_or(ChangeError::Unknown(to))?;
-                if member.role.is_incoming() {
-                    Ok(Change::Transfer(id))
-                } else {
-                    Err(ChangeError::NotCaughtUp(id).into())
-                }
+                if member.role.is_incoming() { Ok(Change::Transfer(id)) } else { Err(ChangeError::NotVoter(id).into()) }
             }
         }
     }
@@ -741,7 +737,7 @@ fn reason(error: &CommandError) -> RefusalReason {
         ) => RefusalReason::Conflict,
         CommandError::Change(ChangeError::LastVoter(_)) => RefusalReason::LastVoter,
         CommandError::Change(ChangeError::NoQuorum(..)) => RefusalReason::NoQuorum,
-        CommandError::Change(ChangeError::Full | ChangeError::NotCaughtUp(_)) => RefusalReason::Other,
+        CommandError::Change(ChangeError::Full | ChangeError::NotVoter(_)) => RefusalReason::Other,
     }
 }
 

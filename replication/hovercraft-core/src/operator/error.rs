@@ -70,7 +70,7 @@ pub enum OperatorError {
     /// The node belongs to another cluster than the one that the command has chosen.
     #[error(
         "the node at {address} belongs to another cluster ({found}) than the one this command is for ({chosen}); \
-         `hovercraft status` shows the cluster of each node"
+         `hovercraft status` lists the nodes of each cluster"
     )]
     OtherCluster {
         /// The address asked.
@@ -80,10 +80,10 @@ pub enum OperatorError {
         /// The chosen cluster.
         chosen: ClusterId,
     },
-    /// Two clusters have a leader. Each is given with the address of a node that has reported it.
+    /// Two clusters have a leader. Each is given with the address of its leader.
     #[error(
-        "two clusters have a leader: {} at {}, and {} at {}. Stop the nodes of the one that you do not want, or use a \
-         configuration that only lists the other",
+        "two clusters have a leader: {} at {}, and {} at {}. `hovercraft status` lists their nodes. Stop those of \
+         the one that you do not want, or use a configuration that only lists the other",
         .0[0].0, .0[0].1, .0[1].0, .0[1].1
     )]
     TwoClusters([(ClusterId, Address); 2]),

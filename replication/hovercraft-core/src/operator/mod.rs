@@ -190,6 +190,12 @@ impl<T: Transport> Operator<T> {
         self.target.choose(ClusterId::UNKNOWN);
     }
 
+    /// Returns another cluster of the group that has answered when this operator chose its cluster,
+    /// and the address of one of its nodes.
+    pub const fn ignored_cluster(&self) -> Option<(ClusterId, Address)> {
+        self.target.ignored()
+    }
+
     /// Returns the transport.
     pub(crate) fn transport_mut(&mut self) -> &mut T {
         &mut self.transport
@@ -712,7 +718,8 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// [`OperatorError::HasLeader`] if any node of the group reports a leader, and the errors of
     /// [`Operator::command_to`]. If the node's state changes before the command arrives, the command is
-    /// refused and not repeated, because the majority may have returned.
+    /// refused and not repeated, because the majority may have returned. After
+    /// [`OperatorError::Undecided`], the node may have recovered, or still do so.
     pub async fn recover(
         &mut self,
         node: NodeId,
@@ -737,9 +744,14 @@ impl<T: Transport> Operator<T> {
             }
         }
 
-        self.send(address, &AdminCommand::Recover(node.into()), seen.precondition(), timeout).await?;
+        // From here on, the node may have acted although its replies are lost.
+        let undecided =
+            |error: OperatorError| if error.is_silence() { OperatorError::Undecided(Box::new(error)) } else { error };
+        self.send(address, &AdminCommand::Recover(node.into()), seen.precondition(), timeout)
+            .await
+            .map_err(undecided)?;
         loop {
-            let report = self.members_of(address, end.since(self.now()).max(STEADY)).await?;
+            let report = self.members_of(address, end.since(self.now()).max(STEADY)).await.map_err(undecided)?;
             if has_recovered(&report) {
                 return Ok(Some(report));
             }

@@ -14,15 +14,21 @@ use crate::id::{ClusterId, GroupId};
 pub(super) struct Target {
     group: GroupId,
     cluster: ClusterId,
+    /// Another cluster of the group that has answered, and the address of one of its nodes.
+    ignored: Option<(ClusterId, Address)>,
 }
 
 impl Target {
     pub(super) const fn new(group: GroupId) -> Self {
-        Self { group, cluster: ClusterId::UNKNOWN }
+        Self { group, cluster: ClusterId::UNKNOWN, ignored: None }
     }
 
     pub(super) fn is_chosen(self) -> bool {
         self.cluster != ClusterId::UNKNOWN
+    }
+
+    pub(super) const fn ignored(self) -> Option<(ClusterId, Address)> {
+        self.ignored
     }
 
     /// Chooses `cluster`. With [`ClusterId::UNKNOWN`], the next reports decide again.
@@ -43,11 +49,14 @@ impl Target {
         };
 
         if let Some((other_at, other)) = candidates.find(|(_, other)| !other.cluster.agrees_with(first.cluster)) {
-            return Err(OperatorError::TwoClusters([(first.cluster, *first_at), (other.cluster, *other_at)]));
+            return Err(OperatorError::TwoClusters([leader_of(*first_at, first), leader_of(*other_at, other)]));
         }
         if !self.cluster.is_complete() {
             self.cluster = first.cluster;
         }
+
+        let other = reports.iter().find(|(_, report)| report.group == self.group && !self.includes(report));
+        self.ignored = self.ignored.or(other.map(|(address, report)| (report.cluster, *address)));
         Ok(())
     }
 
@@ -72,6 +81,11 @@ impl Target {
         }
         Ok(())
     }
+}
+
+/// Returns the cluster and the leader's address in a `report` that came from `address`.
+fn leader_of(address: Address, report: &MembersReport) -> (ClusterId, Address) {
+    (report.cluster, report.leader().map_or(address, |(_, leader)| leader.addresses.requests))
 }
 
 #[cfg(test)]
@@ -101,6 +115,7 @@ mod tests {
 
         let serving = report(3, 1, 8, Some(3));
         target.choose_among(&[leaderless, serving.clone()]).unwrap();
+        assert_eq!(target.ignored(), Some((ClusterId(7), Address::new([10, 0, 0, 1], 1))));
         let elected_later = report(1, 1, 7, Some(1));
         target.choose_among(std::slice::from_ref(&elected_later)).unwrap();
         assert!(target.check(serving.0, &serving.1).is_ok());

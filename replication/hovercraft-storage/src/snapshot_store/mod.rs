@@ -9,6 +9,7 @@ pub(crate) mod format;
 mod tests;
 mod writer;
 
+use std::fmt::Debug;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use self::format::{HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, r
 pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
 use crate::Safety;
-use crate::directory::{create_directory, is_of_volume, names_in, parent};
+use crate::directory::{create_directory, is_of_volume, lock, names_in, parent};
 use crate::file_system::{Access, File, Files, Kind};
 use crate::space::check_growth;
 
@@ -96,6 +97,16 @@ impl FileSnapshotStore {
         // the node relies on that snapshot, and removes the entries in it from its journal.
         snapshot_store.sync_directory()?;
         Ok(snapshot_store)
+    }
+
+    /// Locks a directory of backups until the result is dropped, and creates it if necessary. Two
+    /// processes that receive into one directory would mix their chunks.
+    ///
+    /// # Errors
+    /// [`StorageError::InUse`] if another process holds the lock, and as for [`open`](Self::open).
+    pub fn lock_backups(files: &Files, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
+        create_directory(files, path, Safety::Synced)?;
+        lock(files, path)
     }
 
     /// Opens a directory of backups, or creates one. The files in it belong to the operator, so

@@ -180,7 +180,8 @@ impl Leader {
     /// also false if the log has set a newer service version or data format than this program
     /// knows. In that case the node stops when it executes the entry with that setting.
     pub(super) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
-        let (settings, service) = (replica.raft().settings(), &self.config.service);
+        let settings = replica.raft().settings();
+        let service = &self.config.service;
         !guard!("order-before-founding", !peers.has_own_settings(replica.raft()))
             && !guard!("order-for-later-version", settings.service_version() > service.version())
             && !guard!("order-for-later-format", settings.service.format() > service.own().format())

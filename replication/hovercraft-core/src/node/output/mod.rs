@@ -131,7 +131,7 @@ pub enum StopReason {
     /// storage), so this identity is obsolete.
     #[error(
         "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
-         since then. If that incarnation is no longer running, start this node again: it sets its old data aside and \
+         since then. If that incarnation is no longer running, this node's next start sets its old data aside and \
          rejoins (protocol.md §7.5)"
     )]
     OtherIncarnation {
