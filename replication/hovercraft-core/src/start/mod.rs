@@ -124,7 +124,7 @@ pub struct StartConfig {
     pub versions: Arc<Versions>,
     /// Random number that this process has drawn. If the node joins as a new member, this number
     /// permanently identifies its copy of the replicated state. It never equals the reserved value
-    /// [`UNCLAIMED`](crate::membership::UNCLAIMED).
+    /// [`UNCLAIMED`].
     pub boot_id: u64,
     /// The parts of the node's status report that the caller must supply, such as the replication
     /// mode and the durability policy.
