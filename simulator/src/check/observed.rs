@@ -183,7 +183,7 @@ impl Machine for Observed {
         self.machine.quota_filter()
     }
 
-    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
         let is_repeated = self.machine.repeat_reply(context, request, reply);
         if is_repeated && let Some(log) = &self.log {
             lock(log).repeated(request, CallResult::of(reply));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hovercraft_core::Mode;
 use hovercraft_core::applier::OVER_QUOTA;
 use hovercraft_core::node::QuotaStatus;
-use hovercraft_core::service::{Typed, decode, encode, with_key};
+use hovercraft_core::service::{KEY_EXPIRY, Typed, decode, encode, with_key};
 use lab::Scenario;
 use lab::blobs::Blobs;
 use lab::blobs::Request::{self, Clear, Count, Delete, Put};
@@ -145,4 +145,17 @@ fn a_burst_of_large_writes_overshoots_by_little() {
     }
     let executed = (0..CLIENTS).filter_map(|client| rows(s.client(client).end(1).remove(0).outcome)).count();
     assert_eq!(executed, (1 << 20) / 50_000);
+}
+
+/// The simulator replays only the calls that can change the state, so a refusal must change nothing.
+#[test]
+fn a_refused_write_expires_no_idempotency_key() {
+    let mut s = cluster(3, |_| {});
+    let keyed = |key: u32| with_key(&encode(&put(key)), &key.to_string());
+    assert_eq!(call(&mut s, keyed(1)), Some(1));
+    set_quota(&mut s, Some(0));
+
+    s.leap(KEY_EXPIRY);
+    s.run_for(5 * SECOND);
+    assert_eq!([2, 1].map(|key| call(&mut s, keyed(key))), [None, Some(1)]);
 }

@@ -180,3 +180,24 @@ fn an_unresponsive_node_is_sent_no_reads_for_a_while() {
     // A retransmission goes to all three nodes.
     assert!(requests.hits() <= 100 + 3 * 3, "{}", requests.hits());
 }
+
+/// Executed reads keep their slots until the next entry, which only another read would cause.
+#[test]
+fn an_idle_node_admits_a_read_after_a_burst_has_filled_its_queue() {
+    let setup = cluster(1).with(|config| {
+        config.node.limits.direct_reads_max = 4;
+        config.client.bundle_max = 4;
+    });
+    let mut s = setup.registers();
+    let [node] = s.cast();
+    s.client(1).value(Get(1));
+
+    for burst in [2, 4, 4, 4, 4] {
+        s.client(1).begin_together(vec![Get(1); burst]);
+        s.client(1).values(burst);
+
+        let dropped = s.counters(node).direct_reads_dropped_full;
+        s.client(1).value(Get(1));
+        assert_eq!(s.counters(node).direct_reads_dropped_full, dropped);
+    }
+}

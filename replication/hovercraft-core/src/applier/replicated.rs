@@ -539,7 +539,7 @@ impl Replicated {
 
     /// Writes the reply that is stored under the request's idempotency key, and returns whether
     /// there is one. The leader may have refused the request because decoding it panics.
-    pub(super) fn repeat_reply(&mut self, context: &QueryContext, body: &[u8], reply: &mut Reply) -> bool {
+    pub(super) fn repeat_reply(&self, context: &QueryContext, body: &[u8], reply: &mut Reply) -> bool {
         catch(|| self.service.repeat_reply(context, body, reply)).unwrap_or(false)
     }
 

@@ -164,12 +164,12 @@ impl Reads {
         out: &mut Outbox,
     ) {
         self.executed(applied);
-        // Only a later entry frees the room of executed reads, and in an idle group only a read
-        // causes one.
-        let count_max = self.config.limits.direct_reads_max;
-        let busy_limits = (capacity.min(count_max), self.config.limits.window_bytes_max);
+        // Only a later entry frees the slots of executed reads, and in an idle group only a read
+        // causes one. So an idle node admits any read, and the last slot is reserved for it.
+        let limits = &self.config.limits;
+        let busy_limits = (capacity.min(limits.direct_reads_max.saturating_sub(1)), limits.window_bytes_max);
         head.for_each_operation(body, |request, body| {
-            let (count_max, bytes_max) = if self.is_idle(applied) { (count_max, usize::MAX) } else { busy_limits };
+            let (count_max, bytes_max) = if self.is_idle(applied) { (usize::MAX, usize::MAX) } else { busy_limits };
             if self.add(Read { request, body, at: arrival.began, mark }, count_max, bytes_max) {
                 out.counters_mut().direct_reads_received += 1;
             } else {

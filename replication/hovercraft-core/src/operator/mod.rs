@@ -142,11 +142,10 @@ impl Attempts {
     /// than at its first attempt.
     fn precondition(&mut self, command: &AdminCommand, report: &MembersReport) -> Result<Precondition, OperatorError> {
         let membership = &report.membership;
-        let (node, incarnations) = match command {
-            // A present member does not count, because it may be the result of this command.
-            AdminCommand::Add(application) => (application.announced_node(), membership.removed.clone()),
-            AdminCommand::Remove(node) => (node_id(*node).ok(), membership.last_incarnations()),
-            _ => (None, BTreeMap::new()),
+        let node = match command {
+            AdminCommand::Add(application) => application.announced_node(),
+            AdminCommand::Remove(node) => node_id(*node).ok(),
+            _ => None,
         };
         let Some(node) = node else {
             return Ok(report.precondition());
@@ -156,7 +155,12 @@ impl Attempts {
             return Ok(Precondition::default());
         }
 
-        let current = incarnations.get(&node).copied().unwrap_or(Incarnation(0));
+        let current = match command {
+            // A present member does not count, because it may be the result of this command.
+            AdminCommand::Add(_) => membership.removed.get(&node).copied(),
+            _ => membership.last_incarnations().get(&node).copied(),
+        };
+        let current = current.unwrap_or(Incarnation(0));
         if current > *self.incarnation.get_or_insert(current) {
             return Err(OperatorError::OtherIncarnation(node));
         }
@@ -957,9 +961,9 @@ fn reports_for(target: Target, replies: &Replies) -> Vec<(Address, MembersReport
 /// Returns why none of the `asked` addresses has reported a membership, given their `refusals`.
 fn explain_absence(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> OperatorError {
     // A few nodes of another group or cluster do not explain why the others are silent.
-    let strangers = refusals.iter().filter(|refusal| !refusal.is_silence()).count();
-    let are_most_strangers = 2 * strangers > asked.len();
-    refusals.retain(|refusal| refusal.is_silence() != are_most_strangers);
+    let foreign = refusals.iter().filter(|refusal| !refusal.is_silence()).count();
+    let are_most_foreign = 2 * foreign > asked.len();
+    refusals.retain(|refusal| refusal.is_silence() != are_most_foreign);
     refusals.into_iter().next().unwrap_or(OperatorError::NoReply { asked })
 }
 

@@ -17,7 +17,7 @@ pub struct Overview {
     members: MembersReport,
     statuses: Vec<StatusReport>,
     /// Reports from members' addresses at which a node of another group or cluster is running.
-    strangers: Vec<StatusReport>,
+    foreign: Vec<StatusReport>,
 }
 
 /// The result of checking whether a node can be stopped safely, that is, whether the remaining
@@ -37,9 +37,8 @@ impl Overview {
         let belongs = |status: &StatusReport| {
             status.group == members.group.0 && ClusterId(status.cluster).agrees_with(members.cluster)
         };
-        let (statuses, strangers) =
-            statuses.into_iter().partition(|status| belongs(status) || members.is_unreplicated());
-        Self { members, statuses, strangers }
+        let (statuses, foreign) = statuses.into_iter().partition(|status| belongs(status) || members.is_unreplicated());
+        Self { members, statuses, foreign }
     }
 
     /// The membership and its leader.
@@ -105,8 +104,8 @@ impl Overview {
                 absent.0
             ));
         }
-        let is_stranger = |node: &NodeId| !membership.expects(*node);
-        reasons.extend(node.filter(is_stranger).map(|node| format!("{node} is not a member")));
+        let is_unknown = |node: &NodeId| !membership.expects(*node);
+        reasons.extend(node.filter(is_unknown).map(|node| format!("{node} is not a member")));
         let members = membership.members.keys().filter(|id| is_meant(id.node()));
         reasons.extend(members.filter_map(|id| self.unready_member(*id)));
         reasons
@@ -194,7 +193,7 @@ impl Overview {
             return Some(alarm);
         }
         let reason = match self.status(id.node()) {
-            None if self.strangers.iter().any(|status| status.node == u32::from(id.node())) => {
+            None if self.foreign.iter().any(|status| status.node == u32::from(id.node())) => {
                 Some("a node of another cluster runs at its address".to_owned())
             }
             None => Some("it does not answer".to_owned()),

@@ -108,10 +108,10 @@ mod tests {
     fn the_cluster_with_a_leader_is_chosen_once() {
         let mut target = Target::new(GroupId(1));
         let leaderless = report(1, 1, 7, None);
-        let stranger = report(2, 2, 9, Some(1));
-        target.choose_among(&[leaderless.clone(), stranger.clone()]).unwrap();
+        let foreign = report(2, 2, 9, Some(1));
+        target.choose_among(&[leaderless.clone(), foreign.clone()]).unwrap();
         assert!(!target.is_chosen());
-        assert!(matches!(target.check(stranger.0, &stranger.1), Err(OperatorError::OtherGroup { .. })));
+        assert!(matches!(target.check(foreign.0, &foreign.1), Err(OperatorError::OtherGroup { .. })));
 
         let serving = report(3, 1, 8, Some(3));
         target.choose_among(&[leaderless, serving.clone()]).unwrap();

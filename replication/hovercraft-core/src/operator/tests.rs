@@ -15,17 +15,17 @@ fn address(node: u16) -> Address {
     Address::new([10, 0, 0, 1], 7000 + node)
 }
 
-/// A network in which only the `strangers` answer, which are nodes of group 1.
+/// A network in which only the `foreign` nodes answer, which belong to group 1.
 struct Network {
     now: Instant,
     endpoint: Endpoint,
-    strangers: Vec<Address>,
+    foreign: Vec<Address>,
 }
 
 impl Network {
-    /// Answers a query for the members, and panics if a stranger gets any other request.
+    /// Answers a query for the members, and panics if a foreign node gets any other request.
     fn deliver(&mut self, to: Address, packet: &[u8]) {
-        if !self.strangers.contains(&to) {
+        if !self.foreign.contains(&to) {
             return;
         }
         let mut server = Server::new(ServerConfig::default());
@@ -35,7 +35,7 @@ impl Network {
             let request = AdminRequest::new(request.from, request.message);
             assert!(matches!(request.decode(), Ok(AdminMessage::Query(Query::Members))), "only queries are sent");
 
-            let reply = report_of_stranger().encode();
+            let reply = foreign_report().encode();
             request.respond(1, &reply, BASE_PACKET_MAX, &mut |packet| {
                 self.endpoint.handle_datagram(self.now, to, &packet);
             });
@@ -70,7 +70,7 @@ impl Transport for Network {
 }
 
 /// Returns the report of group 1, whose nodes have the same ids and addresses as those of group 2.
-fn report_of_stranger() -> MembersReport {
+fn foreign_report() -> MembersReport {
     let voter = |node| {
         let addresses = Addresses { peers: address(100 + node), requests: address(node), group_requests: None };
         (MemberId::new(NodeId(node), Incarnation(1)), addresses)
@@ -85,9 +85,9 @@ fn report_of_stranger() -> MembersReport {
     }
 }
 
-/// Returns an operator of group 2 with four configured nodes. Group 1 answers at the addresses of
-/// the first `strangers`, and the others are silent.
-fn operator_among(strangers: u16) -> Operator<Network> {
+/// Returns an operator of group 2 with four configured nodes. Group 1 answers at the first `foreign`
+/// addresses, and the others are silent.
+fn operator_among(foreign: u16) -> Operator<Network> {
     let contacts = Contacts {
         group_id: GroupId(2),
         epoch: u64::MAX,
@@ -98,7 +98,7 @@ fn operator_among(strangers: u16) -> Operator<Network> {
     Operator::new(Network {
         now: Instant::ZERO,
         endpoint: Endpoint::new(ClientConfig { sessions: false, ..ClientConfig::default() }, contacts, 1),
-        strangers: (1..=strangers).map(address).collect(),
+        foreign: (1..=foreign).map(address).collect(),
     })
 }
 
@@ -122,10 +122,10 @@ fn no_command_is_sent_to_another_group() {
 }
 
 #[test]
-fn only_a_majority_of_strangers_explains_why_no_member_answers() {
-    for strangers in [1, 2] {
-        let error = error_of(operator_among(strangers).members(TIMEOUT));
-        assert!(matches!(error, OperatorError::NoReply { .. }), "{strangers} strangers: {error}");
+fn only_a_majority_of_foreign_nodes_explains_why_no_member_answers() {
+    for foreign in [1, 2] {
+        let error = error_of(operator_among(foreign).members(TIMEOUT));
+        assert!(matches!(error, OperatorError::NoReply { .. }), "{foreign} foreign nodes: {error}");
     }
     let error = error_of(operator_among(3).members(TIMEOUT));
     assert!(matches!(error, OperatorError::OtherGroup { .. }), "{error}");

@@ -219,8 +219,8 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
-        if let InForce::Previous(previous) = &mut self.2 {
+    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+        if let InForce::Previous(previous) = &self.2 {
             return previous.repeat_reply(context, request, reply);
         }
         let Some((_, Some(key))) = self.known(request) else { return false };
@@ -232,8 +232,11 @@ impl<S: Service> StateMachine for Typed<S> {
             return previous.apply(context, request, reply);
         }
         let Some((value, key)) = self.known(request) else { return refuse_unknown(context, reply) };
-        if key.is_some_and(|key| self.1.repeat(context, key, request, reply)) {
-            return;
+        if let Some(key) = key {
+            self.1.expire(context.now());
+            if self.1.repeat(context, key, request, reply) {
+                return;
+            }
         }
         let _layouts = self.2.enter();
         encode_into(&self.0.apply(value, &mut context.with_events()), reply);

@@ -105,15 +105,19 @@ impl Executed {
 }
 
 impl IdempotencyTable {
-    /// If a write with the idempotency key `key` was executed before, writes its stored reply, or
-    /// an error if the requests differ. Returns false if the key is unknown, so that the write must
-    /// be executed.
-    pub(super) fn repeat(&mut self, at: &QueryContext, key: &str, request: &[u8], reply: &mut Reply) -> bool {
+    /// Forgets the keys that are older than [`KEY_EXPIRY`].
+    pub(super) fn expire(&mut self, now: Instant) {
         while let Some((_, oldest)) = self.executed.first_key_value()
-            && at.now().since(oldest.at) >= KEY_EXPIRY
+            && now.since(oldest.at) >= KEY_EXPIRY
         {
             self.forget_oldest_of(oldest.owner);
         }
+    }
+
+    /// If a write with the idempotency key `key` was executed before, writes its stored reply, or
+    /// an error if the requests differ. Returns false if the key is unknown, so that the write must
+    /// be executed.
+    pub(super) fn repeat(&self, at: &QueryContext, key: &str, request: &[u8], reply: &mut Reply) -> bool {
         let (key, request) = identify(at, key, request);
         let Some(number) = self.owners.get(&owner(at)).and_then(|share| share.by_key.get(key)) else { return false };
         let executed = &self.executed[number];
@@ -261,6 +265,7 @@ mod tests {
     /// Asks for a key, and returns the repeated reply.
     fn repeated(table: &mut IdempotencyTable, now: Instant, key: &str, request: &[u8]) -> Option<Vec<u8>> {
         let mut reply = Reply::new(KEY_BYTES_MAX);
+        table.expire(now);
         table.repeat(&by(7, now), key, request, &mut reply).then(|| reply.as_bytes().to_vec())
     }
 

@@ -47,7 +47,7 @@ pub trait Machine: Any + Send {
     /// Returns [`StateMachine::allow_over_quota`], with the arguments of the [classifier](Self::classifier).
     fn quota_filter(&self) -> fn(u32, &[u8]) -> bool;
     /// Answers a duplicate by its idempotency key; see [`StateMachine::repeat_reply`].
-    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool;
+    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool;
     /// Executes a write; see [`StateMachine::apply`].
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
     /// Executes a read; see [`StateMachine::query`].
@@ -143,7 +143,7 @@ impl<M: StateMachine> Machine for Adapter<M> {
         M::allow_over_quota_in
     }
 
-    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
         self.0.repeat_reply(context, request, reply)
     }
 

@@ -159,7 +159,7 @@ pub trait StateMachine: Send + 'static {
     /// Writes the reply that is stored under the idempotency key of `request`, and returns whether
     /// there is one. Never executes the request.
     #[doc(hidden)]
-    fn repeat_reply(&mut self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
         let _ = (context, request, reply);
         false
     }
