@@ -1,7 +1,7 @@
 //! Long and short operations on a node with 8 cores, in virtual time, beside queueing theory.
 //!
 //! It first measures the costs of dispatch and hand-over on this machine, and the model charges
-//! them. The argument `recorded` selects those of docs/performance/models.md instead. An
+//! them. The argument `recorded` selects those of docs/reference/performance/models.md instead. An
 //! argument that ends in `.svg` is the path of a chart.
 
 use std::time::Duration;

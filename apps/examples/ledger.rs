@@ -1,4 +1,4 @@
-//! A payments ledger whose state is in tables. docs/tables.md explains it.
+//! A payments ledger whose state is in tables. docs/guide/tables.md explains it.
 //!
 //! ```console
 //! $ cargo run --release --example ledger -- up --data ./data

@@ -39,7 +39,7 @@ use self::workload::{WorkloadOptions, Workloads, workloads};
 /// Each run undergoes statistical checks: the system kept up with the offered load, was in a steady
 /// state, and the samples are independent. A run that fails a check is repeated. If it keeps
 /// failing, its percentiles are marked as uncertain with ~, and the report gives the reasons.
-/// docs/measuring.md explains every figure.
+/// docs/operations/measuring.md explains every figure.
 #[derive(clap::Args, Debug)]
 struct Args<S: Subcommands> {
     #[command(subcommand)]

@@ -26,14 +26,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The cluster does not serve. `hovercraft doctor` lists what each node reports.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#notserving'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#notserving'
 
       - alert: HovercraftReplicaDiverged
         expr: hovercraft_node_diverged == 1 or increase(hovercraft_node_states_diverged_total[1h]) > 0
         labels: {severity: critical}
         annotations:
           summary: 'The state of n{{ $labels.node }} has differed from that of other replicas.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#replicadiverged'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#replicadiverged'
 
       - alert: HovercraftServiceHalted
         expr: hovercraft_node_halted_index > 0 unless on (job) hovercraft:serving == 0
@@ -41,7 +41,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The service on n{{ $labels.node }} has panicked on entry {{ printf "%.0f" $value }}.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#servicehalted'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#servicehalted'
 
       - alert: HovercraftNodeDown
         expr: |
@@ -54,7 +54,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.instance "A voter" }} does not answer.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#nodedown'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#nodedown'
 
       - alert: HovercraftNodeBehind
         expr: |
@@ -65,7 +65,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'n{{ $labels.node }} does not keep up with the leader.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#nodebehind'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#nodebehind'
 
       - alert: HovercraftNodeDeaf
         expr: |
@@ -75,7 +75,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Requests to all nodes do not reach n{{ $labels.node }}.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#nodedeaf'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#nodedeaf'
 
       - alert: HovercraftPacketLoss
         expr: |
@@ -86,7 +86,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'n{{ $labels.node }} misses {{ humanizePercentage $value }} of the requests.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#packetloss'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#packetloss'
 
       - alert: HovercraftDiskSlow
         expr: |
@@ -96,7 +96,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A sync takes more than 25 ms on the disk of n{{ $labels.node }}.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#diskslow'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#diskslow'
 
       - alert: HovercraftDiskNearlyFull
         expr: hovercraft_disk_available_bytes / hovercraft_disk_size_bytes < 0.1
@@ -104,14 +104,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The disk of n{{ $labels.node }} has {{ humanizePercentage $value }} left.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#disknearlyfull'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#disknearlyfull'
 
       - alert: HovercraftDiskLacksRoom
         expr: max_over_time(hovercraft_node_missing_room_bytes[2m]) > 0
         labels: {severity: warning}
         annotations:
           summary: 'The disk of n{{ $labels.node }} lacks at least {{ humanize1024 $value }}B of room.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#disklacksroom'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#disklacksroom'
 
       - alert: HovercraftQuotaNearlyFull
         expr: max by (job) (hovercraft_node_quota_used_bytes / hovercraft_node_quota_bytes) >= 0.8
@@ -119,7 +119,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The tables take {{ humanizePercentage $value }} of the quota, above which writes are refused.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#quotanearlyfull'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#quotanearlyfull'
 
       - alert: HovercraftDiskDamaged
         expr: |
@@ -128,14 +128,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'n{{ $labels.node }} has found damaged data on its disk.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#diskdamaged'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#diskdamaged'
 
       - alert: HovercraftSnapshotFailed
         expr: increase(hovercraft_node_snapshots_failed_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: 'The service on n{{ $labels.node }} could not write its state into a snapshot.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#snapshotfailed'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#snapshotfailed'
 
       # An overloaded cluster is healthy. Its clients wait, so the alert is about capacity.
       - alert: HovercraftOverloaded
@@ -151,7 +151,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: 'The cluster is overloaded. The dashboard shows the waits on each node.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#overloaded'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#overloaded'
 
       - alert: HovercraftOperationsSlow
         expr: |
@@ -163,14 +163,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ humanizePercentage $value }} of the operations are slow.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#operationsslow'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#operationsslow'
 
       - alert: HovercraftLeaderFlapping
         expr: sum by (job) (increase(hovercraft_node_elections_won_total[10m])) > 10 unless on (job) hovercraft:serving == 0
         labels: {severity: warning}
         annotations:
           summary: 'The leader has changed more than 10 times in 10 minutes.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#leaderflapping'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#leaderflapping'
 
       - alert: HovercraftClockSkew
         expr: abs(hovercraft_process_time_seconds - timestamp(hovercraft_process_time_seconds)) > 2
@@ -178,7 +178,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The clock of n{{ $labels.node }} differs from that of Prometheus by {{ humanizeDuration $value }}.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#clockskew'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#clockskew'
 
       - alert: HovercraftClockJumped
         expr: hovercraft_node_clock_refused == 1
@@ -186,7 +186,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'n{{ $labels.node }} refuses a jump of the time of day.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#clockjumped'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#clockjumped'
 
       - alert: HovercraftUpgradeWaiting
         expr: max by (job) (hovercraft_node_upgrade_waiting unless hovercraft_node_upgrade_held == 1) == 1
@@ -194,7 +194,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A member has had a newer program for an hour, but the version of the service has not changed.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#upgradewaiting'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#upgradewaiting'
 
       - alert: HovercraftWrongKey
         expr: |
@@ -205,4 +205,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} receives packets with a wrong or expired key.'
-          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#wrongkey'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#wrongkey'

@@ -16,7 +16,7 @@ use crate::signals::StopSignals;
 /// If the configuration has a section [gateway], clients send their requests to the gateway. It
 /// admits as many requests as the nodes can process, and refuses the others at once; their clients
 /// retry later. Clients with sessions slow down by themselves, so the gateway is for those without,
-/// such as the C implementation, and for floods (docs/protocol.md §9).
+/// such as the C implementation, and for floods (docs/internals/protocol.md §9).
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The gateway keeps no durable state and can be restarted at any time. While it is down, clients send to the \
@@ -35,7 +35,7 @@ pub(crate) struct GatewayArgs {
 ///
 /// Followers send their acknowledgements to the aggregator, which announces commits to all nodes
 /// with one message. So the work of the leader does not grow with the number of nodes
-/// (docs/protocol.md §8).
+/// (docs/internals/protocol.md §8).
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The aggregator keeps no durable state and can be restarted at any time. While it is down, the cluster works \
@@ -54,7 +54,7 @@ pub(crate) struct AggregatorArgs {
 ///
 /// The router distributes requests over independent servers: the nodes of a configuration with mode
 /// = "unreplicated" and a section [router]. The servers register with the router, and reply to the
-/// clients directly (docs/protocol.md §9).
+/// clients directly (docs/internals/protocol.md §9).
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:\n  \
         hovercraft router --config workers.toml")]

@@ -4,7 +4,7 @@
   compare.py HOVERCRAFT faults [ROUNDS]   lost writes and pauses, beside Redis Sentinel; needs redis-py
   compare.py HOVERCRAFT scale [ROUNDS]    GET with 3 and 7 nodes, as on the testbed of `bench scale`
 
-The network of this machine is not changed. docs/redis/speed.md has the results.
+The network of this machine is not changed. docs/guide/redis/speed.md has the results.
 """
 
 import json

@@ -1,5 +1,5 @@
 //! `hovercraft bench state`: restarts, writes, disk space and memory with a state that is larger
-//! than the memory of a node. docs/measuring.md defines the figures.
+//! than the memory of a node. docs/operations/measuring.md defines the figures.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

@@ -1,5 +1,5 @@
 //! A further phase of some runs: the operator replaces all keys of a small cluster with real seals
-//! (operating/keys.md). Its three rolling restarts are longer than the faults of most runs.
+//! (docs/operations/keys.md). Its three rolling restarts are longer than the faults of most runs.
 //!
 //! After each step the operator copies the key file to all machines, and follows the
 //! [recipe](super::recipes) for a rolling restart. The network roles get their files at any moment of

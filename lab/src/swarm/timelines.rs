@@ -1,5 +1,5 @@
 //! A further phase of some runs: a small durable cluster is lost, and its operator restores it from a
-//! backup or lets a survivor continue alone (operating/backups.md).
+//! backup or lets a survivor continue alone (docs/operations/backups.md).
 //!
 //! The checkers of the other phases know one timeline. Here each restore and each recovery begins
 //! another one (protocol.md §3.7), while the clients live on. An [`Audit`] checks what they learn.
@@ -450,7 +450,7 @@ impl Phase<'_> {
 /// The actions of the simulated operator.
 impl Phase<'_> {
     /// Restarts all nodes with correct clocks. After a while, the operator confirms the earlier
-    /// time (operating/locks.md, *Clocks*).
+    /// time (docs/operations/locks.md, *Clocks*).
     fn take_time_back(&mut self) -> Step {
         self.nodes.iter().for_each(|id| self.world.kill(*id));
         self.set_clocks(0);

@@ -34,7 +34,7 @@ pub struct Costs {
 }
 
 impl Costs {
-    /// The costs in docs/performance/models.md, as `cargo bench -p hovercraft-cli --bench
+    /// The costs in docs/reference/performance/models.md, as `cargo bench -p hovercraft-cli --bench
     /// workers` has measured them.
     pub const RECORDED: Self = Self {
         entry: Duration::from_nanos(475),

@@ -24,7 +24,7 @@ use crate::place::find_config;
 ///
 /// On this machine it checks configuration, keys, multicast, MTU, socket buffers, clock, disk and
 /// limits. Then it watches the cluster for a moment. A problem there has the name of its alert and
-/// of its entry in docs/runbook.md. Run it as the user of the nodes.
+/// of its entry in docs/operations/runbook.md. Run it as the user of the nodes.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if a finding is CRITICAL or a WARNING.\n\n\
     Examples:\n  \

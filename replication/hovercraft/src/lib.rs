@@ -72,7 +72,7 @@
 //!
 //! # Stability
 //! The items in this documentation follow semantic versioning. Hidden items are internal, and so
-//! are the crates on which this one depends. docs/compatibility.md has the whole promise.
+//! are the crates on which this one depends. docs/reference/compatibility.md has the whole promise.
 //!
 //! # Features
 //! | feature | brings |

@@ -91,7 +91,7 @@
 //! assert_eq!(service.iter().count(), 8);
 //! ```
 //!
-//! docs/parallel.md has requests across partitions, and docs/tables.md a
+//! docs/guide/parallel.md has requests across partitions, and docs/guide/tables.md a
 //! [`MigratingTable`](crate::MigratingTable).
 
 #[doc(no_inline)]

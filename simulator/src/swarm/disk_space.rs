@@ -1,7 +1,7 @@
 //! The supervisor and the operator of nodes whose disks another process fills (protocol.md §7.19).
 //!
 //! The operator frees space only where a node asks for it. While the fault model promises progress,
-//! it does not even do that until the clients are served (docs/fault-model.md).
+//! it does not even do that until the clients are served (docs/reference/fault-model.md).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

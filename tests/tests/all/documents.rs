@@ -26,7 +26,7 @@ fn the_readme_is_short() {
 /// Longest page in bytes. A longer one has several subjects, and each needs a page of its own.
 const PAGE_BYTES_MAX: usize = 25_000;
 
-/// Longest overview of the protocol in bytes. Its rules belong on the pages in `docs/protocol`.
+/// Longest overview of the protocol in bytes. Its rules belong on the pages in `docs/internals/protocol`.
 const OVERVIEW_BYTES_MAX: usize = 20_000;
 
 #[test]
@@ -37,7 +37,8 @@ fn every_page_is_short() {
 
     let mut long = Vec::new();
     for document in &documents {
-        let limit = if *document == root.join("docs/protocol.md") { OVERVIEW_BYTES_MAX } else { PAGE_BYTES_MAX };
+        let limit =
+            if *document == root.join("docs/internals/protocol.md") { OVERVIEW_BYTES_MAX } else { PAGE_BYTES_MAX };
         let length = read(document).len();
         if length > limit {
             long.push(format!("{} has {length} bytes, and may have {limit}", document.display()));
@@ -50,11 +51,11 @@ fn every_page_is_short() {
 fn the_glossary_and_the_lists_of_limitations_are_short() {
     let count = |text: &str, start: &str| text.lines().filter(|line| line.starts_with(start)).count();
 
-    let glossary = read(&root().join("docs/glossary.md"));
+    let glossary = read(&root().join("docs/reference/glossary.md"));
     let terms = count(&glossary, "| ") - count(&glossary, "|---");
     assert!((1..=40).contains(&terms), "the glossary has {terms} entries");
 
-    let limitations = count(&read(&root().join("docs/limitations.md")), "- ");
+    let limitations = count(&read(&root().join("docs/reference/limitations.md")), "- ");
     assert!((1..=15).contains(&limitations), "{limitations} known limitations; move one to the page of its subject");
 
     let readme = read(&root().join("README.md"));
@@ -65,9 +66,9 @@ fn the_glossary_and_the_lists_of_limitations_are_short() {
 
 #[test]
 fn the_page_on_security_names_every_ignored_advisory() {
-    let (rules, page) = (read(&root().join("deny.toml")), read(&root().join("docs/security.md")));
+    let (rules, page) = (read(&root().join("deny.toml")), read(&root().join("docs/operations/security.md")));
     for advisory in rules.split('"').filter(|text| text.starts_with("RUSTSEC-")) {
-        assert!(page.contains(advisory), "docs/security.md does not say why {advisory} does not apply");
+        assert!(page.contains(advisory), "docs/operations/security.md does not say why {advisory} does not apply");
     }
 }
 
@@ -90,7 +91,7 @@ fn ci_runs_the_first_command_of_the_readme() {
 /// The examples in networks.md are left out, because only their readers can look up their names.
 #[test]
 fn the_example_configurations_are_valid() {
-    for page in ["configuration.md", "monitoring.md", "wire-compatibility.md"] {
+    for page in ["reference/configuration.md", "operations/monitoring.md", "reference/wire-compatibility.md"] {
         let text = read(&root().join("docs").join(page));
         let examples: Vec<&str> = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
         assert!(!examples.is_empty(), "{page} has no example");
@@ -105,7 +106,7 @@ fn the_example_configurations_are_valid() {
 #[test]
 fn the_page_on_tables_quotes_the_ledger() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let (page, ledger) = (read(&root.join("docs/tables.md")), read(&root.join("apps/examples/ledger.rs")));
+    let (page, ledger) = (read(&root.join("docs/guide/tables.md")), read(&root.join("apps/examples/ledger.rs")));
     let quotes = page.split("```rust,ignore\n").skip(1).filter_map(|rest| rest.split("```").next());
     quotes.flat_map(str::lines).for_each(|line| assert!(ledger.contains(line.trim()), "{line}"));
     assert!(ledger.lines().count() <= 200);
@@ -131,7 +132,7 @@ fn every_relative_link_has_a_target() {
 
 #[test]
 fn every_attack_in_the_table_of_attackers_names_its_tests() {
-    let document = read(&root().join("docs/security.md"));
+    let document = read(&root().join("docs/operations/security.md"));
     let mut tests = BTreeSet::new();
     functions(&root(), &mut tests);
     let cells: Vec<_> = document.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next()).collect();

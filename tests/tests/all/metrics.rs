@@ -50,7 +50,7 @@ fn metrics_are_complete_and_pass_promtool() {
         let samples = text.lines().filter(|line| !line.starts_with('#')).count();
         assert_eq!(
             samples, values,
-            "the {name} does not serve the values of its status that docs/metrics.md lists:\n{text}"
+            "the {name} does not serve the values of its status that docs/reference/metrics.md lists:\n{text}"
         );
         check(name, &text);
     }
@@ -58,7 +58,7 @@ fn metrics_are_complete_and_pass_promtool() {
 
 /// Returns the number of those `values` of a status that have a row in the page of metrics.
 fn exported(values: &Value) -> usize {
-    let page = include_str!("../../../docs/metrics.md");
+    let page = include_str!("../../../docs/reference/metrics.md");
     let is_exported = |name: &&String| {
         let name = name.split('.').take(2).collect::<Vec<_>>().join("_");
         page.lines().filter_map(|row| row.strip_prefix("| `hovercraft_")?.split_once('`')).any(|(metric, cells)| {

@@ -1,4 +1,4 @@
-//! This program reads what every release has written (docs/compatibility.md). Each folder of
+//! This program reads what every release has written (docs/reference/compatibility.md). Each folder of
 //! `tests/samples` has the samples of one release, and its README describes them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -203,7 +203,7 @@ fn the_promised_metrics_exist_and_are_all_that_alerts_and_dashboard_use() {
         };
         series.map(metric).collect()
     };
-    let (promised, all) = (names("docs/compatibility.md"), names("docs/metrics.md"));
+    let (promised, all) = (names("docs/reference/compatibility.md"), names("docs/reference/metrics.md"));
     assert!(promised.len() >= 60);
     assert_eq!(Vec::from_iter(promised.difference(&all)), [] as [&String; 0]);
     for file in ["deploy/prometheus/alerts.yml", "deploy/grafana/hovercraft.json"] {

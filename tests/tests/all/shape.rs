@@ -57,11 +57,14 @@ fn a_part_of_a_node_borrows_only_later_parts() {
 
 #[test]
 fn the_picture_of_a_node_shows_what_its_parts_borrow() {
-    let (path, drawn) = (root().join("docs/node.svg"), picture());
+    let (path, drawn) = (root().join("docs/internals/node.svg"), picture());
     if env::var_os(UPDATE).is_some() {
         fs::write(&path, &drawn).unwrap();
     }
-    assert!(fs::read_to_string(&path).unwrap() == drawn, "docs/node.svg is outdated; run this test with {UPDATE}=1");
+    assert!(
+        fs::read_to_string(&path).unwrap() == drawn,
+        "docs/internals/node.svg is outdated; run this test with {UPDATE}=1"
+    );
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

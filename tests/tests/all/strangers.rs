@@ -1,5 +1,5 @@
 //! Attacks on a running cluster. The attackers are processes without its key, on the same machine,
-//! and clients with a key of their own. `docs/security.md` lists all attackers and their tests.
+//! and clients with a key of their own. `docs/operations/security.md` lists all attackers and their tests.
 
 use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -296,7 +296,7 @@ fn a_configuration_that_another_user_can_write_is_refused() {
     assert!(!std::path::Path::new(&chosen).exists());
 }
 
-/// The steps of `docs/operating/keys.md`. Clients with old keys work until they are replaced by ones
+/// The steps of `docs/operations/keys.md`. Clients with old keys work until they are replaced by ones
 /// with new keys.
 #[test]
 fn keys_are_replaced_under_load() {

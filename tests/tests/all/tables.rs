@@ -1,4 +1,4 @@
-//! The tables of `kv` on real disks (docs/tables.md).
+//! The tables of `kv` on real disks (docs/guide/tables.md).
 
 use std::fs;
 use std::os::unix::fs::FileExt;

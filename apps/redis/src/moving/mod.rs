@@ -1,4 +1,4 @@
-//! Moves data into a cluster and out of it (docs/redis/moving.md).
+//! Moves data into a cluster and out of it (docs/guide/redis/moving.md).
 //!
 //! An [`Importer`] sends an RDB file, and perhaps the replication stream of a running Redis,
 //! through the log in steps. An [`Export`] is the RDB file in a snapshot of one node. This

@@ -1,5 +1,5 @@
 //! `hovercraft bench aging`: whether clusters keep the speed and the size of their first minute.
-//! docs/measuring.md defines the figures.
+//! docs/operations/measuring.md defines the figures.
 
 mod jobs;
 mod load;

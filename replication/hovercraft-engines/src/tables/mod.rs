@@ -3,7 +3,7 @@
 //! # Contract
 //! The node's journal is the write-ahead log, and the changes in memory are the memtable. So a commit
 //! only writes its sorted changes as a new run of files, and then replaces the manifest. A thread
-//! merges runs in the background. docs/architecture/tables.md says why manifest and compaction are
+//! merges runs in the background. docs/internals/architecture/tables.md says why manifest and compaction are
 //! our own.
 //!
 //! # Invariants

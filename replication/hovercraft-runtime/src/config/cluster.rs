@@ -55,15 +55,15 @@ section! {
         /// Failures that an acknowledged write survives. With `memory`, a minority of the nodes may
         /// crash. With `os`, all node processes may crash. With `sync`, all machines may lose
         /// power. Default: `sync` with a `data_dir`, and `memory` without one.
-        pub durability: Option<Durability> = None, see "operating.md#durability", common true;
+        pub durability: Option<Durability> = None, see "../operations/operating.md#durability", common true;
         /// Directory in which the nodes keep their data. Each node uses `node-<id>` in it.
         pub data_dir: Option<PathBuf> = None, common true;
         /// File with the key of the cluster, or on the machine of a client with the key of that
         /// client. If all addresses are on this machine, the default is a file `key` that the first
         /// process creates in `data_dir` or `runtime_dir`.
-        pub key_file: Option<PathBuf> = None, see "operating/keys.md", common true;
+        pub key_file: Option<PathBuf> = None, see "../operations/keys.md", common true;
         /// How requests are replicated.
-        pub mode: Mode = Mode::default(), see "operating.md#modes", common true;
+        pub mode: Mode = Mode::default(), see "../operations/operating.md#modes", common true;
         /// How one datagram reaches all nodes. `auto`: by multicast, and by copies to the nodes
         /// that multicast does not reach. `unicast`: only by copies.
         pub fan_out: FanOut = FanOut::default(), common true;
@@ -83,7 +83,7 @@ section! {
         pub ttl: u32 = TTL_DEFAULT, range 0..=255;
         /// Number of members with which the cluster begins. Applies if `nodes` is a DNS name with
         /// SRV records, rather than a list.
-        pub initial_nodes: Option<u16> = None, see "networks.md#one-name-for-all-nodes";
+        pub initial_nodes: Option<u16> = None, see "../operations/networks.md#one-name-for-all-nodes";
         /// Turns off all authentication and encryption, for measurements.
         pub insecure: bool = false;
         /// Directory for the default key file of a cluster that keeps its data only in memory.
@@ -95,7 +95,7 @@ section! {
         /// Maximum number of worker threads for long-running requests, if the service splits its
         /// state into partitions for parallel execution. They start when needed. Default: the
         /// number of cores minus 2, but at least 2; on a single core, 1.
-        pub workers: Option<usize> = None, range 0..=1024, see "parallel.md";
+        pub workers: Option<usize> = None, range 0..=1024, see "../guide/parallel.md";
         /// How this process sends and receives datagrams: `linux`, `portable`, or a name that the
         /// program has registered. `auto` means `linux` where that works. Each process may have its
         /// own value.
@@ -106,7 +106,7 @@ section! {
         /// Gives the nodes' network threads real-time priority (`SCHED_RR`) over all ordinary
         /// threads of the machine, if the system permits it. If a node runs on a single thread, the
         /// service gets this priority too.
-        pub realtime: bool = false, see "operating.md#busy-machines";
+        pub realtime: bool = false, see "../operations/operating.md#busy-machines";
         /// How the leader chooses the node that answers a request: the one with the fewest replies
         /// still to send, or any eligible one.
         pub replier_choice: ReplierChoice = ReplierChoice::default();

@@ -57,7 +57,7 @@ section! {
         /// is optional. `0.0.0.0` means all IPv4 addresses of the machine, `::` all addresses.
         pub(super) listen: Option<Address> = None, read "host::listen", common true;
         /// Address at which the node serves its metrics over HTTP, under `/metrics`.
-        pub(super) metrics: Option<Address> = None, read "host::optional", see "operating.md#metrics", common true;
+        pub(super) metrics: Option<Address> = None, read "host::optional", see "../operations/operating.md#metrics", common true;
         /// Marks a node that joins later, instead of being a founding member. When it starts
         /// without data, it asks to be added, even if the membership does not list it at this
         /// address.

@@ -45,7 +45,7 @@ section! {
         pub reply_max: usize = Limits::default().reply_max, range 1..=16 << 20;
         /// Largest datagram, in bytes of UDP payload. Nodes send smaller ones if a path demands it.
         /// Default: 1472 between machines, 16384 on one machine.
-        pub packet_max: Option<usize> = None, range 512..=DATAGRAM_MAX, see "networks.md#mtu";
+        pub packet_max: Option<usize> = None, range 512..=DATAGRAM_MAX, see "../operations/networks.md#mtu";
         /// Maximum number of replies that one node may have pending (B in protocol.md §5.3). More
         /// than 32 are used only for bundled writes, and while commits take long.
         pub replier_queue_max: usize = Limits::default().replier_queue_max, range 1..=1 << 20;
@@ -67,7 +67,7 @@ section! {
         /// Memory of a durable node in bytes, apart from the service's own fields. It sizes the cache
         /// of the tables, and caps their changes, the log and the queues in memory. The other defaults
         /// fit into 256 MiB. Default: 512 MiB, or the limit of the container if that is lower.
-        pub memory_bytes: Option<usize> = None, range MEMORY_MIN..=1 << 44, see "tables.md#memory";
+        pub memory_bytes: Option<usize> = None, range MEMORY_MIN..=1 << 44, see "../guide/tables.md#memory";
         /// Maximum number of client sessions. Opening another one ends the least recently used.
         pub sessions_max: usize = SessionLimits::default().sessions_max, range 1..=1 << 24;
         /// Maximum size of the replies that are kept to answer retransmissions, in bytes. At least
@@ -136,7 +136,7 @@ impl LimitsSection {
     }
 
     /// The warning for a durable node whose memory is too small for the `settings` of its cluster.
-    /// docs/tables.md, "Memory", has the same sum.
+    /// docs/guide/tables.md, "Memory", has the same sum.
     pub(crate) fn memory_warning(&self, settings: &Settings, has_tables: bool) -> Option<String> {
         let Limits { retention, unordered, held, reassembly_bytes_max, snapshots, .. } = self.limits(0, true);
         let queues = retention.bytes_max + unordered.bytes_max + held.bytes_max + 2 * reassembly_bytes_max;
@@ -191,7 +191,7 @@ section! {
             range SessionTerms::EXPIRY_MAX.as_secs()..=1 << 32;
         /// Shortest time for which services grant no lock or lease after a restore, a recovery or
         /// an empty start, in seconds.
-        pub lease_wait_s: u64 = 0, range 0..=LEASE_WAIT_S_MAX, see "operating/locks.md#locks";
+        pub lease_wait_s: u64 = 0, range 0..=LEASE_WAIT_S_MAX, see "../operations/locks.md#locks";
     }
 }
 
@@ -304,7 +304,7 @@ section! {
         /// Time after which an operation without a reply ends as `Unknown`, in milliseconds.
         pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
         /// Under load, sends reads to single nodes. With `false` all pass through the log, as in the paper.
-        pub direct_reads: bool = true, see "operating/overload.md#direct-reads";
+        pub direct_reads: bool = true, see "../operations/overload.md#direct-reads";
     }
 }
 
@@ -314,9 +314,9 @@ section! {
     pub struct TelemetrySection as telemetry {
         /// Duration from which a node logs an operation with the time of each stage, in
         /// milliseconds.
-        pub slow_operation_ms: u64 = 100, range 1..=HOUR_MS, see "monitoring.md#latency-by-stage";
+        pub slow_operation_ms: u64 = 100, range 1..=HOUR_MS, see "../operations/monitoring.md#latency-by-stage";
         /// Number of operations of which nodes and clients trace one. With 0 they trace none.
-        pub trace_one_in: u64 = 0, range 0..=1 << 32, see "monitoring.md#tracing";
+        pub trace_one_in: u64 = 0, range 0..=1 << 32, see "../operations/monitoring.md#tracing";
     }
 }
 

@@ -1,7 +1,7 @@
 //! Names, types, labels and help texts of all metrics.
 //!
 //! Status reports contain only names and values. Everything else about a metric is derived here
-//! from the declarations of the counters, so that it cannot contradict them. `docs/metrics.md` is
+//! from the declarations of the counters, so that it cannot contradict them. `docs/reference/metrics.md` is
 //! generated from the same table. Only the metrics in [`EXPORTED`] are served.
 
 use std::collections::BTreeMap;
@@ -80,7 +80,7 @@ pub(super) struct Reference {
 /// are left out, because Prometheus would store each of them for every node. `status --counters`
 /// still shows them.
 const EXPORTED: &[&str] = &[
-    // The stable metrics (docs/compatibility.md). The alerts and the dashboard use only these.
+    // The stable metrics (docs/reference/compatibility.md). The alerts and the dashboard use only these.
     "hovercraft_aggregator_armed_groups",
     "hovercraft_applier_queue_length",
     "hovercraft_applier_reads_executed_total",
@@ -293,7 +293,7 @@ mod tests {
 # Metrics
 
 Every metric of nodes, gateways, routers and aggregators. How to read them:
-[operating](operating.md#metrics). All have the label `group`, and `node` or `role`. Only those that
+[operating](../operations/operating.md#metrics). All have the label `group`, and `node` or `role`. Only those that
 [compatibility.md](compatibility.md#metrics) lists are stable.
 
 `hovercraft status --counters` prints the counters as `part.name`, and many internal ones that are
@@ -351,14 +351,14 @@ This page is generated from the source code. To update it, run
     #[test]
     fn the_page_of_metrics_is_current() {
         assert!(page().len() < 24_000, "the page is too long to read; export fewer metrics");
-        let file = repository().join("docs/metrics.md");
+        let file = repository().join("docs/reference/metrics.md");
         if env::var_os(UPDATE).is_some() {
             fs::write(&file, page()).expect("the page can be written");
         }
         let found = fs::read_to_string(&file).unwrap_or_default();
         assert!(
             found == page(),
-            "docs/metrics.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-runtime metrics` and commit the result"
+            "docs/reference/metrics.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-runtime metrics` and commit the result"
         );
     }
 

@@ -121,7 +121,7 @@ fn a_cluster_of_another_service_refuses_the_calls() {
 
 #[test]
 fn the_python_client_in_the_documentation_works() {
-    const PAGE: &str = include_str!("../../../../docs/http.md");
+    const PAGE: &str = include_str!("../../../../docs/guide/http.md");
     let (_, rest) = PAGE.split_once("```python\n").expect("the page has a Python client");
     let (client, _) = rest.split_once("```").expect("the code ends");
     let up = Up::start(&["--app", "counter"]);

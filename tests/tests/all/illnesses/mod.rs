@@ -167,7 +167,7 @@ fn a_service_that_hangs_on_all_nodes() {
 fn alerts_dashboard_doctor_and_runbook_agree() {
     let read = |path: &str| fs::read_to_string(format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let (alerts, dashboard) = (read("deploy/prometheus/alerts.yml"), read("deploy/grafana/hovercraft.json"));
-    let runbook = read("docs/runbook.md");
+    let runbook = read("docs/operations/runbook.md");
     let rules: Vec<&str> = alerts.split("- alert: Hovercraft").skip(1).collect();
     assert_eq!(rules.len(), runbook.matches("\n## ").count());
     for rule in rules {
@@ -178,7 +178,7 @@ fn alerts_dashboard_doctor_and_runbook_agree() {
         assert!(read("program/src/health/diagnosis.rs").contains(&format!("\"{name}\"")), "`doctor` lacks {name}");
     }
     serde_json::from_str::<serde_json::Value>(&dashboard).expect("the dashboard is JSON");
-    let (metrics, both) = (read("docs/metrics.md"), alerts + &dashboard);
+    let (metrics, both) = (read("docs/reference/metrics.md"), alerts + &dashboard);
     let words = both.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     for name in words.filter(|word| word.starts_with("hovercraft_") && *word != "hovercraft_docs") {
         let name = name.trim_end_matches("_bucket").trim_end_matches("_count");

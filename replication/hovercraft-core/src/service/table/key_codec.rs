@@ -18,7 +18,7 @@ use crate::service::{Message, type_name};
 /// Advice for a type that cannot be a key.
 pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUIDs and addresses, with a derived `Ord` and \
      no explicit discriminants. \
-     For a time, a decimal or a descending order, use a number (docs/tables.md, \"Keys\")";
+     For a time, a decimal or a descending order, use a number (docs/guide/tables.md, \"Keys\")";
 
 pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
     with_key(key, |key| key.clone())

@@ -2,7 +2,7 @@
 //!
 //! [`section!`] declares name, type, default, range and help of each field once. It generates the
 //! struct that serde parses, its defaults, and a list of [`Field`]s. The check of ranges, the check
-//! for unknown fields, the written file and the tables of `docs/configuration.md` use that list.
+//! for unknown fields, the written file and the tables of `docs/reference/configuration.md` use that list.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -18,7 +18,7 @@ use super::error::ConfigError;
 /// - `range min..=max`: the permitted numbers. The bounds can use other fields through the name
 ///   after `as`.
 /// - `read "path"`: the function that parses the value, if serde's own does not.
-/// - `see "page.md#anchor"`: the place in `docs/` that explains the field.
+/// - `see "page.md#anchor"`: the page that explains the field, relative to `docs/reference`.
 /// - `common true`: the field is one of the few that a newcomer sees first.
 ///
 /// The doc comment of a field is its help for operators. A block after `with` adds members that are
@@ -90,7 +90,7 @@ impl Field {
         Self { range: Some(format!("{} to {}", range.start(), range.end())), violation, ..self }
     }
 
-    /// Adds the page in `docs/` that explains the field.
+    /// Adds the page that explains the field.
     pub(super) fn see(self, link: &'static str) -> Self {
         Self { link: Some(link), ..self }
     }

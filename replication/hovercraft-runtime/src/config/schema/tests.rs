@@ -1,4 +1,4 @@
-//! Generates the tables of `docs/configuration.md`, and checks what the declarations promise.
+//! Generates the tables of `docs/reference/configuration.md`, and checks what the declarations promise.
 
 use std::path::Path;
 use std::{env, fs};
@@ -73,8 +73,9 @@ fn table(name: &str) -> String {
 /// The page has a comment such as `<!-- keys: limits -->` in the line before each table.
 #[test]
 fn the_page_of_the_configuration_is_current() {
-    let mut files = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|root| root.join("docs/configuration.md"));
-    let file = files.find(|file| file.is_file()).expect("the repository has docs/configuration.md");
+    let mut files =
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|root| root.join("docs/reference/configuration.md"));
+    let file = files.find(|file| file.is_file()).expect("the repository has docs/reference/configuration.md");
     let found = fs::read_to_string(&file).unwrap();
     let mut page = String::new();
     for line in found.lines().filter(|line| !line.starts_with('|')) {
@@ -88,7 +89,7 @@ fn the_page_of_the_configuration_is_current() {
     }
     assert!(
         found == page,
-        "docs/configuration.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-runtime config` and commit the result"
+        "docs/reference/configuration.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-runtime config` and commit the result"
     );
 }
 
