@@ -8,9 +8,9 @@
 
 use std::process::ExitCode;
 
+use hovercraft_commands::{AnyApp, Catalog};
 use hovercraft_kv::Kv;
 use hovercraft_kv::checked::Load;
-use hovercraft_program::{AnyApp, Catalog};
 
 fn main() -> ExitCode {
     let mut kv = AnyApp::new("kv", |_| Ok(Kv::default()));
@@ -21,5 +21,5 @@ fn main() -> ExitCode {
     if arguments.get(1).is_none_or(|first| first.as_encoded_bytes().starts_with(b"-")) {
         arguments.insert(1, "demo".into());
     }
-    hovercraft_program::run("hovercraft".to_owned(), Catalog { apps: vec![kv], ..Catalog::default() }, arguments)
+    hovercraft_commands::run("hovercraft".to_owned(), Catalog { apps: vec![kv], ..Catalog::default() }, arguments)
 }

@@ -9,7 +9,7 @@ use history::History;
 use history::linearizability::increments::Totals;
 use history::linearizability::kv::{self, KeyOp, Op, Ret};
 use history::linearizability::{BUDGET_DEFAULT, Verdict};
-use hovercraft_program::checked::Judgement;
+use hovercraft_commands::checked::Judgement;
 use hovercraft_runtime::client::Kind;
 
 use super::wire;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use history::linearizability::kv::Op;
-use hovercraft_program::checked::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
-use hovercraft_program::command::Failure;
+use hovercraft_commands::checked::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
+use hovercraft_commands::command::Failure;
 use hovercraft_runtime::client::Kind;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

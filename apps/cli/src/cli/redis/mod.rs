@@ -1,0 +1,167 @@
+//! `hovercraft redis`: the front end of the service `redis`, a proxy between Redis clients and the
+//! cluster.
+
+#[cfg(feature = "bench")]
+mod bench;
+mod moving;
+#[cfg(feature = "bench")]
+mod ycsb;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use hovercraft::client::ClientOptions;
+use hovercraft::command::{ClusterArgs, Failure, StopSignals, say};
+use hovercraft::{App, Program};
+use hovercraft_commands::command::start_logging;
+use hovercraft_commands::health::{Finding, Severity};
+use hovercraft_redis::{FrontEnd, Options, Redis, configure, password};
+
+/// Adds the replicated Redis service and the `redis` subcommand to a command-line program.
+pub(super) fn add(program: Program) -> Program {
+    let app = App::new(super::REDIS, Redis::default)
+        .about("Your own redis-server or valkey-server, for Redis clients")
+        .configure(configure)
+        .prepare(|redis, config| Ok(redis.start(config)?))
+        .examine(sandbox)
+        .front_end("redis", |port| format!("redis-cli -p {port}"));
+    program.app(app).command("redis", run)
+}
+
+/// The parts of the Redis server's sandbox that this kernel enforces, and those that it does not.
+fn sandbox() -> Vec<Finding> {
+    let finding = |part| match part {
+        Ok(enforced) => Severity::Ok.of("sandbox", enforced),
+        Err(missing) => Severity::Warning.of("sandbox", missing),
+    };
+    hovercraft_redis::sandbox().map(finding).into()
+}
+
+/// Serve Redis clients from a cluster of the service `redis`, until Ctrl-C.
+///
+/// Clients and libraries work unchanged, with RESP2 and RESP3. Their commands are linearizable, and
+/// the failure of a node only delays them. Any number of front ends can run.
+/// `hovercraft up --app redis` starts one. Clients of Redis Sentinel fail over between the front
+/// ends in their list. A front end does its own work with the key of its configuration, which can be
+/// a client's key that may write.
+#[derive(clap::Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Examples:\n  \
+        hovercraft redis --listen 127.0.0.1:6379\n  \
+        hovercraft redis --listen 10.0.0.9:6379 --config cluster.toml --user shop=shop.key\n  \
+        hovercraft redis --listen 0.0.0.0:6379 --config cluster.toml --password default=requirepass.txt\n  \
+        hovercraft redis password shop.key"
+)]
+pub(super) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Address on which to listen. With port 0 the system chooses a port, and the first line of the
+    /// output names it.
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:6379")]
+    listen: SocketAddr,
+    /// Require AUTH, and give this user the rights of a key from `hovercraft key client`. Can be
+    /// repeated.
+    #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
+    user: Vec<(String, PathBuf)>,
+    /// Set the password of the Redis user NAME to the first line of FILE. By default, a user's
+    /// password is derived from the key file given with --user. Without --user, the user `default`
+    /// accesses the cluster with this process's own key. Can be repeated.
+    #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
+    password: Vec<(String, PathBuf)>,
+    /// Serve all users and machines without a password [default: only this user and root on this
+    /// machine].
+    #[arg(long, conflicts_with_all = ["user", "password"])]
+    any_user: bool,
+    /// Refuse commands that add data while a Redis server uses more memory than this. Nothing is
+    /// evicted.
+    #[arg(long, value_name = "BYTES")]
+    max_memory: Option<u64>,
+    /// Name by which clients of Redis Sentinel ask for the master.
+    #[arg(long, value_name = "NAME", default_value = "mymaster")]
+    master_name: String,
+    /// Require the password in this file for SENTINEL commands [default: they need no AUTH].
+    #[arg(long, value_name = "FILE")]
+    sentinel_password: Option<PathBuf>,
+    /// Address to give Redis Sentinel clients as the master's address. Set it behind NAT, or to
+    /// match the name in a TLS certificate [default: the address to which the client has
+    /// connected].
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_host)]
+    announce: Option<(String, u16)>,
+    /// Require TLS, using this certificate chain (PEM). If the file is replaced, new connections
+    /// use the new certificates.
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// Private key of the certificate (PEM).
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Allow the Redis command DEBUG for users whose key file has operator rights on the cluster.
+    #[arg(long)]
+    enable_debug_command: bool,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(clap::Subcommand, Debug)]
+enum Command {
+    Import(moving::ImportArgs),
+    Export(moving::ExportArgs),
+    /// Print the password for AUTH that belongs to a key file.
+    Password {
+        /// The key file of a user.
+        file: PathBuf,
+    },
+    #[cfg(feature = "bench")]
+    Bench(bench::Args),
+}
+
+pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
+    match &args.command {
+        Some(Command::Import(import)) => moving::import(import, &args.cluster)?,
+        Some(Command::Export(export)) => moving::export(export, &args.cluster)?,
+        Some(Command::Password { file }) => say(password(file).map_err(Failure::usage)?),
+        #[cfg(feature = "bench")]
+        Some(Command::Bench(args)) => bench::run(args).map_err(Failure::new)?,
+        None => serve(args)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn serve(args: Args) -> Result<(), Failure> {
+    start_logging();
+    let mut config = args.cluster.load()?;
+    configure(&mut config);
+    let signals = StopSignals::listen()?;
+    let scheme = if args.tls_cert.is_some() { "rediss" } else { "redis" };
+    let options = Options {
+        listen: args.listen,
+        client: ClientOptions { service: Some(super::REDIS.to_owned()), ..config.client_options() },
+        is_private: args.user.is_empty() && args.password.is_empty() && !args.any_user,
+        users: args.user,
+        passwords: args.password,
+        sentinel_password: args.sentinel_password,
+        master_name: args.master_name,
+        announce: args.announce,
+        tls: args.tls_cert.zip(args.tls_key),
+        allows_debugging: args.enable_debug_command,
+        memory_max: args.max_memory,
+    };
+    let front_end = FrontEnd::bind(options).map_err(Failure::new)?;
+    signals.forward(front_end.stopper().map_err(Failure::new)?)?;
+    say(format_args!("listening on {scheme}://{}", front_end.address()));
+    front_end.run().map_err(|error| Failure::new(format!("the socket to the cluster has failed: {error}")))
+}
+
+fn parse_user(text: &str) -> Result<(String, PathBuf), &'static str> {
+    let (name, file) = text.split_once('=').ok_or("expected a name and a file, such as shop=shop.key")?;
+    Ok((name.to_owned(), file.into()))
+}
+
+fn parse_host(text: &str) -> Result<(String, u16), &'static str> {
+    let parsed =
+        text.rsplit_once(':').and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
+    let (host, port) =
+        parsed.filter(|(host, _)| !host.is_empty()).ok_or("expected a host and a port, such as redis-1:6379")?;
+    Ok((host.to_owned(), port))
+}

@@ -1,0 +1,217 @@
+//! Limits on the processor time and the memory of processes, by cgroups v1 or v2.
+//!
+//! A cgroup outlives a program that is killed. So its name contains the id of the program that
+//! created it, and the next run removes it.
+
+use std::fs;
+use std::path::PathBuf;
+
+use hovercraft_commands::output::Failure;
+
+/// Scheduling period of the CPU quota, in µs. A process that has used up its quota stalls until the
+/// next period. The default of 100 ms would make followers suspect their leader.
+const PERIOD_US: u32 = 10_000;
+/// Prefix of each cgroup's name. The process ids of this program and of the limited process follow.
+const PREFIX: &str = "hovercraft-bench-";
+
+/// The hierarchy of cgroups that has the controller of a resource.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Controller {
+    root: PathBuf,
+    version: Version,
+    resource: Resource,
+}
+
+/// A resource that a cgroup can limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Resource {
+    /// Processor time.
+    Cpu,
+    /// Memory, including the page cache.
+    Memory,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Version {
+    One,
+    Two,
+}
+
+/// A cgroup, which is removed when dropped. Its process must have ended by then.
+#[derive(Debug)]
+pub struct Cgroup {
+    path: PathBuf,
+    resource: Resource,
+}
+
+impl Controller {
+    /// Finds the controller among the mounted file systems.
+    pub fn find(resource: Resource) -> Result<Self, Failure> {
+        let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        let mut found =
+            Self::among(&mounts, resource).ok_or_else(|| resource.unusable("no hierarchy of cgroups is mounted"))?;
+        // Version 1 permits cgroups inside that of this program, so its memory limit stays in
+        // force.
+        if (resource, found.version) == (Resource::Memory, Version::One) {
+            let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+            let own = own.lines().find_map(|line| Some(found.root.join(line.split_once(":memory:/")?.1)));
+            found.root = own.filter(|own| own.is_dir()).unwrap_or(found.root);
+        }
+        Ok(found)
+    }
+
+    /// Finds the cgroup hierarchy with the controller for `resource` in `mounts`, the text of
+    /// `/proc/self/mounts`. Tries v1 first: if v1 has the controller, v2 cannot have it.
+    fn among(mounts: &str, resource: Resource) -> Option<Self> {
+        let find = |version| {
+            mounts.lines().find_map(|line| {
+                let [_, root, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+                let fits = match version {
+                    Version::One => kind == "cgroup" && options.split(',').any(|option| option == resource.name()),
+                    Version::Two => kind == "cgroup2",
+                };
+                fits.then(|| Self { root: root.into(), version, resource })
+            })
+        };
+        find(Version::One).or_else(|| find(Version::Two))
+    }
+
+    /// Removes the cgroups of programs that were killed. The kernel keeps a cgroup that is in use.
+    pub fn remove_orphans(&self) {
+        for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
+            let creator = entry.file_name().to_str().and_then(creator);
+            if creator.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
+                _ = fs::remove_dir(entry.path());
+            }
+        }
+    }
+
+    /// Limits all threads of the process `pid` together to `percent` of a core.
+    pub(super) fn limit_cpu(&self, pid: u32, percent: u32) -> Result<Cgroup, Failure> {
+        self.create(pid, self.version.settings(percent))
+    }
+
+    /// Limits the memory of the process `pid`, including its page cache, to `bytes`. With `None`
+    /// the cgroup only counts the memory.
+    pub fn limit_memory(&self, pid: u32, bytes: Option<u64>) -> Result<Cgroup, Failure> {
+        let (limit, swap) = match self.version {
+            Version::One => ("memory.limit_in_bytes", "memory.swappiness"),
+            Version::Two => ("memory.max", "memory.swap.max"),
+        };
+        let cgroup = self.create(pid, bytes.map(|bytes| (limit, bytes.to_string())))?;
+        // A kernel without swap lacks this file.
+        _ = cgroup.set(swap, "0");
+        Ok(cgroup)
+    }
+
+    /// Creates a cgroup with these settings, and moves the process `pid` into it.
+    fn create(&self, pid: u32, settings: impl IntoIterator<Item = (&'static str, String)>) -> Result<Cgroup, Failure> {
+        let resource = self.resource;
+        let path = self.root.join(format!("{PREFIX}{}-{pid}", std::process::id()));
+        fs::create_dir_all(&path)
+            .map_err(|error| resource.unusable(format!("cannot create {}: {error}", path.display())))?;
+        let cgroup = Cgroup { path, resource };
+        settings.into_iter().try_for_each(|(name, value)| cgroup.set(name, &value))?;
+        cgroup.add(pid)?;
+        Ok(cgroup)
+    }
+}
+
+impl Cgroup {
+    /// Moves the process `pid` into this cgroup.
+    pub fn add(&self, pid: u32) -> Result<(), Failure> {
+        self.set("cgroup.procs", &pid.to_string())
+    }
+
+    /// Highest memory usage so far in bytes, including the page cache. `None` with version 2 before
+    /// Linux 5.19.
+    pub fn peak_memory(&self) -> Option<u64> {
+        let read = |name| fs::read_to_string(self.path.join(name)).ok()?.trim().parse().ok();
+        read("memory.max_usage_in_bytes").or_else(|| read("memory.peak"))
+    }
+
+    fn set(&self, name: &str, value: &str) -> Result<(), Failure> {
+        let file = self.path.join(name);
+        fs::write(&file, value)
+            .map_err(|error| self.resource.unusable(format!("cannot write {}: {error}", file.display())))
+    }
+}
+
+impl Resource {
+    /// Name of the resource's controller.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Cpu => "cpu",
+            Self::Memory => "memory",
+        }
+    }
+
+    fn unusable(self, why: impl std::fmt::Display) -> Failure {
+        let (name, (what, instead)) = (
+            self.name(),
+            match self {
+                Self::Cpu => ("processor time", "limit only the links: --cpu none --link 100mbit"),
+                Self::Memory => ("memory", "measure without a limit: --memory-mib 0"),
+            },
+        );
+        Failure::new(format!("cannot limit the {what} of the nodes: {why}"))
+            .means(format!("That needs writable cgroups with the {name} controller, which most containers lack. With cgroups v2, the file cgroup.subtree_control of the root must list `{name}`."))
+            .todo(format!("Run this outside the container, or {instead}."))
+    }
+}
+
+impl Version {
+    /// Names and contents of the files that limit a cgroup to `percent` of a core.
+    fn settings(self, percent: u32) -> Vec<(&'static str, String)> {
+        let quota_us = percent * PERIOD_US / 100;
+        match self {
+            Self::One => vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota_us.to_string())],
+            Self::Two => vec![("cpu.max", format!("{quota_us} {PERIOD_US}"))],
+        }
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        _ = fs::remove_dir(&self.path);
+    }
+}
+
+/// Id of the program that created the cgroup with this name. `None` for cgroups of other programs.
+fn creator(name: &str) -> Option<u32> {
+    name.strip_prefix(PREFIX)?.split_once('-')?.0.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_1_is_chosen_only_if_it_has_the_controller() {
+        let two = "cgroup2 /c/unified cgroup2 rw 0 0\ncgroup /c/cpuset cgroup rw,cpuset 0 0\n";
+        let both = format!("{two}cgroup /c/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n");
+        let among = |mounts, resource| Controller::among(mounts, resource).map(|found| (found.root, found.version));
+        assert_eq!(among(two, Resource::Cpu), Some(("/c/unified".into(), Version::Two)));
+        assert_eq!(among(&both, Resource::Cpu), Some(("/c/cpu,cpuacct".into(), Version::One)));
+        assert_eq!(among(&both, Resource::Memory), Some(("/c/unified".into(), Version::Two)));
+        assert_eq!(among("proc /proc proc rw 0 0\n", Resource::Cpu), None);
+    }
+
+    #[test]
+    fn a_share_becomes_a_quota() {
+        assert_eq!(Version::One.settings(15)[1], ("cpu.cfs_quota_us", "1500".to_owned()));
+        assert_eq!(Version::Two.settings(200), [("cpu.max", "20000 10000".to_owned())]);
+    }
+
+    #[test]
+    fn only_orphans_of_this_command_are_removed() {
+        let root = std::env::temp_dir().join(format!("hovercraft-test-cgroups-{}", std::process::id()));
+        let names =
+            [format!("{PREFIX}{}-7", u32::MAX), format!("{PREFIX}{}-7", std::process::id()), "other-1-7".into()];
+        names.iter().for_each(|name| fs::create_dir_all(root.join(name)).expect("the directory is writable"));
+        Controller { root: root.clone(), version: Version::Two, resource: Resource::Cpu }.remove_orphans();
+        let left = names.map(|name| root.join(name).exists());
+        fs::remove_dir_all(&root).expect("the directory is writable");
+        assert_eq!(left, [false, true, true]);
+    }
+}

@@ -1,0 +1,269 @@
+//! `hovercraft bench curve`: latency over throughput, up to the highest rate that meets a latency
+//! objective.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use crate::measure::chart::{self, Labels, Line};
+use crate::measure::knee::{Finding, Search};
+use crate::measure::load::Pace;
+use crate::measure::machine::Machine;
+use crate::measure::verdict::Demands;
+use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, grouped, say, tell};
+use hovercraft_commands::processes::Events;
+use serde_json::json;
+
+use super::load::LoadArgs;
+use super::placement::PlacementArgs;
+use super::progress;
+use super::system::{GroupArgs, System};
+use super::trial::{Bench, Trial, UNCERTAIN, class_table, marked};
+
+/// The search ends when the remaining interval is smaller than this share of the rate.
+const PRECISION: f64 = 0.05;
+
+/// Measure latency over throughput, up to the highest rate that meets a latency objective (the
+/// knee).
+///
+/// The load is an open loop. The rate grows in steps until the percentile exceeds the objective or
+/// the system cannot keep up. Then the search halves the remaining interval. Points that fail a
+/// check are listed with their uncertain latencies, which begin with ~. They are not drawn.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Exit code 1 if no rate meets the objective.\n\nExamples:\n  \
+        hovercraft bench curve                             objective: p99 of at most 500 µs\n  \
+        hovercraft bench curve --slo-us 1000 --mode raft --out bench/raft\n  \
+        hovercraft bench curve --rates 5k,10k,20k          these rates only")]
+pub struct Args {
+    /// Latency objective: upper limit of the percentile, in µs.
+    #[arg(long, value_name = "US", default_value_t = 500.0)]
+    slo_us: f64,
+    /// Percentile of the objective, 1 to 99.99.
+    #[arg(long, value_name = "PERCENT", default_value_t = 99.0, value_parser = parse_percentile)]
+    percentile: f64,
+    /// First rate, in operations per second.
+    #[arg(long, value_name = "RATE", value_parser = super::parse_rate, default_value = "2k")]
+    from: f64,
+    /// Growth factor from one rate to the next, 1.01 to 100.
+    #[arg(long, value_name = "FACTOR", default_value_t = 1.5, value_parser = parse_factor)]
+    factor: f64,
+    /// Measure only these rates, in operations per second and separated by commas; no search.
+    #[arg(long, value_name = "RATE", value_delimiter = ',', value_parser = super::parse_rate, conflicts_with_all = ["from", "factor"])]
+    rates: Vec<f64>,
+    #[command(flatten)]
+    group: GroupArgs,
+    #[command(flatten)]
+    load: LoadArgs,
+    #[command(flatten)]
+    placement: PlacementArgs,
+    /// Maximum number of attempts per rate, 1 to 100: a run that fails a check is repeated.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    attempts: u32,
+    /// Also write curve.json and curve.svg to this directory.
+    #[arg(long, value_name = "DIRECTORY")]
+    out: Option<PathBuf>,
+    /// Print the result as one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs `bench curve`.
+pub fn run(args: &Args) -> Result<ExitCode, Failure> {
+    args.load.check()?;
+    let machine = Machine::this();
+    let events = Events::listen()?;
+    let (group, service) = (args.group, args.load.service()?);
+    let Some(system) = System::start(group, service, &args.placement, &args.load, &events)? else {
+        return Ok(ExitCode::from(EXIT_FAILED));
+    };
+    let bench = Bench {
+        load: &args.load,
+        placement: &args.placement,
+        events: &events,
+        demands: Demands { quantile: args.percentile / 100.0, ..Demands::default() },
+    };
+    let bar = progress::bar(system.name.clone());
+    bench.fill(&system, &bar)?;
+    let mut points = Vec::new();
+    let mut measure = |rate: f64| {
+        bar.set_name(format!("{}, {} operations/s", system.name, grouped(rate as u64)));
+        let pace = Pace::Open { process: args.load.arrivals, rate };
+        let trial = bench.run(&system, pace, args.attempts, &bar)?;
+        let finding = args.finding(&trial);
+        if !args.json {
+            bar.clear();
+            tell(args.line(rate, &trial, finding));
+        }
+        points.push((rate, trial, finding));
+        Ok::<Finding, Failure>(finding)
+    };
+    let knee = if args.rates.is_empty() {
+        let mut search = Search::new(args.from, args.factor, PRECISION);
+        while let Some(rate) = search.next() {
+            let finding = measure(rate)?;
+            search.found(finding);
+        }
+        search.knee()
+    } else {
+        let mut kept = None;
+        for &rate in &args.rates {
+            if measure(rate)? == Finding::Kept {
+                kept = Some(rate.max(kept.unwrap_or(0.0)));
+            }
+        }
+        kept
+    };
+    bar.clear();
+    system.stop(&events);
+    points.sort_by(|(a, ..), (b, ..)| a.total_cmp(b));
+    let name = &points.first().map_or_else(String::new, |(_, trial, _)| trial.system.clone());
+
+    let trials: Vec<&Trial> = points.iter().map(|(_, trial, _)| trial).collect();
+    let document = super::document(
+        &machine,
+        json!({
+            "load": args.load.json(),
+            "placement": args.placement.describe(),
+            "objective": { "percentile": args.percentile, "us": args.slo_us },
+            "knee_ops_s": knee,
+            "points": trials,
+        }),
+    );
+    if let Some(directory) = &args.out {
+        super::save(directory, "curve", &document, args.chart(name, &points))?;
+    }
+    if args.json {
+        say(document);
+    } else {
+        say(format_args!("{machine}"));
+        say(format_args!("{name}; {}; {}", args.load.describe(), args.placement.describe()));
+        say(args.table(&points));
+        let rates = points.iter().map(|(rate, trial, _)| (grouped(*rate as u64), std::slice::from_ref(trial)));
+        if let Some(table) = class_table("offered/s", rates) {
+            say(format_args!("\n{table}"));
+        }
+        if points.iter().any(|(_, trial, _)| !trial.usable) {
+            say(UNCERTAIN);
+        }
+        let objective = format!("p{} of at most {} µs", args.percentile, args.slo_us);
+        say(match knee {
+            Some(knee) => format!("knee: {} operations/s with a {objective}", grouped(knee as u64)),
+            None => format!("no measured rate has a {objective}"),
+        });
+    }
+    Ok(if knee.is_some() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
+}
+
+type Point = (f64, Trial, Finding);
+
+impl Args {
+    fn value(&self, trial: &Trial) -> f64 {
+        match trial.verdict.interval(self.percentile / 100.0) {
+            _ if self.percentile == 50.0 => trial.latency.p50_us,
+            _ if self.percentile == 90.0 => trial.latency.p90_us,
+            _ if self.percentile == 99.0 => trial.latency.p99_us,
+            _ if self.percentile == 99.9 => trial.latency.p999_us,
+            Some(interval) => f64::midpoint(interval.low_us, interval.high_us),
+            None => f64::INFINITY,
+        }
+    }
+
+    fn finding(&self, trial: &Trial) -> Finding {
+        // A system that cannot keep up is beyond its knee, whatever other checks fail.
+        if trial.verdict.fails("rate") || (trial.usable && self.value(trial) > self.slo_us) {
+            Finding::Broken
+        } else if trial.usable {
+            Finding::Kept
+        } else {
+            Finding::Unusable
+        }
+    }
+
+    fn cells(&self, rate: f64, trial: &Trial, finding: Finding) -> Vec<String> {
+        let mut cells = vec![grouped(rate as u64), grouped(trial.rate as u64)];
+        if trial.latency.count > 0 {
+            let latency = &trial.latency;
+            let interval = trial.verdict.interval(self.percentile / 100.0).filter(|_| trial.usable);
+            cells.extend([latency.p50_us, latency.p99_us, latency.p999_us].map(|us| marked(us, 0, !trial.usable)));
+            cells.push(interval.map_or_else(|| "-".to_owned(), |it| format!("{:.0} to {:.0}", it.low_us, it.high_us)));
+        } else {
+            cells.extend(["-", "-", "-", "-"].map(str::to_owned));
+        }
+        let costs = trial.costs.as_ref();
+        cells.push(costs.and_then(|costs| costs.busiest_us).map_or_else(|| "?".to_owned(), |us| format!("{us:.1}")));
+        cells.push(outcome(trial, finding));
+        cells
+    }
+
+    /// Line of progress for one rate.
+    fn line(&self, rate: f64, trial: &Trial, finding: Finding) -> String {
+        let latency = if trial.usable {
+            format!("p{} {:.0} µs, objective ", self.percentile, self.value(trial))
+        } else if trial.latency.count > 0 && self.value(trial).is_finite() {
+            format!("p{} {} µs, ", self.percentile, marked(self.value(trial), 0, true))
+        } else {
+            String::new()
+        };
+        format!("{} operations/s: {latency}{}", grouped(rate as u64), outcome(trial, finding))
+    }
+
+    fn table(&self, points: &[Point]) -> Table {
+        let interval = format!("p{} 95 % CI", self.percentile);
+        let mut table = Table::new(&[
+            "offered/s",
+            "replies/s",
+            "p50 µs",
+            "p99 µs",
+            "p99.9 µs",
+            &interval,
+            "busiest µs",
+            "objective",
+        ]);
+        for (rate, trial, finding) in points {
+            table.row(self.cells(*rate, trial, *finding));
+        }
+        table
+    }
+
+    fn chart(&self, name: &str, points: &[Point]) -> Result<String, chart::ChartError> {
+        let line = |of: &str, value: &dyn Fn(&Trial) -> f64| Line {
+            name: of.to_owned(),
+            points: points
+                .iter()
+                .filter(|(_, trial, _)| trial.usable)
+                .map(|(_, trial, _)| (trial.rate, value(trial)))
+                .collect(),
+        };
+        let mut lines = vec![
+            line("p50", &|trial| trial.latency.p50_us),
+            line("p99", &|trial| trial.latency.p99_us),
+            line("p99.9", &|trial| trial.latency.p999_us),
+        ];
+        let objective = format!("p{}", self.percentile);
+        if lines.iter().all(|line| line.name != objective) {
+            lines.insert(0, line(&objective, &|trial| self.value(trial)));
+        }
+        let title = format!("{name}: {}", self.load.describe());
+        let labels = Labels { title: &title, x: "operations per second", y: "latency from the due time, µs" };
+        chart::lines(labels, &lines, Some(self.slo_us))
+    }
+}
+
+/// Whether a run met the objective, or why that is unknown.
+fn outcome(trial: &Trial, finding: Finding) -> String {
+    match finding {
+        Finding::Kept => "met".to_owned(),
+        Finding::Broken if trial.usable => "missed".to_owned(),
+        Finding::Broken => "cannot keep up".to_owned(),
+        Finding::Unusable => format!("UNUSABLE: {}", trial.reasons.join("; ")),
+    }
+}
+
+fn parse_percentile(text: &str) -> Result<f64, String> {
+    let percentile = text.parse::<f64>().ok().filter(|percentile| (1.0..=99.99).contains(percentile));
+    percentile.ok_or_else(|| "expected a percentile from 1 to 99.99".to_owned())
+}
+
+fn parse_factor(text: &str) -> Result<f64, String> {
+    let factor = text.parse::<f64>().ok().filter(|factor| (1.01..=100.0).contains(factor));
+    factor.ok_or_else(|| "expected a factor from 1.01 to 100".to_owned())
+}

@@ -1,0 +1,130 @@
+//! Options that decide on which cores, and how, the processes and the load run.
+
+use std::time::Duration;
+
+use crate::measure::generator::Options;
+use hovercraft_commands::output::Failure;
+use hovercraft_commands::up::FanOutArg;
+use hovercraft_platform::{has_linux, thread};
+
+/// Exclusive upper bound on core numbers, which is the most that the system can address.
+const CORES_MAX: usize = 1024;
+
+/// Where and how the processes and the load run.
+#[derive(clap::Args, Clone, Debug)]
+pub struct PlacementArgs {
+    /// Cores for nodes and load, such as 0, 0-1 or 0,2. With a single core, idle threads do not
+    /// spin.
+    #[arg(long, value_name = "CORES", value_parser = parse_cores, help_heading = "Where")]
+    pub(crate) pin: Option<Cores>,
+    /// Cores for the nodes; overrides --pin.
+    #[arg(long, value_name = "CORES", value_parser = parse_cores, help_heading = "Where")]
+    pub(crate) pin_nodes: Option<Cores>,
+    /// Cores for the load; overrides --pin.
+    #[arg(long, value_name = "CORES", value_parser = parse_cores, help_heading = "Where")]
+    pub(crate) pin_load: Option<Cores>,
+    /// How long an idle thread of a node or of the load polls for work before it blocks, in µs
+    /// [default: 20; 0 if everything is on one core].
+    #[arg(long, value_name = "US", help_heading = "Where")]
+    pub(crate) spin_us: Option<u64>,
+    /// Run the network threads of nodes and load with real-time priority; needs root or
+    /// CAP_SYS_NICE.
+    #[arg(long, help_heading = "Where")]
+    pub(crate) realtime: bool,
+    /// How a request reaches all nodes [default: multicast if it works on this machine, else
+    /// unicast].
+    #[arg(long, value_enum, help_heading = "Where")]
+    pub(crate) fan_out: Option<FanOutArg>,
+}
+
+/// A list of cores, as `--pin` takes it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Cores(Vec<usize>);
+
+impl PlacementArgs {
+    /// Cores of the nodes; empty means any core.
+    pub fn nodes(&self) -> Vec<usize> {
+        self.pin_nodes.as_ref().or(self.pin.as_ref()).map_or_else(Vec::new, |cores| cores.0.clone())
+    }
+
+    /// Cores of the load; empty means any core.
+    pub fn load(&self) -> Vec<usize> {
+        self.pin_load.as_ref().or(self.pin.as_ref()).map_or_else(Vec::new, |cores| cores.0.clone())
+    }
+
+    /// Returns `options` with the cores, the priority and the spin time for the threads of the load
+    /// generator.
+    pub(crate) fn place(&self, options: Options) -> Options {
+        Options { cores: self.load(), realtime: self.realtime, spin: self.spin(), ..options }
+    }
+
+    /// How long idle threads poll before they block.
+    pub fn spin(&self) -> Duration {
+        let shared = self.nodes().len() == 1 && self.nodes() == self.load();
+        Duration::from_micros(self.spin_us.unwrap_or(if shared || !has_linux() { 0 } else { 20 }))
+    }
+
+    /// Runs `start` with this thread on the cores of the nodes: processes that it starts inherit
+    /// them.
+    pub fn on_node_cores<T>(&self, start: impl FnOnce() -> T) -> Result<T, Failure> {
+        thread::on_cores(&self.nodes(), start).map_err(|error| {
+            Failure::new(format!("cannot run on the chosen cores: {error}")).todo(match has_linux() {
+                true => "Choose from the cores of this machine: `nproc` prints their number.",
+                false => "Leave out the options that begin with --pin.",
+            })
+        })
+    }
+
+    /// Returns these options with the nodes and the load all on the first core of the nodes.
+    pub(crate) fn on_one_core(&self) -> Self {
+        let first = match self.nodes().first() {
+            Some(&core) => core,
+            None => thread::cores().ok().and_then(|cores| cores.first().copied()).unwrap_or(0),
+        };
+        Self { pin: Some(Cores(vec![first])), pin_nodes: None, pin_load: None, spin_us: None, ..self.clone() }
+    }
+
+    /// One-line description.
+    pub fn describe(&self) -> String {
+        let name = |cores: &[usize]| {
+            let cores: Vec<_> = cores.iter().map(usize::to_string).collect();
+            if cores.is_empty() { "any core".to_owned() } else { format!("core {}", cores.join(", ")) }
+        };
+        let (nodes, load, spin) = (name(&self.nodes()), name(&self.load()), self.spin().as_micros());
+        let first = if self.realtime { " with real-time priority" } else { "" };
+        if nodes == load {
+            format!("everything on {nodes}{first}, spinning {spin} µs")
+        } else {
+            format!("nodes on {nodes}, load on {load}{first}, spinning {spin} µs")
+        }
+    }
+}
+
+fn parse_cores(text: &str) -> Result<Cores, String> {
+    let wrong = || format!("{text:?} is not a list of cores; expected one such as 0, 0-1 or 0,2");
+    let mut cores = Vec::new();
+    for part in text.split(',') {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let (first, last): (usize, usize) =
+            (first.trim().parse().map_err(|_| wrong())?, last.trim().parse().map_err(|_| wrong())?);
+        if first > last || last >= CORES_MAX {
+            return Err(wrong());
+        }
+        cores.extend(first..=last);
+    }
+    Ok(Cores(cores))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_of_cores_are_parsed() {
+        assert_eq!(parse_cores("0"), Ok(Cores(vec![0])));
+        assert_eq!(parse_cores("0-2,5"), Ok(Cores(vec![0, 1, 2, 5])));
+        for wrong in ["", "x", "2-1", "-1", "0,", "99999"] {
+            assert!(parse_cores(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! A progress bar on the terminal.
+
+use std::io::{self, IsTerminal};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::measure::generator::Observer;
+use hovercraft_commands::output::{grouped, tell_progress, terminal_width};
+use hovercraft_commands::processes::Events;
+
+/// Resolution of a bar.
+const STEPS: u64 = 1000;
+/// Number of characters of a full bar.
+const WIDTH: u64 = 32;
+
+/// A bar on stderr, shared by all its clones. It is invisible if stderr is not a terminal.
+#[derive(Clone, Debug)]
+pub struct ProgressBar {
+    state: Arc<Mutex<State>>,
+    is_visible: bool,
+}
+
+#[derive(Debug)]
+struct State {
+    name: String,
+    position: u64,
+    length: u64,
+    message: String,
+}
+
+/// Creates an empty bar with this name.
+pub fn bar(name: impl Into<String>) -> ProgressBar {
+    let state = State { name: name.into(), position: 0, length: STEPS, message: String::new() };
+    ProgressBar { state: Arc::new(Mutex::new(state)), is_visible: io::stderr().is_terminal() }
+}
+
+impl ProgressBar {
+    /// Sets the text before the bar.
+    pub fn set_name(&self, name: String) {
+        self.change(|state| state.name = name);
+    }
+
+    /// Sets the number of steps of a full bar.
+    pub fn set_length(&self, length: u64) {
+        self.change(|state| state.length = length);
+    }
+
+    pub(crate) fn set_position(&self, position: u64) {
+        self.change(|state| state.position = position);
+    }
+
+    /// Shows this completed share, from 0 to 1.
+    pub fn set_share(&self, share: f64) {
+        self.set_position((share * STEPS as f64) as u64);
+    }
+
+    /// Advances the bar by one step.
+    pub fn inc(&self) {
+        self.change(|state| state.position += 1);
+    }
+
+    /// Sets the text after the bar.
+    pub fn set_message(&self, message: impl Into<String>) {
+        self.change(|state| state.message = message.into());
+    }
+
+    /// Removes the bar from the terminal.
+    pub fn clear(&self) {
+        if self.is_visible {
+            tell_progress("\r\x1b[K");
+        }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut state);
+        if self.is_visible {
+            // A line that wraps could not be removed again.
+            let line: String = state.line().chars().take(terminal_width().saturating_sub(1)).collect();
+            tell_progress(format_args!("\r\x1b[K{line}"));
+        }
+    }
+}
+
+impl State {
+    fn line(&self) -> String {
+        let (position, length) = (self.position.min(self.length), self.length.max(1));
+        let full = "=".repeat((position * WIDTH / length) as usize);
+        format!("{} [{full:<32}] {:>3} % {}", self.name, position * 100 / length, self.message)
+    }
+}
+
+/// Updates the bar, and calls back when the measurement begins and ends.
+pub struct Watch<'a> {
+    /// The bar that shows the progress of the load.
+    pub bar: ProgressBar,
+    /// Events of this process. A request to stop ends the load.
+    pub events: &'a Events,
+    /// Called at the beginning and at the end of the measured time, with the number of operations
+    /// answered so far.
+    pub on_boundary: Box<dyn FnMut(u64) + 'a>,
+}
+
+impl Observer for Watch<'_> {
+    fn progress(&mut self, share: f64, answered: u64) {
+        self.bar.set_share(share);
+        self.bar.set_message(format!("{} operations", grouped(answered)));
+    }
+
+    fn begins(&mut self, answered: u64) {
+        (self.on_boundary)(answered);
+    }
+
+    fn ends(&mut self, answered: u64) {
+        (self.on_boundary)(answered);
+    }
+
+    fn give_up(&mut self) -> bool {
+        self.events.take_stop()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bar_shows_the_share() {
+        let bar = bar("floor");
+        bar.set_length(4);
+        (0..3).for_each(|_| bar.inc());
+        bar.set_message("3 of 4");
+        let line = |bar: &ProgressBar| bar.state.lock().expect("no test panics").line();
+        assert_eq!(line(&bar), format!("floor [{}{}]  75 % 3 of 4", "=".repeat(24), " ".repeat(8)));
+        bar.set_position(9);
+        assert!(line(&bar).contains("100 %"));
+    }
+}

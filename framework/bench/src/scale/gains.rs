@@ -1,0 +1,270 @@
+//! The result of an experiment: one row for each system, as a table and as a chart.
+
+use crate::measure::chart::{self, ChartError, Labels};
+use hovercraft_commands::output::{Table, grouped};
+use hovercraft_core::config::Mode;
+use serde::Serialize;
+
+use super::cost::Cost;
+use super::limit::{Limit, Utilization};
+use crate::spread::Spread;
+use crate::system::GroupArgs;
+use crate::trial::Trial;
+
+/// Label of the axis of a chart that shows gains.
+pub const GAIN_AXIS: &str = "replies per second, x one unreplicated server";
+
+/// One run on one system.
+#[derive(Debug, Serialize)]
+pub(super) struct Measurement {
+    pub(super) utilization: Utilization,
+    pub(super) cost: Option<Cost>,
+    #[serde(flatten)]
+    pub(super) trial: Trial,
+}
+
+/// All runs on one system.
+#[derive(Debug, Serialize)]
+pub struct Rounds {
+    name: String,
+    mode: &'static str,
+    nodes: usize,
+    /// Replies per second in each round.
+    rates: Vec<f64>,
+    /// Median utilization of each resource over the rounds.
+    utilization: Utilization,
+    /// Median cost of an operation over the rounds.
+    cost: Option<Cost>,
+    /// Number of operations that timed out, were refused or failed, in all rounds.
+    unanswered: u64,
+    trials: Vec<Measurement>,
+}
+
+/// The results of all systems, one row each. The first row is the unreplicated server, with which
+/// the others are compared.
+#[derive(Debug, Serialize)]
+pub struct Gains(Vec<Row>);
+
+/// The result of one system.
+#[derive(Debug, Serialize)]
+pub struct Row {
+    /// Replies per second.
+    rate: Option<Spread>,
+    /// The rate as a multiple of that of the unreplicated server in the same round. `None` if that
+    /// server's rate was zero in every round.
+    gain: Option<Spread>,
+    limit: Limit,
+    #[serde(flatten)]
+    rounds: Rounds,
+}
+
+impl Rounds {
+    /// Summarizes the runs on the system `group`, which are in the order of the rounds.
+    pub(super) fn new(group: GroupArgs, trials: Vec<Measurement>) -> Self {
+        Self {
+            name: trials.first().map_or_else(String::new, |run| run.trial.system.clone()),
+            mode: Mode::from(group.mode).name(),
+            nodes: group.nodes(),
+            rates: trials.iter().map(|run| run.trial.rate).collect(),
+            utilization: Utilization::median(&trials.iter().map(|run| run.utilization).collect::<Vec<_>>()),
+            cost: Cost::median(&trials.iter().filter_map(|run| run.cost).collect::<Vec<_>>()),
+            unanswered: trials.iter().map(|run| run.trial.timed_out + run.trial.refused + run.trial.failed).sum(),
+            trials,
+        }
+    }
+}
+
+impl Row {
+    /// Name of the system.
+    pub fn name(&self) -> &str {
+        &self.rounds.name
+    }
+
+    /// Name of the replication mode.
+    pub const fn mode(&self) -> &'static str {
+        self.rounds.mode
+    }
+
+    /// Number of nodes.
+    pub const fn nodes(&self) -> usize {
+        self.rounds.nodes
+    }
+
+    /// The system's throughput as a multiple of the unreplicated server's, as the median over all
+    /// rounds.
+    pub fn gain(&self) -> Option<f64> {
+        self.gain.map(|gain| gain.median)
+    }
+
+    /// Median of the costs of all rounds.
+    pub const fn cost(&self) -> Option<Cost> {
+        self.rounds.cost
+    }
+}
+
+impl Gains {
+    /// Compares all systems with the first, which is the unreplicated server.
+    ///
+    /// Only rates of the same round are divided, because the speed of a shared machine drifts.
+    pub fn new(systems: Vec<Rounds>) -> Self {
+        let server = systems.first().map(|server| server.rates.clone()).unwrap_or_default();
+        let row = |rounds: Rounds| {
+            let pairs = rounds.rates.iter().zip(&server).filter(|(_, server)| **server > 0.0);
+            let gains: Vec<f64> = pairs.map(|(own, server)| own / server).collect();
+            Row { rate: Spread::of(&rounds.rates), gain: Spread::of(&gains), limit: rounds.utilization.limit(), rounds }
+        };
+        Self(systems.into_iter().map(row).collect())
+    }
+
+    /// The rows of all systems, beginning with the unreplicated server.
+    pub fn rows(&self) -> &[Row] {
+        &self.0
+    }
+
+    /// The rows of the replicated systems.
+    pub fn clusters(&self) -> impl Iterator<Item = &Row> {
+        self.0.iter().skip(1)
+    }
+
+    /// Whether the gain of `row` is unreliable, because its system or the unreplicated server may
+    /// not have been limited by its nodes.
+    pub fn is_doubtful(&self, row: &Row) -> bool {
+        self.0.iter().take(1).chain([row]).any(|row| row.limit.doubt().is_some())
+    }
+
+    pub(super) fn table(&self) -> Table {
+        let head = [
+            "system",
+            "replies/s",
+            "gain",
+            "range",
+            "limit",
+            "processor",
+            "link",
+            "generator",
+            "machine",
+            "unanswered",
+        ];
+        let mut table = Table::new(&head);
+        let percent = |share: Option<f64>| or_dash(share.map(|share| format!("{:.0} %", share * 100.0)));
+        for Row { rate, gain, limit, rounds } in &self.0 {
+            let Utilization { processor, link, generator, machine } = rounds.utilization;
+            let result = [
+                rounds.name.clone(),
+                or_dash(rate.map(|rate| grouped(rate.median as u64))),
+                or_dash(gain.map(|gain| format!("{:.2}", gain.median))),
+                or_dash(gain.map(|gain| format!("{:.2} to {:.2}", gain.least, gain.most))),
+                limit.name().to_owned(),
+            ];
+            let used = [processor, link, Some(generator), Some(machine)].map(percent);
+            table.row(result.into_iter().chain(used).chain([grouped(rounds.unanswered)]));
+        }
+        table
+    }
+
+    /// One warning for each system whose rate may be below the capacity of its nodes.
+    pub fn warnings(&self) -> Vec<String> {
+        let warning = |(index, row): (usize, &Row)| {
+            let (cause, remedy) = row.limit.doubt()?;
+            let effect = if index == 0 { "all gains may be too high" } else { "its gain may be too low" };
+            Some(format!("{}: {cause}, so {effect}.\n  {remedy}", row.rounds.name))
+        };
+        self.0.iter().enumerate().filter_map(warning).collect()
+    }
+
+    /// Draws the gain over the number of nodes, with one bar for each mode.
+    pub(super) fn chart(&self, title: &str) -> Result<String, ChartError> {
+        let (_, clusters) = self.0.split_first().ok_or(ChartError::Empty)?;
+        let mut sizes: Vec<usize> = clusters.iter().map(|row| row.rounds.nodes).collect();
+        sizes.sort_unstable();
+        sizes.dedup();
+        let mut series: Vec<(String, Vec<Option<f64>>)> = Vec::new();
+        for mode in clusters.iter().map(|row| row.rounds.mode) {
+            let gain = |nodes: &usize| {
+                let row = clusters.iter().find(|row| (row.rounds.mode, row.rounds.nodes) == (mode, *nodes))?;
+                row.gain()
+            };
+            if series.iter().all(|(name, _)| name != mode) {
+                series.push((mode.to_owned(), sizes.iter().map(gain).collect()));
+            }
+        }
+        // A chart is often shown without the warnings of its run.
+        let label = |nodes: &usize| {
+            let mut rows = clusters.iter().filter(|row| row.rounds.nodes == *nodes);
+            format!("{nodes}{}", doubt_mark(rows.any(|row| self.is_doubtful(row))))
+        };
+        let groups: Vec<String> = sizes.iter().map(label).collect();
+        let x = nodes_axis(!self.warnings().is_empty());
+        chart::bars(Labels { title, x, y: GAIN_AXIS }, &groups, &series)
+    }
+}
+
+/// The text of a cell in a table, or a dash if it has none.
+pub fn or_dash(cell: Option<String>) -> String {
+    cell.unwrap_or_else(|| "-".to_owned())
+}
+
+/// Returns the asterisk that follows an unreliable gain or its label, or an empty string.
+pub const fn doubt_mark(is_doubtful: bool) -> &'static str {
+    if is_doubtful { " *" } else { "" }
+}
+
+/// Label of the axis of a chart that shows the number of nodes.
+pub const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
+    if has_doubt_marks { "nodes (*: the nodes may not have been the limit)" } else { "nodes" }
+}
+
+/// Invented results, for the tests of this crate and of `hovercraft-lab`.
+#[doc(hidden)]
+pub mod invented {
+    use super::{Rounds, Utilization};
+
+    pub const SATURATED: Utilization = Utilization { processor: Some(1.0), link: None, generator: 0.3, machine: 0.5 };
+
+    pub fn rounds(nodes: usize, rates: &[f64], utilization: Utilization) -> Rounds {
+        let (name, rates) = (format!("N = {nodes}"), rates.to_vec());
+        Rounds { name, mode: "raft", nodes, rates, utilization, cost: None, unanswered: 0, trials: Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::invented::{SATURATED, rounds};
+    use super::*;
+
+    #[test]
+    fn the_gain_is_the_median_of_the_ratios_within_each_round() {
+        let gains =
+            Gains::new(vec![rounds(1, &[10.0, 20.0, 40.0], SATURATED), rounds(3, &[30.0, 20.0, 80.0], SATURATED)]);
+        assert_eq!(gains.0[0].gain, Some(Spread { median: 1.0, least: 1.0, most: 1.0 }));
+        assert_eq!(gains.0[1].gain, Some(Spread { median: 2.0, least: 1.0, most: 3.0 }));
+        assert!(gains.warnings().is_empty());
+        assert!(!gains.chart("title").expect("the chart has data").contains('*'));
+    }
+
+    #[test]
+    fn a_round_in_which_the_server_answered_nothing_gives_no_gain() {
+        let gain = |server| Gains::new(vec![rounds(1, server, SATURATED), rounds(3, &[8.0, 6.0], SATURATED)]).0[1].gain;
+        assert_eq!(gain(&[0.0, 2.0]), Some(Spread { median: 3.0, least: 3.0, most: 3.0 }));
+        assert_eq!(gain(&[0.0, 0.0]), None);
+    }
+
+    #[test]
+    fn a_limited_cluster_is_marked_and_its_gain_may_be_too_low() {
+        let limited = Utilization { machine: 1.0, ..SATURATED };
+        let gains =
+            Gains::new(vec![rounds(1, &[1.0], SATURATED), rounds(3, &[2.0], SATURATED), rounds(5, &[3.0], limited)]);
+        let [warning] = &gains.warnings()[..] else { panic!("{:?}", gains.warnings()) };
+        assert!(warning.starts_with("N = 5: this machine was the limit, so its gain may be too low"), "{warning}");
+        let chart = gains.chart("title").expect("the chart has data");
+        assert!(chart.contains("5 *") && !chart.contains("3 *"));
+    }
+
+    #[test]
+    fn a_limited_server_makes_all_gains_doubtful() {
+        let limited = Utilization { generator: 1.0, ..SATURATED };
+        let gains = Gains::new(vec![rounds(1, &[1.0], limited), rounds(3, &[2.0], SATURATED)]);
+        assert!(gains.warnings()[0].contains("the load generator was the limit, so all gains may be too high"));
+        assert!(gains.chart("title").expect("the chart has data").contains("3 *"));
+    }
+}

@@ -1,0 +1,166 @@
+//! `hovercraft bench scale`: measures what further nodes gain over one unreplicated server.
+//!
+//! The command line describes one [`Experiment`]. It starts each of its systems on a `testbed`,
+//! which consists of a `network` and of [`cgroups`](crate::cgroups). The `meter` finds how busy
+//! each resource was, [`limit`] decides which of them limited the rate, and [`gains`] summarizes
+//! the rounds.
+
+pub mod cost;
+pub mod experiment;
+pub mod gains;
+pub mod limit;
+mod meter;
+mod network;
+pub mod resources;
+mod testbed;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use crate::measure::chart::ChartError;
+use crate::measure::machine::Machine;
+use hovercraft_commands::output::{Failure, say};
+use hovercraft_commands::processes::Events;
+use hovercraft_commands::up::{DurabilityArg, ModeArg};
+use serde_json::Value;
+
+use self::experiment::Experiment;
+use self::resources::Resources;
+use crate::load::LoadArgs;
+use crate::placement::PlacementArgs;
+use crate::system::GroupArgs;
+
+/// The examples at the end of the help.
+pub const EXAMPLES: &str = "Examples:\n  \
+    hovercraft bench scale --nodes 5                                     the gain of five nodes\n  \
+    hovercraft bench scale --service-time 10 --reads 95% --out scale     limited by processors\n  \
+    hovercraft bench scale --reply-size 6000 --cpu none --link 100mbit   limited by links";
+
+/// Measure what more nodes gain over one unreplicated server. Needs root.
+///
+/// Each node becomes a small machine: it gets a network namespace, a share of a core, and a link
+/// with a rate. So the load can saturate the nodes, although everything runs on this machine. The
+/// systems take turns for several rounds, and each figure is the median of the rounds.
+///
+/// The result names the resource that limited each system, and warns if that was the load generator
+/// or this machine. The network of this machine is not changed.
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = EXAMPLES,
+    mut_arg("clients", |clients| clients.default_value("32")),
+    // A thread that polls would use up the share of its node, and look busy without any work.
+    mut_arg("spin_us", |spin| {
+        spin.default_value("0").help("How long an idle thread of a node or of the load polls for work before it blocks, in µs")
+    }),
+    mut_arg("realtime", |realtime| realtime.hide(true))
+)]
+pub struct Args {
+    /// Cluster sizes, separated by commas; each 1 to 9 nodes.
+    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "3,5,7", value_parser = clap::value_parser!(u16).range(1..=9))]
+    nodes: Vec<u16>,
+    /// Modes of the clusters, separated by commas. The unreplicated server is always measured.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "hovercraft")]
+    modes: Vec<ModeArg>,
+    #[command(flatten)]
+    resources: Resources,
+    /// Operations that each client keeps in flight, 1 to 1024.
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=1024))]
+    window: u64,
+    /// Number of rounds, 1 to 100.
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Also write the result as JSON and as an SVG chart to this directory.
+    #[arg(long, value_name = "DIRECTORY")]
+    out: Option<PathBuf>,
+    /// Print the result as one JSON object.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    load: LoadArgs,
+    #[command(flatten)]
+    placement: PlacementArgs,
+}
+
+/// The result of `bench scale`, as text, JSON and chart.
+pub struct Report {
+    /// Name of the report's files, without the extension.
+    pub name: &'static str,
+    /// Text for the terminal.
+    pub text: String,
+    /// Results in the JSON document.
+    pub json: Value,
+    /// Chart in SVG format.
+    pub chart: Result<String, ChartError>,
+}
+
+/// Measures the experiment of the command line, or variants of it.
+pub type Measure<'a> = dyn Fn(&Experiment, &Events) -> Result<Report, Failure> + 'a;
+
+/// Runs `bench scale`, and prints and saves the result of `measure`.
+pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
+    hovercraft_platform::require_linux("`bench scale`").map_err(Failure::usage)?;
+    let (experiment, machine, events) = (args.experiment(), Machine::this(), Events::listen()?);
+    if let Some(directory) = &args.out {
+        super::prepare(directory)?;
+    }
+    let Report { name, text, json, chart } = measure(&experiment, &events)?;
+    let document = super::document(&machine, json);
+    // The result took minutes, so it is printed even if the files cannot be written.
+    if args.json {
+        say(&document);
+    } else {
+        say(format_args!("{machine}\n{text}"));
+    }
+    if let Some(directory) = &args.out {
+        super::save(directory, name, &document, chart)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `experiment` itself, without variants, and returns its report.
+pub fn run_one(experiment: &Experiment, events: &Events) -> Result<Report, Failure> {
+    experiment.check()?;
+    let gains = experiment.run(events)?;
+    let chart = gains.chart(&experiment.title());
+    Ok(Report { name: "scale", text: experiment.text(&gains), json: experiment.json(&gains), chart })
+}
+
+impl Args {
+    fn experiment(&self) -> Experiment {
+        Experiment {
+            clusters: clusters(&self.modes, &self.nodes),
+            resources: self.resources,
+            load: self.load.clone(),
+            pace: self.load.pace(None, Some(self.window)),
+            placement: self.placement.clone(),
+            rounds: self.rounds,
+        }
+    }
+}
+
+/// Returns one cluster for each replicated mode and each size, with the smallest of a mode first.
+fn clusters(modes: &[ModeArg], sizes: &[u16]) -> Vec<GroupArgs> {
+    let mut sizes = sizes.to_vec();
+    sizes.sort_unstable();
+    let mut clusters = Vec::new();
+    for &mode in modes.iter().filter(|mode| **mode != ModeArg::Unreplicated) {
+        for cluster in sizes.iter().map(|&nodes| GroupArgs::new(mode, nodes, DurabilityArg::Memory)) {
+            if !clusters.contains(&cluster) {
+                clusters.push(cluster);
+            }
+        }
+    }
+    clusters
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_replicated_cluster_is_measured_once() {
+        let modes = [ModeArg::Raft, ModeArg::Unreplicated, ModeArg::Hovercraft, ModeArg::Raft];
+        let found: Vec<_> = clusters(&modes, &[5, 3, 5]).iter().map(|it| (it.mode, it.nodes())).collect();
+        assert_eq!(found, [(ModeArg::Raft, 3), (ModeArg::Raft, 5), (ModeArg::Hovercraft, 3), (ModeArg::Hovercraft, 5)]);
+    }
+}

@@ -1,0 +1,231 @@
+//! A service that a program runs, and what its commands need to know about it: [`App`].
+
+use std::marker::PhantomData;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use history::subject::Subject;
+#[cfg(feature = "bench")]
+use hovercraft_bench::workload::{Drawn, Workload};
+use hovercraft_commands::any_app::{CounterRequests, FrontEnd, JsonForm};
+use hovercraft_commands::checked::CheckedLoad;
+use hovercraft_commands::health::Finding;
+use hovercraft_commands::versions::Candidate;
+use hovercraft_commands::{AnyApp, Runnable};
+use hovercraft_core::service::BoxError;
+use hovercraft_runtime::config::ClusterConfig;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+#[cfg(feature = "sim")]
+use simulator::Simulation;
+
+use crate::program::Program;
+
+/// A service that a program runs.
+///
+/// ```no_run
+/// # use hovercraft::App;
+/// # use simulator::Registers;
+/// # fn main() -> std::process::ExitCode {
+/// App::new("registers", Registers::default).suggest("status").run()
+/// # }
+/// ```
+pub struct App<S, K> {
+    app: AnyApp,
+    new: Arc<dyn Fn() -> S + Send + Sync>,
+    #[cfg(feature = "bench")]
+    workloads: Vec<Box<dyn Workload>>,
+    #[cfg(feature = "sim")]
+    simulation: Option<Simulation>,
+    kind: PhantomData<fn(K)>,
+}
+
+impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
+    /// Creates the description of a service. `new` creates its initial state, which must be the
+    /// same on every node. `name` appears in `--app` and in status reports.
+    pub fn new(name: impl Into<String>, new: impl Fn() -> S + Send + Sync + 'static) -> Self {
+        let new = Arc::new(new);
+        let create = Arc::clone(&new);
+        let mut app = AnyApp::new(&name.into(), move |_| Ok(create()));
+        app.candidate = Some(Candidate::new::<K, S>(new.clone()));
+        Self {
+            app,
+            new,
+            #[cfg(feature = "bench")]
+            workloads: Vec::new(),
+            #[cfg(feature = "sim")]
+            simulation: None,
+            kind: PhantomData,
+        }
+    }
+
+    /// Sets the description in the help of `--app`.
+    #[must_use]
+    pub fn about(mut self, about: impl Into<String>) -> Self {
+        self.app.about = about.into();
+        self
+    }
+
+    /// Sets the command that `up` suggests when the cluster is ready, without the name of the
+    /// program [default: `call` with a random request].
+    #[must_use]
+    pub fn suggest(mut self, arguments: impl Into<String>) -> Self {
+        self.app.suggestion = Some(arguments.into());
+        self
+    }
+
+    /// Sets the random requests that `demo`, `bench`, `sim` and `record` send. `draw` gets a random
+    /// number generator and the number of the client.
+    ///
+    /// Without this method, [`run`](Self::run) sends random values of the request type. These are
+    /// small numbers and short texts.
+    #[must_use]
+    pub fn requests(
+        mut self,
+        draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
+    ) -> Self {
+        self.app.set_requests(Arc::clone(&self.new), draw);
+        self
+    }
+
+    /// Sets a function that adapts the configuration to the service, in `up` and in every node.
+    #[must_use]
+    pub fn configure(mut self, configure: fn(&mut ClusterConfig)) -> Self {
+        self.app.configure = configure;
+        self
+    }
+
+    /// Sets a function that acquires the resources of a new copy of the service, such as another
+    /// process. If it returns an error, the node reports that and does not start.
+    #[must_use]
+    pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), BoxError>) -> Self {
+        let new = Arc::clone(&self.new);
+        self.app.set_create(move |config| {
+            let mut service = new();
+            prepare(&mut service, config).map(|()| service).map_err(|error| error.to_string())
+        });
+        self
+    }
+
+    /// Sets a function that checks what the service needs of a machine. `doctor` shows its findings
+    /// on the machines of the nodes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn examine(mut self, examine: fn() -> Vec<Finding>) -> Self {
+        self.app.examine = examine;
+        self
+    }
+
+    /// Makes `up`, the command that starts a local cluster, also start a front end: a proxy to
+    /// which clients connect over TCP. To do so, `up` runs this program's
+    /// [command](crate::Program::command) named `command`, with the options `--config FILE --listen
+    /// ADDRESS`. The function `client` takes the proxy's TCP port, and returns the client command
+    /// line that `up` suggests to the user.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
+        self.app.front_end = Some(FrontEnd { command, client });
+        self
+    }
+
+    /// Adds a workload for `bench`.
+    #[cfg(feature = "bench")]
+    #[must_use]
+    pub fn workload(mut self, workload: impl Workload + 'static) -> Self {
+        self.workloads.push(Box::new(workload));
+        self
+    }
+
+    /// Sets the workload that the `demo` command generates. The workload includes its own
+    /// correctness check. `new` creates it, given the total number of operations that the clients
+    /// keep in flight.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
+        self.app.set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
+        self
+    }
+
+    /// Sets the JSON representation `F` of a service that exchanges raw bytes. The commands `http`
+    /// and `call` use it.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn json<F: JsonForm>(mut self) -> Self {
+        self.app.set_json::<F>();
+        self
+    }
+
+    /// Tells the command `bench failover` how to increment and read a counter in this service. The
+    /// function `counter` takes a counter's name, and returns the requests for that counter.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn counter(mut self, counter: fn(&str) -> CounterRequests) -> Self {
+        self.app.counter = Some(counter);
+        self
+    }
+
+    /// Sets the simulation that `sim` runs, with invariants or a model. A test of the program can
+    /// use the same one.
+    ///
+    /// Without this method, [`run`](Self::run) simulates the service with its
+    /// [requests](Self::requests). A service that is only [part of a program](crate::Program::app)
+    /// is not simulated then.
+    ///
+    /// ```no_run
+    /// # use hovercraft::App;
+    /// # use simulator::Registers;
+    /// # fn main() -> std::process::ExitCode {
+    /// App::new("registers", Registers::default)
+    ///     .simulation(simulator::check(Registers::default).invariant(|registers| registers.value(7) == 0))
+    ///     .run()
+    /// # }
+    /// ```
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub fn simulation(mut self, simulation: impl Into<Simulation>) -> Self {
+        self.simulation = Some(simulation.into());
+        self
+    }
+
+    /// Runs a command-line program with only this service, under the service's name. Returns the
+    /// exit code.
+    pub fn run(mut self) -> ExitCode {
+        // Some types have no random values. Then the commands that need requests say so.
+        if self.app.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
+            self = self.requests(|rng, _| S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}")));
+        }
+        #[cfg(feature = "sim")]
+        if self.simulation.is_none() {
+            let new = Arc::clone(&self.new);
+            let check = simulator::check::<S, K>(move || new());
+            self.simulation = Some(Simulation::from(match self.app.requests.clone() {
+                None => check,
+                Some(draw) => check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1),
+            }));
+        }
+        Program::new(self.app.name.clone()).app(self).run()
+    }
+
+    /// Erases the type of the service.
+    pub(crate) fn erase(self) -> ErasedApp {
+        #[cfg(feature = "bench")]
+        let drawn = self.app.requests.clone().map(|draw| -> Box<dyn Workload> { Box::new(Drawn(draw)) });
+        ErasedApp {
+            app: self.app,
+            #[cfg(feature = "bench")]
+            workloads: self.workloads.into_iter().chain(drawn).collect(),
+            #[cfg(feature = "sim")]
+            simulation: self.simulation,
+        }
+    }
+}
+
+/// An [`App`] without its type parameters, split into one field for each crate that implements
+/// commands.
+pub(crate) struct ErasedApp {
+    pub(crate) app: AnyApp,
+    #[cfg(feature = "bench")]
+    pub(crate) workloads: Vec<Box<dyn Workload>>,
+    #[cfg(feature = "sim")]
+    pub(crate) simulation: Option<Simulation>,
+}

@@ -1,0 +1,51 @@
+//! `sim swarm --guards`: counts the runs in which each [safety guard](r2p2::guard) decides.
+
+use std::collections::BTreeMap;
+
+use hovercraft_commands::output::{Table, grouped};
+use r2p2::guard::{self, Guard};
+
+/// The number of runs in which each guard has decided.
+#[derive(Debug, Default)]
+pub(super) struct GuardCounts {
+    by_name: BTreeMap<&'static str, u64>,
+}
+
+impl GuardCounts {
+    /// Adds the run that this thread has just finished.
+    pub(super) fn add_run(&mut self) {
+        for guard in guard::take_decided() {
+            *self.by_name.entry(guard.name()).or_default() += 1;
+        }
+    }
+
+    /// Returns all guards with their counts, rarest first.
+    fn rarest_first(&self) -> Vec<(&'static Guard, u64)> {
+        let count = |guard: &Guard| self.by_name.get(guard.name()).copied().unwrap_or(0);
+        let mut guards: Vec<_> = guard::all().map(|guard| (guard, count(guard))).collect();
+        guards.sort_by_key(|(guard, count)| (*count, guard.name()));
+        guards
+    }
+
+    pub(super) fn table(&self) -> Table {
+        let mut table = Table::new(&["guard", "runs", "location"]);
+        for (guard, count) in self.rarest_first() {
+            table.row([guard.name().to_owned(), grouped(count), guard.location()]);
+        }
+        table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_unique() {
+        let mut locations = BTreeMap::new();
+        for guard in guard::all() {
+            let other = locations.insert(guard.name(), guard.location());
+            assert_eq!(other, None, "{} is also at {}", guard.name(), guard.location());
+        }
+    }
+}

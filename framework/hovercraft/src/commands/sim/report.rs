@@ -1,0 +1,157 @@
+//! Output for one run: text, JSON and exit code.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use hovercraft_commands::output::{grouped, say};
+use serde_json::{Map, Value, json};
+use simulator::swarm::shrink::Shrunk;
+use simulator::swarm::{Case, Report, Verdict, faults};
+
+use super::target::Target;
+
+/// Exit code for a simulated run that violated an invariant.
+const EXIT_SAFETY: u8 = 1;
+/// Exit code for a simulated run in which the cluster did not recover after the injected faults.
+const EXIT_LIVENESS: u8 = 3;
+/// Exit code for a simulated run that panicked.
+const EXIT_PANIC: u8 = 4;
+/// Exit code for a simulated run whose history of operations was too complex to check.
+pub(super) const EXIT_UNDECIDED: u8 = 5;
+
+/// Number of last events that are printed.
+const RECENT: usize = 30;
+
+pub(super) fn exit_code(verdict: &Verdict) -> ExitCode {
+    ExitCode::from(match verdict {
+        Verdict::Clean => 0,
+        Verdict::Safety(_) => EXIT_SAFETY,
+        Verdict::Liveness(_) => EXIT_LIVENESS,
+        Verdict::Panic(_) => EXIT_PANIC,
+        Verdict::Undecided(_) => EXIT_UNDECIDED,
+    })
+}
+
+/// Prints the result of a simulation run. Also prints the run's last events if `recent` is set, or
+/// if the run failed or is undecided.
+pub(super) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: bool) {
+    if recent || report.verdict != Verdict::Clean {
+        say(format!("last events (the run took {:.3} ms of virtual time):", report.time.as_secs_f64() * 1e3));
+        for line in &report.recent[report.recent.len().saturating_sub(RECENT)..] {
+            say(line);
+        }
+    }
+    say(format!(
+        "trace {:016x}: {} datagrams delivered, {} operations, {} answered",
+        report.trace,
+        grouped(report.delivered),
+        grouped(report.operations),
+        grouped(report.answered)
+    ));
+    if !report.log.is_empty() {
+        say("last calls of the service:");
+        report.log.iter().for_each(say);
+    }
+    say(&report.verdict);
+    if report.verdict != Verdict::Clean {
+        say(format!("seed {}; replay with: {}", report.seed, target.replay_command(case)));
+        say(format!("diagram of the run: {} --html run.html", target.replay_command(case)));
+    }
+}
+
+/// Prints the smallest run that fails in the same way.
+pub(super) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
+    let (before, after) = (case.options(), shrunk.case.options());
+    let Shrunk { report, tried, complete, .. } = shrunk;
+    if shrunk.case == *case {
+        say(format!("no smaller run fails in the same way ({tried} tried)"));
+        return;
+    }
+    say(format!(
+        "smaller run with the same failure, found after {tried} runs{}:",
+        if *complete { "" } else { " (search stopped early)" }
+    ));
+    say(target.simulation.describe(&shrunk.case));
+    say(format!(
+        "{} of {} faults, {} of {} clients, {} of {} nodes, {} of {} operations each, {:?} of {:?} fault time",
+        faults::schedule(&after).len(),
+        faults::schedule(&before).len(),
+        after.clients + after.plain_clients,
+        before.clients + before.plain_clients,
+        after.nodes,
+        before.nodes,
+        after.operations,
+        before.operations,
+        after.fault_time,
+        before.fault_time
+    ));
+    say(&report.verdict);
+    say(format!("replay with: {}", target.replay_command(&shrunk.case)));
+}
+
+pub(super) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: Option<&Shrunk>) -> Value {
+    let detail = (report.verdict != Verdict::Clean).then(|| report.verdict.to_string());
+    json!({
+        "seed": report.seed,
+        "verdict": report.verdict.name(),
+        "detail": detail,
+        "draw": target.simulation.describe(case).lines().collect::<Vec<_>>(),
+        "replay": target.replay_command(case),
+        "trace": format!("{:016x}", report.trace),
+        "delivered": report.delivered,
+        "virtual_seconds": report.time.as_secs_f64(),
+        "operations": report.operations,
+        "answered": report.answered,
+        "messages": report.traffic.iter().map(|(kind, fates)| (kind.to_owned(), json!(fates))).collect::<Map<_, _>>(),
+        "counters": report.tally,
+        "faults": injected_faults(report).into_iter().collect::<BTreeMap<_, _>>(),
+        "recent": report.recent,
+        "log": report.log,
+        "shrunk": shrunk.map(|shrunk| json!({
+            "tried": shrunk.tried,
+            "complete": shrunk.complete,
+            "run": to_json(target, &shrunk.case, &shrunk.report, None),
+        })),
+    })
+}
+
+/// Number of injected faults of each kind.
+pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 18] {
+    let faults = &report.faults;
+    [
+        ("datagrams lost", faults.lost),
+        ("datagrams cut off", faults.cut),
+        ("datagrams duplicated", faults.duplicated),
+        ("datagrams corrupted", faults.corrupted),
+        ("datagrams without room in a queue", faults.overflowed),
+        ("clocks that jumped ahead", faults.clock_jumps),
+        ("clocks that stood still", faults.clock_stalls),
+        ("leaps of all clocks", faults.leaps),
+        ("nodes killed", faults.kills),
+        ("nodes paused", faults.pauses),
+        ("connections broken though both live", faults.breaks),
+        ("nodes started again from disk", faults.restarts),
+        ("nodes let into the group", faults.admissions),
+        ("disks full or failing", faults.disks),
+        ("data replaced by an old copy", faults.rollbacks),
+        ("hosts moved to another address", faults.moves),
+        ("datagrams of a second cluster", faults.of_neighbour),
+        ("sealed datagrams replayed", faults.replayed),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use simulator::swarm;
+
+    use super::*;
+
+    #[test]
+    fn the_json_has_verdict_and_trace() {
+        let registers = crate::commands::sim::target::registers();
+        let report = registers.run(&Case::of(swarm::seed_of(1, 2)));
+        let json = to_json(Target::new(&registers), &Case::of(report.seed), &report, None);
+        assert_eq!(json["verdict"], "clean");
+        assert_eq!(json["trace"], format!("{:016x}", report.trace));
+    }
+}

@@ -1,0 +1,135 @@
+//! A long swarm that can be continued: its progress and the runs that failed, in one JSON file.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use hovercraft_commands::output::Failure;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use simulator::swarm::{Case, Overrides, Report};
+
+use super::target::Target;
+
+/// Maximum number of failed runs in the file. Further ones are only counted.
+const FAILED_MAX: usize = 1_000;
+
+/// Progress and failures of a swarm (a series of simulated runs), saved in a file so that it can be
+/// resumed.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Saved {
+    #[serde(skip)]
+    path: PathBuf,
+    seed: u64,
+    overrides: String,
+    /// Number of the first run that has not ended. All runs with lower numbers have.
+    next: u64,
+    /// Numbers of the runs after `next` that have already ended.
+    #[serde(skip)]
+    ended: BTreeSet<u64>,
+    failed_count: u64,
+    failed: Vec<Value>,
+}
+
+impl Saved {
+    /// Reads the saved progress of a long series of simulated runs from `path`. Starts a new series
+    /// if the file does not exist.
+    pub(super) fn open(path: &Path, seed: Option<u64>, overrides: &Overrides, new_seed: u64) -> Result<Self, Failure> {
+        let (path, overrides) = (path.to_owned(), overrides.to_string());
+        let shown = path.display().to_string();
+        let text = match hovercraft_runtime::trusted::read_to_string(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let new = Self { path, seed: seed.unwrap_or(new_seed), overrides, ..Self::default() };
+                new.save()?;
+                return Ok(new);
+            }
+            Err(error) => return Err(Failure::new(format!("cannot read {shown}: {error}"))),
+        };
+        let malformed = |_| Failure::usage(format!("{shown} is not the file of a swarm; choose another name"));
+        let saved = Self { path, ..serde_json::from_str(&text).map_err(malformed)? };
+        if seed.is_some_and(|seed| seed != saved.seed) || saved.overrides != overrides {
+            return Err(Failure::usage(format!("{shown} belongs to another swarm"))
+                .todo(format!("Use --seed {}{}, or another file.", saved.seed, saved.overrides)));
+        }
+        Ok(saved)
+    }
+
+    pub(super) fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// Number of the first simulation run that has not ended, from which an interrupted series of
+    /// runs continues.
+    pub(super) fn next(&self) -> u64 {
+        self.next
+    }
+
+    pub(super) fn failed_count(&self) -> u64 {
+        self.failed_count
+    }
+
+    /// Notes the end of a run. A failed run is saved at once.
+    pub(super) fn ended(
+        &mut self,
+        target: Target<'_>,
+        number: u64,
+        failed: Option<(&Case, &Report)>,
+    ) -> Result<(), Failure> {
+        self.ended.insert(number);
+        while self.ended.remove(&self.next) {
+            self.next += 1;
+        }
+        let Some((case, report)) = failed else { return Ok(()) };
+        let replay = target.replay_command(case);
+        // A continued swarm repeats the runs that had ended behind one that was interrupted.
+        if self.failed.iter().any(|known| known["replay"] == replay) {
+            return Ok(());
+        }
+        self.failed_count += 1;
+        if self.failed.len() < FAILED_MAX {
+            self.failed.push(json!({
+                "replay": replay,
+                "verdict": report.verdict.name(),
+                "detail": report.verdict.to_string(),
+            }));
+        }
+        self.save()
+    }
+
+    /// Replaces the file. If that is interrupted, the old file stays.
+    pub(super) fn save(&self) -> Result<(), Failure> {
+        let json = json!(self);
+        let part = self.path.with_extension("part");
+        let written = hovercraft_runtime::trusted::write(&part, format!("{json:#}\n"))
+            .and_then(|()| std::fs::rename(&part, &self.path));
+        written.map_err(|error| Failure::new(format!("cannot write {}: {error}", self.path.display())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use simulator::swarm;
+
+    use super::*;
+
+    #[test]
+    fn a_swarm_continues_where_it_ended_and_keeps_failed_runs() {
+        let path = std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
+        let none = Overrides::default();
+        let registers = crate::commands::sim::target::registers();
+        let target = Target::new(&registers);
+        let mut saved = Saved::open(&path, None, &none, 7).expect("the file is new");
+        let case = Case::of(3);
+        let report = registers.run(&Case::of(swarm::seed_of(1, 1)));
+        saved.ended(target, 1, None).expect("nothing is written");
+        assert_eq!(saved.next(), 0);
+        saved.ended(target, 0, Some((&case, &report))).expect("the directory is writable");
+        let again = Saved::open(&path, None, &none, 8).expect("the file is valid");
+        assert_eq!((again.seed(), again.next(), again.failed_count(), again.failed.len()), (7, 2, 1, 1));
+        assert!(Saved::open(&path, Some(8), &none, 8).is_err(), "another seed");
+        std::fs::write(&path, "[]").expect("the directory is writable");
+        assert!(Saved::open(&path, None, &none, 8).is_err(), "not a swarm");
+        std::fs::remove_file(&path).expect("the file exists");
+    }
+}

@@ -1,0 +1,176 @@
+//! Totals over the runs of a swarm.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hovercraft_commands::output::{Table, grouped};
+use serde::Serialize;
+use serde_json::{Value, json};
+use simulator::check::Exercised;
+use simulator::flight::KINDS;
+use simulator::swarm::Report;
+use simulator::swarm::coverage::STATES;
+
+use super::report;
+
+/// Totals over the runs of a swarm (a series of simulated runs).
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    pub(super) runs: u64,
+    pub(super) failed: u64,
+    pub(super) delivered: u64,
+    operations: u64,
+    answered: u64,
+    pub(super) virtual_time: Duration,
+    modes: BTreeMap<&'static str, u64>,
+    /// Number of injected faults, by kind of fault.
+    faults: BTreeMap<&'static str, Count>,
+    /// For each kind of message, how often it had each of the [`FATES`], such as delivered or lost.
+    messages: BTreeMap<&'static str, [Count; 5]>,
+    /// Totals of the nodes' counters, by the name of the counter.
+    tally: BTreeMap<&'static str, Count>,
+    /// Time without replies after the death of each leader.
+    failovers: Vec<Duration>,
+    /// Seeds of runs whose history was too complex to check.
+    pub(super) undecided: Vec<u64>,
+    pub(super) exercised: Exercised,
+    #[cfg(feature = "mutations")]
+    pub(super) guards: super::guards::GuardCounts,
+}
+
+/// Number of occurrences, and number of runs with at least one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+struct Count {
+    #[serde(rename = "count")]
+    sum: u64,
+    runs: u64,
+}
+
+impl Count {
+    fn add(&mut self, count: u64) {
+        self.sum += count;
+        self.runs += u64::from(count > 0);
+    }
+
+    /// Returns the total and the number of runs as two table cells. A total of zero is printed as
+    /// "never", to stand out.
+    fn cells(self) -> [String; 2] {
+        if self.sum == 0 { ["never".to_owned(), String::new()] } else { [grouped(self.sum), grouped(self.runs)] }
+    }
+}
+
+/// Possible fates of a message, in the order of the table.
+const FATES: [&str; 5] = ["delivered", "reordered", "lost", "duplicated", "corrupted"];
+
+impl Summary {
+    /// Adds the run that this thread has just finished.
+    pub(super) fn add(&mut self, report: &Report) {
+        #[cfg(feature = "mutations")]
+        self.guards.add_run();
+        self.runs += 1;
+        self.failed += u64::from(report.has_failed());
+        self.delivered += report.delivered;
+        self.operations += report.operations;
+        self.answered += report.answered;
+        self.virtual_time += report.time;
+        self.exercised.merge(&report.exercised);
+        self.failovers.extend(&report.failovers);
+        *self.modes.entry(report.mode.name()).or_default() += 1;
+        for (name, count) in report::injected_faults(report) {
+            self.faults.entry(name).or_default().add(count);
+        }
+        for (kind, fates) in report.traffic.iter() {
+            let counts = self.messages.entry(kind).or_default();
+            let fates = [fates.delivered, fates.reordered, fates.lost, fates.duplicated, fates.corrupted];
+            for (count, fate) in counts.iter_mut().zip(fates) {
+                count.add(fate);
+            }
+        }
+        for (&name, &count) in &report.tally {
+            self.tally.entry(name).or_default().add(count);
+        }
+    }
+
+    /// Number of failovers, and percentiles of the time until clients got replies again. `None`
+    /// without failovers.
+    pub(super) fn failovers(&self) -> Option<(usize, [(&'static str, Duration); 4])> {
+        let mut gaps = self.failovers.clone();
+        gaps.sort_unstable();
+        let last = gaps.len().checked_sub(1)?;
+        let shares = [("p50", 50), ("p90", 90), ("p99", 99), ("longest", 100)];
+        Some((gaps.len(), shares.map(|(name, share)| (name, gaps[last * share / 100]))))
+    }
+
+    /// Tables of injected faults, messages and reached states.
+    pub(super) fn tables(&self) -> [Table; 3] {
+        let mut faults = Table::new(&["injected fault", "total", "runs"]);
+        for (name, count) in &self.faults {
+            faults.row([(*name).to_owned()].into_iter().chain(count.cells()));
+        }
+        let mut messages = Table::new(&[&["message"], &FATES[..], &["runs"]].concat());
+        for (kind, _) in KINDS {
+            let counts = self.messages.get(kind).copied().unwrap_or_default();
+            let [delivered, runs] = counts[0].cells();
+            let others = counts[1..].iter().map(|count| count.cells()[0].clone());
+            messages.row([kind.to_owned(), delivered].into_iter().chain(others).chain([runs]));
+        }
+        let mut states = Table::new(&["reached state", "total", "runs"]);
+        for (mode, runs) in &self.modes {
+            states.row([format!("mode {mode}"), String::new(), grouped(*runs)]);
+        }
+        for (name, counter) in STATES {
+            let count = self.tally.get(counter).copied().unwrap_or_default();
+            states.row([(*name).to_owned()].into_iter().chain(count.cells()));
+        }
+        [faults, messages, states]
+    }
+
+    pub(super) fn to_json(&self, swarm_seed: u64) -> Value {
+        let by_fate = |counts: [Count; 5]| FATES.into_iter().zip(counts).collect::<BTreeMap<_, _>>();
+        let messages: BTreeMap<_, _> = self.messages.iter().map(|(kind, counts)| (kind, by_fate(*counts))).collect();
+        json!({
+            "seed": swarm_seed,
+            "runs": self.runs,
+            "modes": self.modes,
+            "delivered": self.delivered,
+            "operations": self.operations,
+            "answered": self.answered,
+            "virtual_seconds": self.virtual_time.as_secs_f64(),
+            "failovers": self.failovers().map(|(count, shares)| {
+                let shares: BTreeMap<_, _> = shares.into_iter().map(|(name, gap)| (name, gap.as_micros())).collect();
+                json!({ "count": count, "micros": shares })
+            }),
+            "faults": self.faults,
+            "messages": messages,
+            "counters": self.tally,
+            "never_ran": self.exercised.never_ran(),
+            "undecided": self.undecided,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use simulator::swarm;
+
+    use super::*;
+
+    #[test]
+    fn totals_include_every_run() {
+        let seed = (0..).map(|number| swarm::seed_of(1, number)).find(|seed| swarm::Options::draw(*seed).nodes >= 3);
+        let report = crate::commands::sim::target::registers()
+            .run(&swarm::Case::of(seed.expect("some seed draws three nodes or more")));
+        let mut summary = Summary::default();
+        summary.add(&report);
+        summary.add(&report);
+        assert_eq!((summary.runs, summary.delivered), (2, 2 * report.delivered));
+        assert_eq!(summary.faults.len(), report::injected_faults(&report).len());
+        let [_, messages, states] = summary.tables().map(|table| table.to_string());
+        assert!(messages.lines().any(|line| line.starts_with("feedback") && line.contains("never")), "{messages}");
+        assert_eq!(messages.lines().count(), 1 + KINDS.len());
+        assert_eq!(states.lines().count(), 1 + 1 + STATES.len());
+        let json = summary.to_json(1);
+        assert_eq!(json["messages"]["append"]["delivered"]["runs"], 2);
+        assert_eq!(json["counters"]["writes_applied"]["count"], 2 * report.tally["writes_applied"]);
+    }
+}

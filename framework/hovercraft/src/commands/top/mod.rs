@@ -1,0 +1,160 @@
+//! `hovercraft top`: a live view of a cluster in the terminal.
+//!
+//! Threads for reports, keys and signals send messages to the main thread, which changes the
+//! `model` and draws the `view`. So a silent node never delays a key.
+
+mod model;
+mod view;
+
+use std::io::{self, IsTerminal as _};
+use std::process::ExitCode;
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::thread;
+use std::time::Duration;
+
+use hovercraft_commands::Command;
+use hovercraft_commands::command::ClusterArgs;
+use hovercraft_commands::health::{Interval, Observer};
+use hovercraft_commands::output::Failure;
+use hovercraft_core::NodeId;
+use hovercraft_core::admin::AdminCommand;
+use hovercraft_runtime::client::{ClientOptions, Operator};
+use r2p2::Instant;
+use r2p2_udp::{Clock, wall_time};
+use ratatui::Terminal;
+use ratatui::backend::TermionBackend;
+use ratatui::termion::event::Key;
+use ratatui::termion::input::TermRead as _;
+use ratatui::termion::raw::IntoRawMode as _;
+use ratatui::termion::screen::IntoAlternateScreen as _;
+use signal_hook::consts::{SIGINT, SIGTERM, SIGWINCH};
+use signal_hook::iterator::Signals;
+
+use self::model::{Action, Model};
+
+/// Time limit for a leader transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Watch a cluster live: health, throughput, latency, queues and drops.
+///
+/// Rates and percentiles cover the last interval. Latency is the time from the arrival of a request
+/// to its reply, on the node that answers. For scripts, use `hovercraft status --json`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Keys:\n  \
+        up, down   select a node, or scroll its counters\n  \
+        Enter      open the selected node; Esc returns\n  \
+        t          make the selected node the leader, after a confirmation\n  \
+        q          quit\n\n\
+    Columns:\n  \
+        share      the node's part of all replies\n  \
+        queued     requests that were received but are not in the log yet\n  \
+        lag        committed entries that the node has not executed\n\n\
+    Examples:\n  \
+        hovercraft top\n  \
+        hovercraft top --config cluster.toml --interval 5")]
+struct Args {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Time between two updates, in seconds.
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = hovercraft_commands::command::parse_timeout)]
+    interval: Duration,
+}
+
+enum Message {
+    Observed(Interval),
+    Key(Key),
+    /// The result of a leader transfer.
+    Transferred(String),
+    Resized,
+    End(Result<ExitCode, Failure>),
+}
+
+/// Returns the command `top`.
+pub(crate) fn command() -> Command {
+    Command::new("top", |args| run(&args))
+}
+
+fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let config = args.cluster.load()?;
+    if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
+        return Err(Failure::usage("`top` needs a terminal").todo("In scripts, use `hovercraft status --json`."));
+    }
+    let (sender, messages) = mpsc::sync_channel(0);
+    listen(Observer::new(&config)?, args.interval, &sender)
+        .and_then(|()| show(&config.client_options(), &sender, &messages))
+        .map_err(|error| Failure::new(format!("cannot use the terminal: {error}")))?
+}
+
+/// Starts the threads that send status reports, key presses and signals to `sender`. They end with
+/// the process.
+#[expect(clippy::disallowed_methods, reason = "the user has chosen the time between two updates")]
+fn listen(mut observer: Observer, interval: Duration, sender: &SyncSender<Message>) -> io::Result<()> {
+    let mut signals = Signals::new([SIGWINCH, SIGINT, SIGTERM])?;
+    let quit = || Message::End(Ok(ExitCode::SUCCESS));
+    let [reports, keys, signalled] = [(); 3].map(|()| sender.clone());
+    thread::Builder::new().spawn(move || {
+        loop {
+            let clock = Clock::new();
+            _ = reports.send(observer.observe().map_or_else(|failure| Message::End(Err(failure)), Message::Observed));
+            thread::sleep((Instant::ZERO + interval).since(clock.now()));
+        }
+    })?;
+    thread::Builder::new().spawn(move || {
+        io::stdin().keys().map_while(Result::ok).for_each(|key| _ = keys.send(Message::Key(key)));
+        _ = keys.send(quit());
+    })?;
+    thread::Builder::new().spawn(move || {
+        for signal in signals.forever() {
+            _ = signalled.send(if signal == SIGWINCH { Message::Resized } else { quit() });
+        }
+    })?;
+    Ok(())
+}
+
+/// Redraws the screen after each message until the user quits or an error occurs, and then restores
+/// the terminal.
+fn show(
+    options: &ClientOptions,
+    sender: &SyncSender<Message>,
+    messages: &Receiver<Message>,
+) -> io::Result<Result<ExitCode, Failure>> {
+    let mut terminal = Terminal::new(TermionBackend::new(io::stdout().into_raw_mode()?.into_alternate_screen()?))?;
+    let has_colours = std::env::var_os("NO_COLOR").is_none();
+    let mut model = Model::default();
+    loop {
+        terminal.draw(|frame| view::draw(frame, &model, has_colours))?;
+        match messages.recv().map_err(io::Error::other)? {
+            Message::Observed(interval) => model.update(wall_time(), interval),
+            Message::Transferred(result) => model.notice = Some(result),
+            Message::Resized => {}
+            Message::End(result) => return Ok(result),
+            Message::Key(key) => match model.press(key) {
+                Some(Action::Quit) => return Ok(Ok(ExitCode::SUCCESS)),
+                Some(Action::Transfer(to)) => {
+                    let (options, sender) = (options.clone(), sender.clone());
+                    thread::Builder::new().spawn(move || {
+                        let result = transfer(&options, NodeId(to as u16));
+                        _ = sender.send(Message::Transferred(result.unwrap_or_else(|error| error.to_string())));
+                    })?;
+                }
+                None => {}
+            },
+        }
+    }
+}
+
+fn transfer(options: &ClientOptions, to: NodeId) -> Result<String, Box<dyn std::error::Error>> {
+    let command = AdminCommand::Transfer(to.into());
+    Operator::connect(options)?.carry_out(&command, TRANSFER_TIMEOUT, |report| report.leader == Some(to))?;
+    Ok(format!("{to} is the leader"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_definition_is_valid() {
+        <Args as clap::Args>::augment_args(clap::Command::new("top")).debug_assert();
+    }
+}

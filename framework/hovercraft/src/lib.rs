@@ -1,0 +1,135 @@
+//! Replicates a deterministic service over several machines. Clients use it like a single server,
+//! and it survives the failure of any minority of its nodes.
+//!
+//! **Write a service.** Every node applies the same writes in the same order to its own copy. So
+//! `apply` may depend only on its arguments and the state, and not on a clock or random numbers.
+//!
+//! ```
+//! use hovercraft::{Class, Context, QueryContext, Service};
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Default, Serialize, Deserialize)]
+//! struct Counter(u64);
+//!
+//! #[derive(Serialize, Deserialize)]
+//! enum Request {
+//!     Get,
+//!     Add(u64),
+//! }
+//!
+//! impl Service for Counter {
+//!     type Request = Request;
+//!     type Reply = u64;
+//!     type Event = ();
+//!
+//!     fn classify(request: &Request) -> Class {
+//!         if matches!(request, Request::Get) { Class::Read } else { Class::Write }
+//!     }
+//!     fn apply(&mut self, request: Request, _: &mut Context) -> u64 {
+//!         if let Request::Add(amount) = request {
+//!             self.0 += amount;
+//!         }
+//!         self.0
+//!     }
+//!     fn query(&self, _: Request, _: &QueryContext) -> u64 {
+//!         self.0
+//!     }
+//! }
+//! ```
+//!
+//! **Run it and send requests.** Each node usually has its own machine, and all nodes and clients
+//! [load](ClusterConfig::load) the same [configuration](config). Here, three nodes run in one
+//! process:
+//!
+//! ```no_run
+//! # use hovercraft::{Class, Client, ClusterConfig, Context, NodeId, Outcome, QueryContext, Service};
+//! # #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! # struct Counter(u64);
+//! # #[derive(serde::Serialize, serde::Deserialize)]
+//! # enum Request { Add(u64) }
+//! # impl Service for Counter {
+//! #     type Request = Request;
+//! #     type Reply = u64;
+//! #     type Event = ();
+//! #     fn classify(_: &Request) -> Class { Class::Write }
+//! #     fn apply(&mut self, _: Request, _: &mut Context) -> u64 { 0 }
+//! #     fn query(&self, _: Request, _: &QueryContext) -> u64 { 0 }
+//! # }
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let config = ClusterConfig::default();
+//! let start = |id| hovercraft::start(&config, NodeId(id), "counter", Counter::default());
+//! let nodes = [start(1)?, start(2)?, start(3)?];
+//! hovercraft::init(&config, std::time::Duration::from_secs(10))?; // only for a new cluster
+//!
+//! let mut client = Client::<Counter>::connect(&config.client_options())?;
+//! match client.write(&Request::Add(1)) {
+//!     Outcome::Ok(count) => println!("the counter is {count}"),
+//!     Outcome::Unknown => println!("no answer in time: the request may have been executed or not"),
+//!     other => println!("{other:?}"),
+//! }
+//! # drop(nodes); Ok(()) }
+//! ```
+//!
+//! # Stability
+//! The items in this documentation follow semantic versioning. Hidden items are internal, and so
+//! are the crates on which this one depends. docs/reference/compatibility.md has the whole promise.
+//!
+//! # Features
+//! | feature | brings |
+//! |---|---|
+//! | `program` | `main`, `App` and `Program`: a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key`, `doctor` and `record`; and `check_versions` |
+//! | `sim` (default) | the command `sim`, and `simulator` |
+//! | `bench` (default) | the command `bench` |
+//! | `http` (default) | the command `http` |
+//! | `top` (default) | the command `top` |
+//! | `simulator` | the module `simulator`, for tests of a service |
+//! | `tokio` | `client::AsyncClient` |
+//! | `conformance` | `datapath::Suite`, for tests of a datapath |
+//! | `opentelemetry` | the export of spans to a collector |
+//!
+//! Each feature that brings a command includes `program`. Nodes and blocking clients need none.
+
+#[cfg(feature = "program")]
+mod app;
+pub mod client;
+#[cfg(feature = "program")]
+pub mod command;
+#[cfg(feature = "program")]
+mod commands;
+pub mod config;
+pub mod datapath;
+pub mod node;
+#[cfg(feature = "program")]
+mod program;
+pub mod service;
+#[cfg(feature = "simulator")]
+pub mod simulator;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub mod tls;
+#[cfg(feature = "program")]
+mod versions;
+#[cfg(feature = "bench")]
+pub mod workload;
+
+/// The crate whose random numbers [`App::requests`] uses.
+#[cfg(feature = "program")]
+pub use rand;
+
+#[cfg(feature = "program")]
+pub use self::{app::App, program::Program, program::main, versions::check_versions};
+#[doc(inline)]
+pub use client::{Client, Outcome};
+#[doc(inline)]
+pub use config::ClusterConfig;
+#[cfg(feature = "program")]
+#[doc(inline)]
+pub use hovercraft_commands::Runnable;
+#[doc(inline)]
+pub use hovercraft_core::service::Migration;
+#[doc(inline)]
+pub use hovercraft_core::table::{MigratingTable, Table};
+#[doc(inline)]
+pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime};
+#[doc(inline)]
+pub use node::{init, start};

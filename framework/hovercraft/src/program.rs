@@ -1,0 +1,160 @@
+//! The program of this process: its name, its services and its own commands.
+
+use std::process::ExitCode;
+
+#[cfg(feature = "bench")]
+use hovercraft_bench::workload::Workloads;
+use hovercraft_commands::command::Failure;
+use hovercraft_commands::{Catalog, Command, Runnable};
+
+use crate::app::App;
+#[cfg(feature = "sim")]
+use crate::commands::sim::Simulations;
+
+/// Runs a program for one service: the `main` function of most programs.
+///
+/// `name` is the name of the executable file. `new` creates the initial state of the service, which
+/// must be the same on every node. The returned exit code is 0 for success, 1 if the command or a
+/// check failed, and 2 for invalid arguments or configuration.
+///
+/// ```no_run
+/// # use simulator::Registers;
+/// fn main() -> std::process::ExitCode {
+///     hovercraft::main("registers", Registers::default)
+/// }
+/// ```
+pub fn main<K: 'static, S: Runnable<K> + 'static>(name: &str, new: impl Fn() -> S + Send + Sync + 'static) -> ExitCode {
+    App::new(name, new).run()
+}
+
+/// A program for one or more services, with the commands that the features of this crate bring.
+///
+/// [`main`] is enough for a program with one service. `Program` is for several
+/// services, and for commands of your own:
+///
+/// ```no_run
+/// # use hovercraft::{App, Program};
+/// # use simulator::Registers;
+/// # fn main() -> std::process::ExitCode {
+/// Program::new("store")
+///     .about("Replicated registers.")
+///     .app(App::new("registers", Registers::default))
+///     .run()
+/// # }
+/// ```
+pub struct Program {
+    name: String,
+    catalog: Catalog,
+    #[cfg(feature = "bench")]
+    workloads: Workloads,
+    #[cfg(feature = "bench")]
+    bench_command: fn(Workloads) -> Command,
+    #[cfg(feature = "sim")]
+    simulations: Simulations,
+}
+
+impl Program {
+    /// Creates a program without a service. `name` is the name of its executable file.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            catalog: Catalog::default(),
+            #[cfg(feature = "bench")]
+            workloads: Workloads::default(),
+            #[cfg(feature = "bench")]
+            bench_command: hovercraft_bench::command,
+            #[cfg(feature = "sim")]
+            simulations: Simulations::default(),
+        }
+    }
+
+    /// Sets the description at the top of the help. Its first line should be a sentence of its own.
+    #[must_use]
+    pub fn about(mut self, about: impl Into<String>) -> Self {
+        self.catalog.about = Some(about.into());
+        self
+    }
+
+    /// Sets the version that `--version` prints, usually `env!("CARGO_PKG_VERSION")`.
+    #[must_use]
+    pub fn version(mut self, version: &str) -> Self {
+        self.catalog.version = Some(version.to_owned());
+        self
+    }
+
+    /// Adds an example to the help: the arguments, and what they do.
+    #[must_use]
+    pub fn example(mut self, arguments: impl Into<String>, does: impl Into<String>) -> Self {
+        self.catalog.examples.push((arguments.into(), does.into()));
+        self
+    }
+
+    /// Adds a service. The first one is the default; `--app NAME` selects another.
+    #[must_use]
+    pub fn app<K: 'static, S: Runnable<K> + 'static>(mut self, app: App<S, K>) -> Self {
+        let erased = app.erase();
+        #[cfg(feature = "bench")]
+        self.workloads.of_apps.extend(erased.workloads.into_iter().map(|workload| (erased.app.name.clone(), workload)));
+        #[cfg(feature = "sim")]
+        self.simulations.of_apps.extend(erased.simulation.map(|simulation| (erased.app.name.clone(), simulation)));
+        self.catalog.apps.push(erased.app);
+        self
+    }
+
+    /// Adds a command. `A` defines its arguments, and its documentation is the help.
+    #[must_use]
+    pub fn command<A: clap::Args + 'static>(
+        mut self,
+        name: &'static str,
+        run: fn(A) -> Result<ExitCode, Failure>,
+    ) -> Self {
+        self.catalog.commands.push(Command::new(name, run));
+        self
+    }
+
+    /// Sets the workload that `bench` uses without `--workload` [default: the first one].
+    #[cfg(feature = "bench")]
+    #[must_use]
+    pub fn workload(mut self, name: impl Into<String>) -> Self {
+        self.workloads.default = Some(name.into());
+        self
+    }
+
+    /// Replaces the function that creates the command `bench`. The `hovercraft` binary uses this to
+    /// offer additional benchmarks.
+    #[cfg(feature = "bench")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bench_command(mut self, command: fn(Workloads) -> Command) -> Self {
+        self.bench_command = command;
+        self
+    }
+
+    /// Sets the simulation that `sim` runs without `--app` [default: that of the first service].
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub fn simulation(mut self, simulation: impl Into<simulator::Simulation>) -> Self {
+        self.simulations.default = Some(simulation.into());
+        self
+    }
+
+    /// Runs the command that the arguments of this process name, and returns its exit code.
+    ///
+    /// # Panics
+    /// If a program already runs in this process.
+    pub fn run(mut self) -> ExitCode {
+        hovercraft_engines::install();
+        let optional: Vec<Command> = vec![
+            #[cfg(feature = "http")]
+            crate::commands::http::command(),
+            #[cfg(feature = "top")]
+            crate::commands::top::command(),
+            #[cfg(feature = "sim")]
+            crate::commands::sim::command(self.simulations),
+            #[cfg(feature = "bench")]
+            (self.bench_command)(self.workloads),
+        ];
+        self.catalog.commands.extend(optional);
+        hovercraft_commands::run(self.name, self.catalog, std::env::args_os().collect())
+    }
+}

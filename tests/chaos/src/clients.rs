@@ -1,0 +1,65 @@
+//! The load: client threads in a network namespace of their own. They get, set, compare-and-swap,
+//! delete and increment a few keys, and record what they observe. Every round has its own keys, so
+//! its history can be checked as soon as the round is over.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hovercraft_commands::checked::{CheckedLoad, Clients, Plan, Progress};
+use hovercraft_kv::checked::{Load, Mix, Shares};
+use hovercraft_runtime::client::ClientOptions;
+use r2p2_udp::Clock;
+use rand::Rng;
+use simulator::streams::stream;
+
+use super::lab::Lab;
+use super::setup::{Host, Setup};
+
+/// Maximum rate over all clients in a round. Bounds memory and the time for the check.
+const OPERATIONS_PER_SECOND_MAX: f64 = 20_000.0;
+/// Time after which one half of the clients gives up. The others give up early.
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
+/// Average number of turns after which a client is replaced, together with its operations in
+/// flight.
+const CRASH_ONCE_IN: u32 = 4_000;
+
+/// Starts the clients. They wait for the first round.
+pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
+    let (seed, options) = (setup.seed, options.clone());
+    let options = move |number: u64| {
+        let explain = |error| io::Error::other(format!("cannot enter its namespace: {error}"));
+        Lab::move_thread(Host::Clients).map_err(explain)?;
+        // Client 0 sends the final reads, which must not time out early.
+        let short_timeout = Duration::from_millis(stream(seed, "client", number).random_range(300..3_000));
+        Ok(ClientOptions {
+            give_up: if number.is_multiple_of(2) { LONG_TIMEOUT } else { short_timeout },
+            ..options.clone()
+        })
+    };
+    let may_submit = |it: Progress| it.all as f64 <= (it.elapsed.as_secs_f64() + 0.5) * OPERATIONS_PER_SECOND_MAX;
+    Clients::start(Plan {
+        clock,
+        clients: setup.clients,
+        in_flight: setup.in_flight,
+        options: Box::new(options),
+        may_submit: Box::new(may_submit),
+        crashes: Some((CRASH_ONCE_IN, seed)),
+        reads_with_new_client: true,
+    })
+}
+
+/// Returns the operations of a round.
+pub fn load(setup: &Setup, round: u64) -> Arc<dyn CheckedLoad> {
+    Arc::new(Load::from(Mix {
+        prefix: format!("{round}-"),
+        seed: stream(setup.seed, "round", round).random(),
+        shares: Shares { incr: 22, count: 8, set: 20, cas: 15, del: 3 },
+        registers: 8,
+        operations_per_key: 400,
+        // So even a slow run has keys whose operations are all answered. Only those can be read
+        // again at the end.
+        short_lived_keys: 8,
+        long_value_percent: 2,
+    }))
+}

@@ -1,0 +1,216 @@
+//! [`Load`]: the thread that sends the requests of one workload.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_bench::measure::latencies::Latencies;
+use hovercraft_commands::output::Failure;
+use hovercraft_core::service::BoxError;
+use hovercraft_kv::Request;
+use hovercraft_runtime::client::{ClientOptions, PipelinedClient};
+use r2p2::Instant;
+use r2p2::client::{Kind, NotExecuted, Outcome};
+
+use super::workload::{Requests, Shape, Workload};
+
+/// Interval at which the due operations are submitted together. They then share requests, so that the
+/// cost of the datagrams does not hide that of the tables.
+const BURST_EVERY: Duration = Duration::from_millis(40);
+/// Writes in flight while the state is filled.
+const FILL_WINDOW: usize = 256;
+/// Time for which a watcher takes its events before it dies and the next one starts.
+const WATCHER_LIFE: Duration = Duration::from_secs(15);
+/// Number of dead watchers at any time. Their sessions last for a minute, like that of `kv watch`.
+const DEAD_WATCHERS: u32 = 4;
+
+/// The operations that have ended in some interval.
+#[derive(Default)]
+pub(super) struct Tally {
+    /// Latencies of the successful operations, from the time at which they were due.
+    pub(super) latencies: Latencies,
+    /// Operations without a reply, or with a wrong one.
+    pub(super) failed: u64,
+}
+
+#[derive(Default)]
+struct Shared {
+    tally: Mutex<Tally>,
+    filled: AtomicU64,
+    is_stopping: AtomicBool,
+}
+
+/// A running load. It first fills the state, and then sends operations at a constant rate.
+pub(super) struct Load {
+    shared: Arc<Shared>,
+    fill_len: u64,
+    thread: Option<JoinHandle<Result<(), BoxError>>>,
+}
+
+impl Load {
+    pub(super) fn start(workload: Workload, shape: Shape, options: ClientOptions) -> Self {
+        let shared = Arc::<Shared>::default();
+        let requests = Requests::new(workload, shape);
+        let fill_len = requests.fill_len();
+        let own = Arc::clone(&shared);
+        let thread = thread::spawn(move || {
+            let client = PipelinedClient::connect(&options)?;
+            let mut driver = Driver { workload, requests, client, shared: own };
+            driver.fill()?;
+            driver.run(shape.rate, &options)
+        });
+        Self { shared, fill_len, thread: Some(thread) }
+    }
+
+    /// The share of the state that is written, from 0 to 1.
+    pub(super) fn filled(&self) -> f64 {
+        self.shared.filled.load(Ordering::Relaxed) as f64 / self.fill_len as f64
+    }
+
+    /// Returns the operations that have ended since the last call.
+    pub(super) fn take_tally(&self) -> Tally {
+        std::mem::take(&mut self.shared.tally.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Fails if the thread has given up.
+    pub(super) fn check(&mut self) -> Result<(), Failure> {
+        let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else { return Ok(()) };
+        let result = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        result.map_err(|error| Failure::new(format!("the load failed: {error}")))
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
+        _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+struct Driver {
+    workload: Workload,
+    requests: Requests,
+    client: PipelinedClient,
+    shared: Arc<Shared>,
+}
+
+impl Driver {
+    fn is_stopping(&self) -> bool {
+        self.shared.is_stopping.load(Ordering::Relaxed)
+    }
+
+    fn fill(&mut self) -> Result<(), BoxError> {
+        let mut numbers = 0..self.requests.fill_len();
+        let mut in_flight = BTreeMap::new();
+        while (!numbers.is_empty() || !in_flight.is_empty()) && !self.is_stopping() {
+            for number in numbers.by_ref().take(FILL_WINDOW - in_flight.len()) {
+                let request = self.requests.fill(number);
+                in_flight.insert(self.client.submit(Kind::Write, &request)?, request);
+            }
+
+            for completion in self.client.wait(BURST_EVERY)? {
+                let request = in_flight.remove(&completion.ticket).expect("each ticket completes once");
+                match completion.outcome {
+                    Outcome::Ok(_) => _ = self.shared.filled.fetch_add(1, Ordering::Relaxed),
+                    // The fill saturates the cluster on purpose.
+                    Outcome::Unknown | Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => {
+                        in_flight.insert(self.client.submit(Kind::Write, &request)?, request);
+                    }
+                    other => return Err(format!("a write of the initial data ended as {other:?}").into()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn run(&mut self, rate: f64, options: &ClientOptions) -> Result<(), BoxError> {
+        let mut watchers = (self.workload == Workload::Watchers).then(|| Watchers::new(options)).transpose()?;
+        let mut due_times = BTreeMap::new();
+        let mut burst_at = self.client.now();
+        let mut owed = 0.0;
+        while !self.is_stopping() {
+            let mut refused = 0;
+            while burst_at <= self.client.now() {
+                owed += rate * BURST_EVERY.as_secs_f64();
+                while owed >= 1.0 {
+                    owed -= 1.0;
+                    let (kind, request) = self.requests.next();
+                    match self.client.submit(kind, &request) {
+                        Ok(ticket) => _ = due_times.insert(ticket, burst_at),
+                        Err(_) => refused += 1,
+                    }
+                }
+                burst_at += BURST_EVERY;
+            }
+            if let Some(watchers) = &mut watchers {
+                watchers.poll(self.client.now())?;
+            }
+
+            let completions = self.client.wait(burst_at.since(self.client.now()))?;
+            let mut tally = self.shared.tally.lock().unwrap_or_else(PoisonError::into_inner);
+            tally.failed += refused;
+            for completion in completions {
+                let due = due_times.remove(&completion.ticket).expect("each ticket completes once");
+                match completion.outcome {
+                    Outcome::Ok(reply) if self.workload.accepts(&reply) => {
+                        tally.latencies.record(self.client.now().since(due));
+                    }
+                    _ => tally.failed += 1,
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Clients that watch all keys. Only the newest is alive: the others are never polled again, which
+/// the cluster cannot tell from a killed process.
+struct Watchers {
+    options: ClientOptions,
+    clients: VecDeque<PipelinedClient>,
+    next_at: Instant,
+}
+
+impl Watchers {
+    /// Starts with the dead watchers that the steady state has, so that the first minute is no cheaper.
+    fn new(options: &ClientOptions) -> Result<Self, BoxError> {
+        let mut watchers = Self { options: options.clone(), clients: VecDeque::new(), next_at: Instant::ZERO };
+        for lives in 1..=DEAD_WATCHERS {
+            watchers.add(WATCHER_LIFE * lives)?;
+        }
+        Ok(watchers)
+    }
+
+    /// Starts a watcher whose session expires `expiry` after its death.
+    fn add(&mut self, expiry: Duration) -> Result<(), BoxError> {
+        let options = ClientOptions { session_expiry: Some(expiry), ..self.options.clone() };
+        let mut client = PipelinedClient::<Bytes>::connect(&options)?;
+        client.submit(Kind::Write, &Request::Watch { prefix: Bytes::new() }.encode())?;
+        // Nothing polls a dead watcher later, so the watch must have begun by then.
+        while client.outstanding() > 0 {
+            for completion in client.wait(BURST_EVERY)? {
+                if !matches!(completion.outcome, Outcome::Ok(_)) {
+                    return Err(format!("a watch ended as {:?}", completion.outcome).into());
+                }
+            }
+        }
+        self.clients.push_front(client);
+        self.clients.truncate(2 + DEAD_WATCHERS as usize);
+        Ok(())
+    }
+
+    fn poll(&mut self, now: Instant) -> Result<(), BoxError> {
+        if now >= self.next_at {
+            self.next_at = now + WATCHER_LIFE;
+            self.add(WATCHER_LIFE * DEAD_WATCHERS)?;
+        }
+
+        let alive = &mut self.clients[0];
+        alive.poll()?;
+        while alive.poll_event().is_some() {}
+        Ok(())
+    }
+}

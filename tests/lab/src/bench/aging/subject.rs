@@ -1,0 +1,187 @@
+//! [`Subject`]: one cluster that ages under one workload.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use hovercraft_bench::cgroups::{Cgroup, Controller};
+use hovercraft_bench::measure::machine::disk_taken;
+use hovercraft_bench::system::GroupArgs;
+use hovercraft_commands::local::LocalCluster;
+use hovercraft_commands::output::Failure;
+use hovercraft_commands::place::ClusterFiles;
+use hovercraft_commands::processes::{Events, NodeCommand, Process};
+use hovercraft_core::NodeId;
+use hovercraft_platform::{child, process};
+use hovercraft_runtime::client::ClientOptions;
+
+use super::load::Load;
+use super::report::{History, Sample};
+use super::workload::{Shape, Workload};
+
+/// Timeout of an operation. It is longer than any recovery of a cluster.
+const GIVE_UP: Duration = Duration::from_secs(10);
+
+/// A routine operation on a running cluster.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Chore {
+    Backup,
+    /// Kills a node and starts it again.
+    Restart,
+    /// Kills a node and deletes its data, so that it joins again and fetches the state.
+    Replace,
+}
+
+/// A cluster with its load, and what was measured so far.
+pub(super) struct Subject {
+    // Fields are dropped in this order: a cgroup can be removed only after its process has ended.
+    load: Load,
+    backup: Option<Process>,
+    cluster: LocalCluster,
+    cgroups: BTreeMap<u16, Cgroup>,
+    config_file: PathBuf,
+    /// The CPU time of each node's process at the last sample.
+    cpu_times: BTreeMap<u16, Duration>,
+    /// The highest anonymous memory of a node since the last sample, in bytes.
+    memory_peak: u64,
+    history: History,
+}
+
+impl Subject {
+    /// Starts a cluster and its load. `limit` is the memory of each node. Returns `None` if the user
+    /// interrupts the start.
+    pub(super) fn start(
+        workload: Workload,
+        shape: Shape,
+        group: GroupArgs,
+        limit: Option<(&Controller, u64)>,
+        events: &Events,
+    ) -> Result<Option<Self>, Failure> {
+        let files = ClusterFiles::temporary()?;
+        let config_file = files.config();
+        let (mut config, ports) = group.config(None, &files)?;
+        // Spinning would count as CPU time, and the clusters share the machine.
+        config.spin_us = 0;
+
+        let mut cgroups = BTreeMap::new();
+        let mut cluster = LocalCluster::start(config, Some(ports), files, NodeCommand::Own(workload.service()))?;
+        if let Some((controller, bytes)) = limit {
+            for (id, node) in &cluster.nodes {
+                cgroups.insert(*id, controller.limit_memory(node.pid(), Some(bytes))?);
+            }
+        }
+        if cluster.wait_ready(events)?.is_none() {
+            return Ok(None);
+        }
+
+        let load = Load::start(workload, shape, ClientOptions { give_up: GIVE_UP, ..cluster.client_options() });
+        Ok(Some(Self {
+            load,
+            backup: None,
+            cluster,
+            cgroups,
+            config_file,
+            cpu_times: BTreeMap::new(),
+            memory_peak: 0,
+            history: History::new(workload),
+        }))
+    }
+
+    /// The share of the initial data that is written, from 0 to 1.
+    pub(super) fn filled(&self) -> f64 {
+        self.load.filled()
+    }
+
+    pub(super) fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Notes the nodes' memory, and fails if a node, the load or a backup has failed.
+    pub(super) fn watch(&mut self) -> Result<(), Failure> {
+        let workload = self.history.workload();
+        self.cluster.expect_all_alive(&format!("under the workload {workload}"))?;
+        self.load.check()?;
+        for node in self.cluster.nodes.values() {
+            self.memory_peak = self.memory_peak.max(process::anonymous_memory(node.pid()).unwrap_or(0));
+        }
+
+        let Some(status) = self.backup.as_mut().and_then(Process::status) else { return Ok(()) };
+        self.backup = None;
+        if !status.success() {
+            return Err(Failure::new(format!("the backup of the workload {workload} failed with {status}")));
+        }
+        self.history.count(Chore::Backup);
+        fs::remove_dir_all(self.backup_directory())
+            .map_err(|error| Failure::new(format!("cannot remove a backup: {error}")))
+    }
+
+    /// Starts a chore, unless an earlier one is unfinished. Returns whether it has started.
+    pub(super) fn start_chore(&mut self, chore: Chore, node: u16) -> Result<bool, Failure> {
+        if !self.is_settled() {
+            return Ok(false);
+        }
+        match chore {
+            Chore::Backup => self.start_backup()?,
+            Chore::Restart | Chore::Replace => self.restart(node, chore)?,
+        }
+        Ok(true)
+    }
+
+    /// Whether no backup runs, and all nodes are ready.
+    pub(super) fn is_settled(&self) -> bool {
+        let reports = self.cluster.reports();
+        let are_ready = reports.len() == self.cluster.nodes.len() && reports.iter().all(|it| it.unready().is_none());
+        are_ready && self.backup.is_none()
+    }
+
+    fn start_backup(&mut self) -> Result<(), Failure> {
+        let mut command = child::this_program();
+        command.args(["cluster", "backup"]).arg(self.backup_directory()).arg("--config").arg(&self.config_file);
+        let backup = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()));
+        self.backup = Some(backup.map_err(|error| Failure::new(format!("cannot start a backup: {error}")))?);
+        Ok(())
+    }
+
+    fn backup_directory(&self) -> PathBuf {
+        self.config_file.with_file_name("backup")
+    }
+
+    fn restart(&mut self, id: u16, chore: Chore) -> Result<(), Failure> {
+        self.cluster.nodes.entry(id).and_modify(Process::kill);
+        self.cpu_times.remove(&id);
+        if let Chore::Replace = chore {
+            let directory = self.cluster.config.node_dir(NodeId(id)).map_err(Failure::usage)?;
+            fs::remove_dir_all(&directory)
+                .map_err(|error| Failure::new(format!("cannot remove {}: {error}", directory.display())))?;
+        }
+
+        self.cluster.start_missing()?;
+        self.history.count(chore);
+        self.cgroups.get(&id).map_or(Ok(()), |cgroup| cgroup.add(self.cluster.nodes[&id].pid()))
+    }
+
+    /// Ends an interval that has lasted until `elapsed`.
+    pub(super) fn sample(&mut self, elapsed: Duration) {
+        let mut cpu_time = Duration::ZERO;
+        let mut disk = 0;
+        for (id, node) in &self.cluster.nodes {
+            if let Ok(total) = process::processor_time(node.pid()) {
+                cpu_time += total.saturating_sub(self.cpu_times.insert(*id, total).unwrap_or_default());
+            }
+            disk = disk.max(self.cluster.config.node_dir(NodeId(*id)).map_or(0, |directory| disk_taken(&directory)));
+        }
+
+        let tally = self.load.take_tally();
+        self.history.push(Sample {
+            at_s: elapsed.as_secs_f64(),
+            operations: tally.latencies.count(),
+            failed: tally.failed,
+            cpu_us: cpu_time.as_secs_f64() * 1e6 / self.cluster.nodes.len() as f64,
+            p99_ms: tally.latencies.quantile(0.99).as_secs_f64() * 1e3,
+            memory_bytes: std::mem::take(&mut self.memory_peak),
+            disk_bytes: disk,
+        });
+    }
+}

@@ -1,0 +1,61 @@
+//! `hovercraft bench compare`, extended with the baseline costs of the machine and with
+//! measurements of Redis and etcd.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use hovercraft_bench::compare::{self, Extras};
+use hovercraft_bench::measure::machine::Machine;
+use hovercraft_bench::parse_seconds;
+use hovercraft_commands::output::{EXIT_FAILED, Failure};
+use hovercraft_commands::processes::Events;
+use serde_json::json;
+
+use super::{HelpOrder, floor, peers};
+
+/// Compare modes and cluster sizes under the same load: throughput, latency, cost per operation.
+///
+/// The systems take turns for several rounds, so that a disturbance of the machine affects all of
+/// them. Each cell is the median of the rounds. The same run measures the machine's floor (see
+/// `hovercraft bench floor`), and processor times are also printed as multiples of it.
+///
+/// Each system also serves one client with one operation in flight, with everything on a single
+/// core. With more cores, wake-ups across cores would take longer than everything else and hide it.
+#[derive(clap::Args, Debug)]
+#[group(skip)]
+#[command(list_after("rounds", "floor"), list_after("one_core", "peers"))]
+pub(super) struct Args {
+    #[command(flatten)]
+    common: compare::Args,
+    /// Duration of each floor measurement, in seconds; 0 skips them.
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "1")]
+    floor: Duration,
+    /// Also measure Redis and etcd, if they are installed: the same number of connections, each
+    /// with one write in flight.
+    #[arg(long)]
+    peers: bool,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let compare::Args { nodes, load, placement, .. } = &args.common;
+    load.check()?;
+    if args.peers {
+        hovercraft_platform::require_linux("--peers").map_err(Failure::usage)?;
+    }
+    let (machine, events) = (Machine::this(), Events::listen()?);
+    let floors = if args.floor.is_zero() {
+        Vec::new()
+    } else {
+        floor::measure_all(placement, load.operations.request_size.max(32), args.floor, nodes)?
+    };
+    let Some(rows) = compare::measure(&args.common, &events)? else { return Ok(ExitCode::from(EXIT_FAILED)) };
+    let peers = if args.peers { peers::run(load, placement, &events)? } else { Vec::new() };
+    let echo = floors.iter().rfind(|floor| floor.name.starts_with("echo")).map(|floor| floor.receiver_us);
+    let extras = Extras {
+        json: vec![("floors", json!(floors)), ("peers", json!(peers))],
+        before: (!floors.is_empty()).then(|| floor::table(&floors)),
+        after: (!peers.is_empty()).then(|| peers::table(&peers)),
+        baselines: vec![("echo", echo)],
+    };
+    compare::report(&args.common, &machine, &rows, extras)
+}

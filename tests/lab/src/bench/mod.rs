@@ -1,0 +1,108 @@
+//! The command `bench` of the program `hovercraft`: the standard benchmarks, plus those that only
+//! this project runs. The additional benchmarks measure the machine itself, other systems, long
+//! runs, a large state, and the experiments of the paper.
+//!
+//! The public modules are used by the workloads of that program, and by `hovercraft redis bench`.
+
+pub mod aging;
+mod compare;
+mod etcd;
+mod failover;
+mod floor;
+pub mod operations;
+mod peers;
+pub mod popularity;
+mod scale;
+mod servers;
+mod state;
+pub mod tcp;
+
+use std::process::ExitCode;
+
+use hovercraft_bench::workload::Workloads;
+use hovercraft_bench::{Subcommands, curve, run};
+use hovercraft_commands::output::Failure;
+
+#[derive(clap::Subcommand, Debug)]
+enum Command {
+    Run(run::Args),
+    Curve(curve::Args),
+    Compare(compare::Args),
+    Scale(scale::Args),
+    Failover(failover::Args),
+    Floor(floor::Args),
+    Aging(aging::Args),
+    State(state::Args),
+}
+
+impl Subcommands for Command {
+    fn run(&self) -> Result<ExitCode, Failure> {
+        match self {
+            Self::Run(args) => run::run(args),
+            Self::Curve(args) => curve::run(args),
+            Self::Compare(args) => compare::run(args),
+            Self::Scale(args) => scale::run(args),
+            Self::Failover(args) => failover::run(args),
+            Self::Floor(args) => floor::run(args),
+            Self::Aging(args) => aging::run(args),
+            Self::State(args) => state::run(args),
+        }
+    }
+}
+
+/// Returns the command `bench` for these workloads, which must be those of the program
+/// `hovercraft`.
+///
+/// # Panics
+/// If this process has created a command `bench` before.
+pub fn command(all: Workloads) -> hovercraft_commands::Command {
+    hovercraft_bench::command_with::<Command>(all)
+}
+
+/// Places an added option among the flattened ones in the help. It is a trait because
+/// `#[command(…)]` can only call methods.
+trait HelpOrder {
+    /// Lists the option `id` directly after the option `previous`.
+    fn list_after(self, previous: &str, id: &str) -> Self;
+}
+
+impl HelpOrder for clap::Command {
+    fn list_after(self, previous: &str, id: &str) -> Self {
+        let previous = self.get_arguments().find(|arg| arg.get_id() == previous);
+        let place = previous.expect("the command has the previous option").get_display_order() + 1;
+        self.mut_args(|arg| {
+            let own = arg.get_display_order();
+            let new = if arg.get_id() == id { place } else { own + usize::from(own >= place) };
+            arg.display_order(new)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Subcommand;
+
+    use super::*;
+
+    fn definition() -> clap::Command {
+        Command::augment_subcommands(clap::Command::new("bench"))
+    }
+
+    #[test]
+    fn the_command_line_definition_is_valid() {
+        definition().debug_assert();
+    }
+
+    #[test]
+    fn the_help_lists_added_options_among_the_standard_ones() {
+        for (name, options) in [
+            ("compare", &["--rounds", "--floor", "--one-core", "--peers", "--out"][..]),
+            ("scale", &["--modes", "--standard", "--paper", "--cpu"]),
+            ("failover", &["--portable", "--peers", "--out"]),
+        ] {
+            let help = definition().find_subcommand_mut(name).expect("the subcommand exists").render_help().to_string();
+            let place = |option: &&str| help.find(&format!("  {option}")).expect("the help has the option");
+            assert!(options.iter().map(place).is_sorted(), "{help}");
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Redis and etcd for comparison, if they are installed: the same number of connections with one
+//! operation in flight each, values of the same size, and the same cores.
+//!
+//! Redis keeps all data in memory. It runs alone, alone with pipelines of 16 commands, and with two
+//! replicas of which one must have the write (`WAIT 1`), which is replication without consensus. etcd
+//! always writes to disk. It is used through its JSON gateway, so its cost includes the gateway.
+
+use std::cell::RefCell;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use hovercraft_bench::load::LoadArgs;
+use hovercraft_bench::measure::latencies::Summary;
+use hovercraft_bench::measure::machine::installed;
+use hovercraft_bench::placement::PlacementArgs;
+use hovercraft_bench::progress::{self, Watch};
+use hovercraft_commands::output::{Failure, Table};
+use hovercraft_commands::processes::{Events, Process};
+use hovercraft_platform::{process, thread};
+use r2p2::Address;
+use serde::Serialize;
+
+use super::etcd::{Etcd, Puts, Timers};
+use super::servers::{self, Scratch, at, exchange, free_ports, wait_until};
+use super::tcp::{self, RequestProtocol};
+
+/// Number of commands that a connection to Redis sends at once, in the row with pipelining.
+const PIPELINE: usize = 16;
+
+/// Result for one other system.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct Peer {
+    name: String,
+    /// Reason why there is no result.
+    skipped: Option<String>,
+    rate: f64,
+    latency: Summary,
+    busiest_us: f64,
+    all_us: f64,
+}
+
+impl Peer {
+    fn skipped(name: &str, why: &str) -> Self {
+        Self { name: name.to_owned(), skipped: Some(why.to_owned()), ..Self::default() }
+    }
+
+    /// Cells of the table: name, replies per second, p50, p99, p99.9, busiest process, all
+    /// processes.
+    fn cells(&self) -> Vec<String> {
+        let Summary { p50_us, p99_us, p999_us, .. } = self.latency;
+        match &self.skipped {
+            Some(why) => vec![self.name.clone(), format!("skipped: {why}")],
+            None => [self.name.clone(), hovercraft_commands::output::grouped(self.rate as u64)]
+                .into_iter()
+                .chain([p50_us, p99_us, p999_us].map(|us| format!("{us:.1}")))
+                .chain([self.busiest_us, self.all_us].map(|us| format!("{us:.2}")))
+                .collect(),
+        }
+    }
+}
+
+/// Table of the results.
+pub(crate) fn table(peers: &[Peer]) -> Table {
+    let mut table = Table::new(&["other system", "replies/s", "p50 µs", "p99 µs", "p99.9 µs", "busiest µs", "all µs"]);
+    peers.iter().for_each(|peer| table.row(peer.cells()));
+    table
+}
+
+/// Measures all other systems, one after the other.
+pub(crate) fn run(load: &LoadArgs, placement: &PlacementArgs, events: &Events) -> Result<Vec<Peer>, Failure> {
+    let scratch = Scratch::new()?;
+    let bench = Bench { load, placement, events };
+    let mut peers = Vec::new();
+    for (name, replicas, sets) in
+        [("Redis, alone", 0, 1), ("Redis, pipelines of 16", 0, PIPELINE), ("Redis, 2 replicas, WAIT 1", 2, 1)]
+    {
+        peers.push(match installed("redis-server") {
+            false => Peer::skipped(name, "redis-server is not installed"),
+            true => bench.redis(name, replicas, sets, scratch.path())?,
+        });
+    }
+    let name = "etcd, 3 members";
+    peers.push(match installed("etcd") {
+        false => Peer::skipped(name, "etcd is not installed"),
+        true => bench.etcd(name, scratch.path())?,
+    });
+    Ok(peers)
+}
+
+struct Bench<'a> {
+    load: &'a LoadArgs,
+    placement: &'a PlacementArgs,
+    events: &'a Events,
+}
+
+impl Bench<'_> {
+    fn redis(&self, name: &str, replicas: u16, sets: usize, scratch: &Path) -> Result<Peer, Failure> {
+        let ports = free_ports(1 + usize::from(replicas))?;
+        let mut processes = Vec::new();
+        for (number, port) in ports.iter().enumerate() {
+            let directory = scratch.join(format!("redis-{port}"));
+            let mut command = Command::new("redis-server");
+            command
+                .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--dir"])
+                .arg(&directory);
+            if number > 0 {
+                command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
+            }
+            processes.push(servers::spawn(command, &directory, self.placement)?);
+        }
+        let server = at(ports[0]);
+        let ready = b"*3\r\n$4\r\nWAIT\r\n$1\r\n2\r\n$3\r\n100\r\n";
+        wait_until(name, || match replicas {
+            0 => exchange(server, b"PING\r\n").starts_with(b"+PONG"),
+            _ => exchange(server, ready).starts_with(b":2"),
+        })?;
+        let mut dialogue = Resp { sets, waits: replicas > 0, number: 0, load: self.load };
+        self.measure(name, &[server], (&mut dialogue, sets), &processes)
+    }
+
+    fn etcd(&self, name: &str, scratch: &Path) -> Result<Peer, Failure> {
+        let etcd = Etcd::start(name, Timers::default(), scratch, self.placement)?;
+        let mut puts = Puts::new(self.load.operations.records, self.load.operations.value_len());
+        self.measure(name, &etcd.servers(), (&mut puts, 1), &etcd.members)
+    }
+
+    /// Runs a closed loop against `servers`, and measures the rate, latency and processor time.
+    /// Each request of `dialogue` counts as `writes` writes.
+    fn measure(
+        &self,
+        name: &str,
+        servers: &[Address],
+        (dialogue, writes): (&mut dyn RequestProtocol, usize),
+        processes: &[Process],
+    ) -> Result<Peer, Failure> {
+        let edges: RefCell<Vec<(u64, Vec<Duration>)>> = RefCell::default();
+        let used = |server: &Process| process::processor_time(server.pid()).unwrap_or_default();
+        let look = |answered| edges.borrow_mut().push((answered, processes.iter().map(used).collect()));
+        let bar = progress::bar(name.to_owned());
+        let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(look) };
+        let (load, cores) = (self.load, self.placement.load());
+        let run =
+            || tcp::closed_loop(servers, load.clients as usize, load.warm_up, load.duration, dialogue, &mut watch);
+        let report = thread::on_cores(&cores, run).unwrap_or_else(|error| Err(error.into()));
+        let report = report.map_err(|error| Failure::new(format!("{name}: {error}")))?;
+        drop(watch);
+        bar.clear();
+        let edges = edges.into_inner();
+        let [(before, times_before), (after, times_after)] = &edges[..] else {
+            return Err(Failure::new(format!("{name}: the run ended before the measurement was complete")));
+        };
+        let operations = after.saturating_sub(*before).max(1) as f64 * writes as f64;
+        let costs: Vec<f64> = times_after
+            .iter()
+            .zip(times_before)
+            .map(|(after, before)| after.saturating_sub(*before).as_nanos() as f64 / 1e3 / operations)
+            .collect();
+        Ok(Peer {
+            name: name.to_owned(),
+            skipped: None,
+            rate: report.answered as f64 * writes as f64 / load.duration.as_secs_f64(),
+            latency: report.latencies.summary(),
+            busiest_us: costs.iter().copied().fold(0.0, f64::max),
+            all_us: costs.iter().sum(),
+        })
+    }
+}
+
+/// Generator of Redis requests. Each request has `sets` SET commands, followed by WAIT if the
+/// server has replicas.
+struct Resp<'a> {
+    sets: usize,
+    waits: bool,
+    number: u64,
+    load: &'a LoadArgs,
+}
+
+impl RequestProtocol for Resp<'_> {
+    fn request(&mut self, to: &mut Vec<u8>) {
+        for _ in 0..self.sets {
+            self.number += 1;
+            let (key, value) = (
+                format!("user{:012}", self.number % self.load.operations.records),
+                vec![b'x'; self.load.operations.value_len()],
+            );
+            to.extend_from_slice(
+                format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", key.len(), value.len()).as_bytes(),
+            );
+            to.extend_from_slice(&value);
+            to.extend_from_slice(b"\r\n");
+        }
+        if self.waits {
+            to.extend_from_slice(b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n");
+        }
+    }
+
+    fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
+        if bytes.first() == Some(&b'-') {
+            return Err(format!("Redis refused a request: {}", String::from_utf8_lossy(bytes).trim()));
+        }
+        Ok(bytes.iter().filter(|byte| **byte == b'\n').count() >= self.sets + usize::from(self.waits))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redis_reply_is_complete_with_all_its_lines() {
+        let arguments = <LoadArgs as clap::Args>::augment_args(clap::Command::new("load")).get_matches_from(["load"]);
+        let load =
+            <LoadArgs as clap::FromArgMatches>::from_arg_matches(&arguments).expect("every load option has a default");
+        let mut redis = Resp { sets: 1, waits: true, number: 0, load: &load };
+        assert_eq!(redis.answered(b"+OK\r\n"), Ok(false));
+        assert_eq!(redis.answered(b"+OK\r\n:1\r\n"), Ok(true));
+        assert!(redis.answered(b"-ERR no\r\n").is_err());
+        let mut request = Vec::new();
+        redis.request(&mut request);
+        assert!(request.starts_with(b"*3\r\n$3\r\nSET\r\n$16\r\nuser000000000001\r\n$24\r\n"));
+    }
+}

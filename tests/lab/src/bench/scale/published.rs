@@ -1,0 +1,162 @@
+//! The experiments of figures 7 to 13 of the paper, with their published results.
+//!
+//! Source: Kogias and Bugnion, "HovercRaft", EuroSys 2020, §7. Rates are in thousands of requests
+//! per second. A rate from a graph is the highest one with a p99 of at most 500 µs.
+
+use hovercraft_bench::measure::service_time::ServiceTime;
+use hovercraft_bench::workload::WorkloadOptions;
+use hovercraft_commands::up::ModeArg::{self, Hovercraft, HovercraftPlusPlus, Raft};
+use hovercraft_core::requests::repliers::ReplierChoice;
+use serde::Serialize;
+
+use super::preset::{Bottleneck, LONG_REPLIES, ONE_US, Preset, SHORT_WRITES, synthetic};
+
+/// One load of a figure, and the rates that the paper reports for it.
+#[derive(Debug)]
+pub(super) struct Published {
+    pub(super) figure: u8,
+    pub(super) preset: Preset,
+    pub(super) source: Source,
+    /// Rate of the unreplicated server, in thousands of requests per second.
+    pub(super) server_rate: f64,
+    pub(super) points: &'static [Point],
+    /// How this project's experiment differs from the experiment in the paper.
+    pub(super) deviation: &'static str,
+}
+
+/// The place in the paper from which a rate is taken.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Source {
+    /// The text states the rate.
+    Text,
+    /// The rate is read off the graph, to about 1 %.
+    Graph,
+}
+
+/// A cluster configuration from the paper, and its published rate in thousands of requests per
+/// second.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Point {
+    pub(super) mode: ModeArg,
+    pub(super) nodes: u16,
+    pub(super) replier_choice: ReplierChoice,
+    pub(super) rate: f64,
+}
+
+const fn point(mode: ModeArg, nodes: u16, rate: f64) -> Point {
+    Point { mode, nodes, replier_choice: ReplierChoice::Jbsq, rate }
+}
+
+/// The load of figures 11 and 12. Its mean service time is 10 µs.
+const MIXED_READS: Preset = Preset {
+    name: "75 % reads",
+    operations: synthetic(24, 8, ServiceTime::Bimodal { us: 5.26, long_us: 52.6, share: 0.1 }, 0.75),
+    ..SHORT_WRITES
+};
+
+const fn requests_of(name: &'static str, request_size: usize) -> Preset {
+    Preset { name, operations: synthetic(request_size, 8, ONE_US, 0.0), ..SHORT_WRITES }
+}
+
+const SHARED_REPLIES: &str = "All nodes reply, except in mode raft. In the paper only the leader does.";
+
+/// All experiments, in the order of the figures.
+pub(super) static EXPERIMENTS: [Published; 8] = [
+    Published {
+        figure: 7,
+        preset: SHORT_WRITES,
+        source: Source::Graph,
+        server_rate: 986.0,
+        points: &[point(Raft, 3, 985.0), point(Hovercraft, 3, 987.0), point(HovercraftPlusPlus, 3, 984.0)],
+        deviation: "Only the ends of the curves are compared; `hovercraft bench curve` measures latencies. \
+            All nodes reply, except in mode raft.",
+    },
+    Published {
+        figure: 8,
+        preset: requests_of("requests of 64 B", 64),
+        source: Source::Graph,
+        server_rate: 984.0,
+        points: &[point(Raft, 3, 966.0), point(Hovercraft, 3, 985.0), point(HovercraftPlusPlus, 3, 987.0)],
+        deviation: SHARED_REPLIES,
+    },
+    Published {
+        figure: 8,
+        preset: requests_of("requests of 512 B", 512),
+        source: Source::Graph,
+        server_rate: 993.0,
+        points: &[point(Raft, 3, 509.0), point(Hovercraft, 3, 985.0), point(HovercraftPlusPlus, 3, 982.0)],
+        deviation: SHARED_REPLIES,
+    },
+    Published {
+        figure: 9,
+        preset: SHORT_WRITES,
+        source: Source::Graph,
+        // Figure 9 has no unreplicated server. This rate is that of figure 7, which has the same load.
+        server_rate: 986.0,
+        points: &[
+            point(Raft, 3, 985.0),
+            point(Raft, 5, 861.0),
+            point(Raft, 7, 659.0),
+            point(Raft, 9, 559.0),
+            point(Hovercraft, 3, 987.0),
+            point(Hovercraft, 5, 985.0),
+            point(Hovercraft, 7, 860.0),
+            point(Hovercraft, 9, 786.0),
+            point(HovercraftPlusPlus, 3, 984.0),
+            point(HovercraftPlusPlus, 5, 985.0),
+            point(HovercraftPlusPlus, 7, 981.0),
+            point(HovercraftPlusPlus, 9, 986.0),
+        ],
+        deviation: "All nodes reply, except in mode raft. In mode hovercraft the leader multicasts its Appends; \
+            in the paper it sends one to each follower.",
+    },
+    Published {
+        figure: 10,
+        preset: LONG_REPLIES,
+        source: Source::Graph,
+        server_rate: 184.0,
+        points: &[point(HovercraftPlusPlus, 3, 534.0), point(HovercraftPlusPlus, 5, 711.0)],
+        deviation: "The queues of the repliers have their default bound, not 128.",
+    },
+    Published {
+        figure: 11,
+        preset: MIXED_READS,
+        source: Source::Graph,
+        server_rate: 80.0,
+        points: &[
+            point(HovercraftPlusPlus, 3, 170.0),
+            Point { replier_choice: ReplierChoice::Random, ..point(HovercraftPlusPlus, 3, 155.0) },
+        ],
+        deviation: "The highest rates do not show the shorter tail of JBSQ; `hovercraft bench curve` measures tails.",
+    },
+    Published {
+        figure: 12,
+        preset: MIXED_READS,
+        source: Source::Text,
+        // The text gives this capacity with figure 11, which has the same load.
+        server_rate: 100.0,
+        points: &[point(HovercraftPlusPlus, 2, 160.0), point(HovercraftPlusPlus, 3, 200.0)],
+        deviation: "No leader is killed: clusters of 3 and 2 nodes give the capacity before and after the failure. \
+            `hovercraft bench failover` measures the outage.",
+    },
+    Published {
+        figure: 13,
+        preset: Preset {
+            name: "YCSB-E",
+            workload: "ycsb-e",
+            // Scans are ten times as long as in the paper, so shorter records give equal replies.
+            operations: WorkloadOptions::DEFAULT.with_value_size(100),
+            bottleneck: Bottleneck::Processor,
+        },
+        source: Source::Graph,
+        server_rate: 35.0,
+        points: &[
+            point(HovercraftPlusPlus, 3, 83.0),
+            point(HovercraftPlusPlus, 5, 112.0),
+            point(HovercraftPlusPlus, 7, 143.0),
+        ],
+        deviation: "The key-value store scans up to 100 records of 100 B, in place of Redis with 10 of 1 kB. \
+            `hovercraft redis bench` runs Redis.",
+    },
+];

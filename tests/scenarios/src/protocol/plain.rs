@@ -1,0 +1,135 @@
+//! Clients without sessions, such as those of the published C implementation (protocol.md §3.3).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use lab::Scenario;
+use r2p2::Address;
+use r2p2::message::{MessageHead, write_packets};
+use r2p2::wire::{Extensions, MessageType, Policy, write_ack};
+use simulator::Registers;
+use simulator::registers::Request::{self, Add, Get};
+use simulator::world::{gateway_address, request_address};
+
+use super::routers;
+use crate::common::{MS, SECOND};
+
+const SOON: Duration = Duration::from_millis(1);
+
+pub(crate) fn port(number: u16) -> Address {
+    Address::new([10, 9, 9, 9], 33_000 + number)
+}
+
+/// The packets of a request whose body is padded to at least `len` bytes.
+pub(crate) fn packets(policy: Policy, rid: u16, request: Request, len: usize) -> Vec<Bytes> {
+    let mut body = request.encode().to_vec();
+    body.resize(body.len().max(len), 0);
+    let (head, mut packets) =
+        (MessageHead { kind: MessageType::Request, policy, rid, extensions: Extensions::default() }, Vec::new());
+    write_packets(&head, &body, 1472, &mut |packet| packets.push(packet)).expect("the request is short");
+    packets
+}
+
+fn packet(rid: u16, request: Request) -> Bytes {
+    packets(Policy::Replicated, rid, request, 0).remove(0)
+}
+
+/// Sends a request to the group, and returns the number of its replies.
+fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
+    s.send_raw_to_group(from, packet(rid, request));
+    s.run_for(SOON);
+    s.mailbox(from).len()
+}
+
+/// §3.3 Without the rule: a client that counts from 1 is started again, and gets no reply for 6 s.
+#[test]
+fn a_restarted_client_gets_answers_to_the_same_reads() {
+    let mut s = Scenario::cluster(3).registers();
+    let [_, follower, _] = s.cast();
+    for rid in [1, 2, 3, 1, 2, 3, 3] {
+        assert_eq!(ask(&mut s, port(0), rid, Get(1)), 1, "request {rid}");
+    }
+    for _ in 0..2 {
+        s.send_raw(port(0), request_address(follower), packet(1, Get(1)));
+        s.run_for(60 * MS);
+        assert_eq!(s.mailbox(port(0)).len(), 1, "only a follower has received the request");
+    }
+}
+
+/// §3.3 Without the rule: multicast is slower than the Append, and each read is answered twice.
+#[test]
+fn a_read_that_reaches_a_follower_late_is_answered_once() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, follower, _] = s.cast();
+    for node in [leader, follower] {
+        s.send_raw(port(0), request_address(node), packet(1, Get(1)));
+        s.run_for(SOON * 5);
+    }
+    s.run_for(200 * MS);
+    assert_eq!(s.mailbox(port(0)).len(), 1);
+}
+
+/// §3.3 [The C client has 128 ports and one counter, which wraps before any port has sent enough.]
+#[test]
+fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.plain.newer_max = 16).registers();
+    let leader = s.elect();
+    for round in 1..=3 {
+        assert_eq!([(); 2].map(|()| ask(&mut s, port(0), 0, Add(1, 1))), [1, 0], "a write and its copy");
+        assert_eq!(s.service::<Registers>(leader).value(1), round);
+        (1..32).for_each(|rid| assert_eq!(ask(&mut s, port(rid % 8), rid, Get(1)), 1));
+    }
+}
+
+/// §3.2 Without the rule: a client uses an id again within 20 ms, and waits for its ACK for ever.
+#[test]
+fn long_requests_with_the_same_ids_are_acknowledged_again() {
+    let mut s = Scenario::cluster(3).registers();
+    let leader = s.elect();
+    s.run_for(SOON * 5);
+    for rid in [1, 2, 1, 2] {
+        let mut packets = packets(Policy::Replicated, rid, Get(1), 2000).into_iter();
+        s.send_raw_to_group(port(0), packets.next().expect("there are three packets"));
+        s.run_for(SOON);
+        assert_eq!(s.mailbox(port(0)), [write_ack(rid)]);
+        packets.for_each(|packet| s.send_raw(port(0), request_address(leader), packet));
+        s.run_for(SOON * 3);
+        assert_eq!(s.mailbox(port(0)).len(), 1);
+    }
+}
+
+/// §9 Without the rule: a restarted client receives the reply to a request of its last process.
+#[test]
+fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
+    let mut s = routers::one_worker().registers();
+    routers::await_worker(&mut s);
+    s.resign(1);
+    s.kill(1);
+    for amount in [1, 5, 5] {
+        s.run_for(SOON);
+        s.send_raw(port(0), gateway_address(), packets(Policy::LoadBalanced, 1, Add(1, amount), 0).remove(0));
+    }
+    s.run_for(SOON);
+    s.start(1);
+    s.run_for(SOON * 5);
+    assert_eq!((s.mailbox(port(0)).len(), s.service::<Registers>(1).value(1)), (1, 5));
+}
+
+/// A client of the C library that was started again sends the same bytes under the same RPC id.
+/// Copies are recognised for 6 s, and count as a new request after that, whichever node receives
+/// them.
+#[test]
+fn the_same_bytes_are_a_new_request_later_at_every_node() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, follower, _] = s.cast();
+    let client: Address = "10.9.9.9:33000".parse().unwrap();
+    let packet: Bytes = [&[0xcc, 8, 1, 0xc0, 0, 1, 0, 1][..], &Add(1, 1).encode()].concat().into();
+    for (value, node) in [(1, follower), (2, leader), (3, follower)] {
+        s.send_raw(client, request_address(node), packet.clone());
+        s.run_for(100 * MS);
+        assert_eq!(s.mailbox(client).len(), 1, "the request to n{node} is answered");
+        assert_eq!(s.service::<Registers>(leader).value(1), value);
+        s.run_for(7 * SECOND);
+    }
+    s.converge();
+}

@@ -1,0 +1,62 @@
+//! Collects the Rust blocks of README.md and of all pages in docs, so that the tests compile them.
+//!
+//! All blocks of a page become one function that returns a `Result`. Each block is nested in the
+//! one before, so it can use what earlier blocks on its page define, and replace it.
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+fn main() -> io::Result<()> {
+    // Read when the script runs, because a copied target directory may belong to another checkout.
+    let root = Path::new(&env::var_os("CARGO_MANIFEST_DIR").expect("Cargo sets it")).join("../..");
+    let mut pages = vec![root.join("README.md")];
+    find_pages(&root.join("docs"), &mut pages)?;
+    pages.sort();
+    println!("cargo::rerun-if-changed={}", root.join("docs").display());
+    println!("cargo::rerun-if-changed={}", root.join("README.md").display());
+
+    let mut code = String::new();
+    for (number, page) in pages.iter().enumerate() {
+        let blocks = rust_blocks(&fs::read_to_string(page)?);
+        if blocks.is_empty() {
+            continue;
+        }
+        _ = writeln!(code, "fn page_{number}() -> Result<(), Box<dyn std::error::Error>> {{");
+        for (line, block) in &blocks {
+            let name = page.file_name().unwrap_or_default().to_string_lossy();
+            _ = writeln!(code, "{{\n// {name}, line {line}\n{block};");
+        }
+        _ = writeln!(code, "Ok(()) {}\n}}", "}".repeat(blocks.len()));
+    }
+    let out = env::var_os("OUT_DIR").ok_or_else(|| io::Error::other("Cargo sets OUT_DIR"))?;
+    fs::write(Path::new(&out).join("pages.rs"), code)
+}
+
+/// Appends all Markdown files below `directory`.
+fn find_pages(directory: &Path, pages: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            find_pages(&path, pages)?;
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push(path);
+        }
+    }
+    Ok(())
+}
+
+/// The code blocks that are marked as Rust, each with the number of its first line.
+fn rust_blocks(page: &str) -> Vec<(usize, String)> {
+    let mut blocks = Vec::new();
+    let mut lines = page.lines().enumerate();
+    while let Some((number, line)) = lines.next() {
+        let Some(language) = line.strip_prefix("```") else { continue };
+        let block: Vec<&str> =
+            lines.by_ref().map(|(_, line)| line).take_while(|line| !line.starts_with("```")).collect();
+        if language == "rust" {
+            blocks.push((number + 2, block.join("\n")));
+        }
+    }
+    blocks
+}

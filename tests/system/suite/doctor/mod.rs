@@ -1,0 +1,190 @@
+//! A cluster falls ill in many ways. Each time the right alert fires, and `doctor` names the
+//! symptom.
+//!
+//! Every test first sees the cluster without any alert or finding. The illness must then cause its
+//! own alert, and no others except its known consequences.
+
+mod harness;
+mod prometheus;
+
+use std::ffi::OsString;
+use std::fs;
+use std::process::Command;
+
+use hovercraft_platform::file::disk_space;
+use hovercraft_runtime::keys::create_cluster;
+use system_tests::disks::Disks;
+use system_tests::multicast_works;
+
+use self::harness::{Flaw, Patient};
+
+/// Returns the words of a command prefix, or `None` if its `tool` does not work on this machine.
+fn wrapper(tool: &str, command: &str) -> Option<Vec<OsString>> {
+    let words: Vec<OsString> = command.split(' ').map(OsString::from).collect();
+    let trial = Command::new(&words[0]).args(&words[1..]).arg("true").output();
+    // A library that cannot be preloaded only causes a warning.
+    let works = trial.is_ok_and(|output| output.status.success() && output.stderr.is_empty());
+    prerequisites::check(tool, works.then_some(words).ok_or(format!("`{command}` does not work here")))
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_dead_node_and_then_a_lost_majority() {
+    let patient = Patient::of_processes();
+    patient.nodes.signal(3, libc::SIGKILL);
+    patient.suffers_from("NodeDown", "n3", &[]);
+    patient.nodes.signal(2, libc::SIGKILL);
+    patient.suffers_from("NotServing", "1 of 3", &[]);
+    patient.nodes.signal(1, libc::SIGKILL);
+    patient.suffers_from("NotServing", "no node answers", &[]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_slow_disk() {
+    let strace = "strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_exit=70000";
+    let Some(strace) = wrapper("strace", strace) else { return };
+    let mut patient = Patient::of_processes();
+    patient.restart_n3(&strace, |_| {});
+    patient.suffers_from("DiskSlow", "n3", &["OperationsSlow"]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_nearly_full_disk() {
+    let Some(disks) = Disks::new() else { return };
+    let mut patient = Patient::of_processes();
+    patient.nodes.cluster(&["quota", "32MiB"]).good();
+    let small = patient.nodes.directory().join("small");
+    disks.mount(&small, 256 << 20);
+    patient.restart_n3(&disks.enter(), |config| (config.data_dir, config.nodes[2].join) = (Some(small.clone()), true));
+    patient.is_healthy();
+    let (available, _) = disk_space(&disks.inside(&small)).unwrap();
+    fs::write(disks.inside(&small).join("ballast"), vec![0; available as usize - (20 << 20)]).unwrap();
+    patient.suffers_from("DiskNearlyFull", "n3", &["DiskLacksRoom"]);
+    patient.suffers_from("DiskLacksRoom", "n3", &["DiskNearlyFull"]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_deaf_node() {
+    if !multicast_works() {
+        return;
+    }
+    let mut patient = Patient::of_processes();
+    patient.restart_n3(&[], |config| {
+        config.request_group = format!("239.192.255.253:{}", config.request_group.port()).parse().unwrap();
+    });
+    patient.suffers_from("NodeDeaf", "n3", &[]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_lossy_link() {
+    let mut patient = Patient::of_processes();
+    patient.restart_n3(&[], |config| config.faults.loss = 0.1);
+    patient.suffers_from("PacketLoss", "n3", &["OperationsSlow"]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_wrong_clock() {
+    let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME=+20 DONT_FAKE_MONOTONIC=1";
+    let Some(faketime) = wrapper("faketime", faketime) else { return };
+    let mut patient = Patient::of_processes();
+    patient.restart_n3(&faketime, |_| {});
+    patient.suffers_from("ClockSkew", "n3 is 20.0 s ahead", &[]);
+}
+
+/// The clock of n3 jumps by a day while the node runs, until an operator confirms that.
+#[test]
+#[ignore = "second tier"]
+fn a_clock_that_jumps() {
+    let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1 DONT_FAKE_MONOTONIC=1";
+    let Some(mut faketime) = wrapper("faketime", faketime) else { return };
+    let mut patient = Patient::of_processes();
+    let (file, next) = (patient.nodes.directory().join("offset"), patient.nodes.directory().join("next"));
+    let set_clock = |offset| fs::write(&next, offset).and_then(|()| fs::rename(&next, &file)).unwrap();
+    set_clock("+0");
+    faketime.push(format!("FAKETIME_TIMESTAMP_FILE={}", file.display()).into());
+    patient.restart_n3(&faketime, |_| {});
+    patient.is_healthy();
+    set_clock("+1d");
+    patient.suffers_from("ClockJumped", "n3 has jumped ahead by 86400 s", &["ClockSkew"]);
+    assert!(patient.nodes.log(3).contains("the node refuses the jump"));
+    patient.nodes.cluster(&["accept-time", "--timeout", "60"]).good();
+    patient.suffers_from("ClockSkew", "n3 is 86400.0 s ahead", &[]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_wrong_key() {
+    let mut patient = Patient::of_processes();
+    let key = patient.nodes.directory().join("other-key");
+    create_cluster(&key).unwrap();
+    patient.restart_n3(&[], |config| config.key_file = Some(key));
+    patient.suffers_from("WrongKey", "wrong or expired key", &["NodeDown", "NodeBehind"]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn overload() {
+    let patient = Patient::of_threads();
+    patient.infect(&[1, 2, 3], Flaw::Slow);
+    patient.keep_in_flight(500);
+    patient.suffers_from("Overloaded", "n3 waits: socket", &[]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_diverged_replica() {
+    let patient = Patient::of_threads();
+    patient.infect(&[3], Flaw::Miscounts);
+    patient.suffers_from("ReplicaDiverged", "n3", &[]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_service_that_panics() {
+    let patient = Patient::of_threads();
+    patient.infect(&[3], Flaw::Panics);
+    patient.suffers_from("ServiceHalted", "n3", &[]);
+    patient.infect(&[1, 2], Flaw::Panics);
+    patient.suffers_from("NotServing", "cluster skip", &[]);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_service_that_hangs_on_all_nodes() {
+    let patient = Patient::of_threads();
+    let hang = patient.hang();
+    patient.suffers_from("NotServing", "has executed nothing for", &[]);
+    drop(hang);
+    patient.is_healthy();
+}
+
+#[test]
+fn alerts_dashboard_doctor_and_runbook_agree() {
+    let read = |path: &str| fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let (alerts, dashboard) = (read("deploy/prometheus/alerts.yml"), read("deploy/grafana/hovercraft.json"));
+    let runbook = read("docs/operations/runbook.md");
+    let rules: Vec<&str> = alerts.split("- alert: Hovercraft").skip(1).collect();
+    assert_eq!(rules.len(), runbook.matches("\n## ").count());
+    for rule in rules {
+        let name = rule.lines().next().unwrap();
+        assert!(rule.contains(&format!("/runbook.md#{}'", name.to_lowercase())), "{name} has no link");
+        assert!(runbook.contains(&format!("\n## {name}\n")), "{name} is not in the runbook");
+        assert!(read("deploy/prometheus/alerts.test.yml").contains(&format!("name: {name}\n")), "{name} has no test");
+        assert!(
+            read("framework/commands/src/health/diagnosis.rs").contains(&format!("\"{name}\"")),
+            "`doctor` lacks {name}"
+        );
+    }
+    serde_json::from_str::<serde_json::Value>(&dashboard).expect("the dashboard is JSON");
+    let (metrics, both) = (read("docs/reference/metrics.md"), alerts + &dashboard);
+    let words = both.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    for name in words.filter(|word| word.starts_with("hovercraft_") && *word != "hovercraft_docs") {
+        let name = name.trim_end_matches("_bucket").trim_end_matches("_count");
+        assert!(metrics.contains(&format!("`{name}`")), "there is no metric {name}");
+    }
+}

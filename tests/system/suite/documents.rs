@@ -1,0 +1,247 @@
+//! The Markdown files of the repository: all pages stay short, every relative link has a target,
+//! every block of Rust code compiles, and the example configurations are valid.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use hovercraft::ClusterConfig;
+use system_tests::root;
+
+/// The Rust code of the documentation. The build script collects it, and nothing calls it.
+#[allow(warnings, clippy::all, clippy::pedantic, clippy::disallowed_methods)]
+mod pages {
+    include!(concat!(env!("OUT_DIR"), "/pages.rs"));
+}
+
+/// Longest README in bytes. Text that does not fit belongs on a page in `docs`.
+const README_BYTES_MAX: usize = 8192;
+
+#[test]
+fn the_readme_is_short() {
+    let length = read(&root().join("README.md")).len();
+    assert!(length <= README_BYTES_MAX, "README.md has {length} bytes, and may have {README_BYTES_MAX}");
+}
+
+/// Longest page in bytes. A longer one has several subjects, and each needs a page of its own.
+const PAGE_BYTES_MAX: usize = 25_000;
+
+/// Longest overview of the protocol in bytes. Its rules belong on the pages in `docs/internals/protocol`.
+const OVERVIEW_BYTES_MAX: usize = 20_000;
+
+#[test]
+fn every_page_is_short() {
+    let root = root();
+    let mut documents = Vec::new();
+    find_documents(&root, &mut documents);
+
+    let mut long = Vec::new();
+    for document in &documents {
+        let limit =
+            if *document == root.join("docs/internals/protocol.md") { OVERVIEW_BYTES_MAX } else { PAGE_BYTES_MAX };
+        let length = read(document).len();
+        if length > limit {
+            long.push(format!("{} has {length} bytes, and may have {limit}", document.display()));
+        }
+    }
+    assert!(long.is_empty(), "split these pages:\n{}", long.join("\n"));
+}
+
+#[test]
+fn the_glossary_and_the_lists_of_limitations_are_short() {
+    let count = |text: &str, start: &str| text.lines().filter(|line| line.starts_with(start)).count();
+
+    let glossary = read(&root().join("docs/reference/glossary.md"));
+    let terms = count(&glossary, "| ") - count(&glossary, "|---");
+    assert!((1..=40).contains(&terms), "the glossary has {terms} entries");
+
+    let limitations = count(&read(&root().join("docs/reference/limitations.md")), "- ");
+    assert!((1..=15).contains(&limitations), "{limitations} known limitations; move one to the page of its subject");
+
+    let readme = read(&root().join("README.md"));
+    let section = readme.split("\n## ").find(|section| section.starts_with("Not done yet"));
+    let points = count(section.expect("the README says what is not done yet"), "- ");
+    assert!((1..=7).contains(&points), "\"Not done yet\" has {points} points");
+}
+
+#[test]
+fn the_page_on_security_names_every_ignored_advisory() {
+    let (rules, page) = (read(&root().join("deny.toml")), read(&root().join("docs/operations/security.md")));
+    for advisory in rules.split('"').filter(|text| text.starts_with("RUSTSEC-")) {
+        assert!(page.contains(advisory), "docs/operations/security.md does not say why {advisory} does not apply");
+    }
+}
+
+#[test]
+fn ci_runs_the_test_command_of_the_readme() {
+    let readme = read(&root().join("README.md"));
+    let command = readme.lines().find_map(|line| line.strip_prefix("$ ").filter(|rest| rest.starts_with("cargo test")));
+    let step = format!("step \"tests\" {}", command.expect("the README names the command that runs the tests"));
+    assert!(read(&root().join(".ci/run")).lines().any(|line| line == step), ".ci/run lacks the line `{step}`");
+}
+
+#[test]
+fn ci_runs_the_first_command_of_the_readme() {
+    let readme = read(&root().join("README.md"));
+    let command = readme.lines().find_map(|line| line.strip_prefix("$ ")).expect("the README has a command");
+    let step = format!("step \"demo\" {command} --locked -- --json");
+    assert!(read(&root().join(".ci/full")).lines().any(|line| line.ends_with(&step)), ".ci/full lacks `{step}`");
+}
+
+/// The examples in networks.md are left out, because only their readers can look up their names.
+#[test]
+fn the_example_configurations_are_valid() {
+    for page in ["reference/configuration.md", "operations/monitoring.md", "reference/wire-compatibility.md"] {
+        let text = read(&root().join("docs").join(page));
+        let examples: Vec<&str> = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        assert!(!examples.is_empty(), "{page} has no example");
+        for example in examples {
+            if let Err(error) = ClusterConfig::parse(example) {
+                panic!("{page}: {error}\n{example}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_page_on_tables_quotes_the_ledger() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let (page, ledger) = (read(&root.join("docs/guide/tables.md")), read(&root.join("apps/examples/ledger.rs")));
+    let quotes = page.split("```rust,ignore\n").skip(1).filter_map(|rest| rest.split("```").next());
+    quotes.flat_map(str::lines).for_each(|line| assert!(ledger.contains(line.trim()), "{line}"));
+    assert!(ledger.lines().count() <= 200);
+}
+
+#[test]
+fn every_relative_link_has_a_target() {
+    let root = root();
+    let mut documents = Vec::new();
+    find_documents(&root, &mut documents);
+    assert!(documents.contains(&root.join("docs/README.md")), "{documents:?}");
+
+    let mut broken = Vec::new();
+    for document in &documents {
+        for link in links(&read(document)).iter().filter(|link| !link.contains("://")) {
+            if !has_target(&root, document, link) {
+                broken.push(format!("{}: {link}", document.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "links without a target:\n{}", broken.join("\n"));
+}
+
+#[test]
+fn every_attack_in_the_table_of_attackers_names_its_tests() {
+    let document = read(&root().join("docs/operations/security.md"));
+    let mut tests = BTreeSet::new();
+    functions(&root(), &mut tests);
+    let cells: Vec<_> = document.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next()).collect();
+    assert_eq!(cells.first(), Some(&"tests"));
+    for name in cells.iter().filter(|cell| **cell != "tests").flat_map(|cell| cell.split(", ")) {
+        assert!(name.len() > 2 && tests.contains(name.trim_matches('`')), "there is no test '{name}'");
+    }
+}
+
+#[test]
+fn links_and_anchors_are_found_as_github_finds_them() {
+    let text = "\
+# One: `two` & three
+See [a
+file](a.md#x) and ![a picture](b.svg \"title\"), not `[code](c.md)`.
+```text
+# [more code](d.md)
+```
+## Again
+## Again
+";
+    assert_eq!(links(text), ["a.md#x", "b.svg"]);
+    assert_eq!(anchors(text), ["again", "again-1", "one-two--three"].map(str::to_owned).into());
+}
+
+fn read(file: &Path) -> String {
+    fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+}
+
+/// Names of all functions in the repository, which include those of all tests.
+fn functions(folder: &Path, all: &mut BTreeSet<String>) {
+    for entry in fs::read_dir(folder).expect("the sources are readable").flatten() {
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if path.is_dir() && name != "target" && !name.starts_with('.') {
+            functions(&path, all);
+        } else if name.ends_with(".rs") {
+            let text = read(&path);
+            let names = text.split("fn ").skip(1).filter_map(|rest| rest.split(['(', '<']).next());
+            all.extend(names.map(str::to_owned));
+        }
+    }
+}
+
+/// Appends all Markdown files below `directory`, except those in hidden directories and in build
+/// directories. Cargo marks these with a file `CACHEDIR.TAG`, unless `target` has existed before.
+fn find_documents(directory: &Path, documents: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(directory).expect("the repository is readable") {
+        let entry = entry.expect("the repository is readable");
+        let path = entry.path();
+        if path.is_dir() {
+            let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
+            if !is_hidden && entry.file_name() != "target" && !path.join("CACHEDIR.TAG").exists() {
+                find_documents(&path, documents);
+            }
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            documents.push(path);
+        }
+    }
+}
+
+/// Whether the file of a relative link is in the repository, and has the anchor if the link names
+/// one.
+fn has_target(root: &Path, document: &Path, link: &str) -> bool {
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let file = if file.is_empty() {
+        document.to_owned()
+    } else {
+        document.parent().expect("a file is in a directory").join(file)
+    };
+    let Ok(file) = file.canonicalize() else { return false };
+    file.starts_with(root) && (anchor.is_empty() || anchors(&read(&file)).contains(anchor))
+}
+
+/// Targets of all inline links and images.
+fn links(text: &str) -> Vec<String> {
+    let text = without_code_blocks(text).join("\n");
+    let mut links = Vec::new();
+    // A code span does not extend beyond its paragraph.
+    for paragraph in text.split("\n\n") {
+        let prose: String = paragraph.split('`').step_by(2).collect();
+        for after in prose.split("](").skip(1) {
+            let target = after.split([')', ' ']).next().expect("`split` returns at least one part");
+            links.push(target.to_owned());
+        }
+    }
+    links
+}
+
+/// Anchors of all headings, as GitHub derives them.
+fn anchors(text: &str) -> BTreeSet<String> {
+    let mut times: BTreeMap<String, usize> = BTreeMap::new();
+    let headings = without_code_blocks(text).into_iter().filter(|line| line.starts_with('#'));
+    let anchors = headings.map(|heading| {
+        let heading = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        let anchor: String = heading.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect();
+        let before = times.entry(anchor.clone()).or_default();
+        *before += 1;
+        if *before == 1 { anchor } else { format!("{anchor}-{}", *before - 1) }
+    });
+    anchors.collect()
+}
+
+fn without_code_blocks(text: &str) -> Vec<&str> {
+    let mut is_code = false;
+    let lines = text.lines().filter(|line| {
+        let is_fence = line.trim_start().starts_with("```");
+        is_code ^= is_fence;
+        !is_code && !is_fence
+    });
+    lines.collect()
+}

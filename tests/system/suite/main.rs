@@ -1,0 +1,43 @@
+//! Tests of the built program: real processes and real sockets.
+
+mod aging;
+mod backup;
+mod chaos;
+mod cluster;
+mod commands;
+mod demo;
+mod disputes;
+mod doctor;
+mod documents;
+mod durable;
+mod environment;
+mod errors;
+mod failover;
+mod full_disks;
+mod http;
+mod locks;
+mod members;
+mod metrics;
+mod mutated_files;
+mod networks;
+mod operating;
+mod pauses;
+mod platforms;
+mod program;
+mod quota;
+#[cfg(target_os = "linux")]
+mod redis;
+mod replacement;
+mod restarts;
+mod rolling;
+mod samples;
+mod scale;
+#[cfg(target_os = "linux")]
+mod security;
+mod shape;
+mod sim;
+mod stale_stores;
+mod tables;
+mod upgrades;
+mod watches;
+mod wire;
