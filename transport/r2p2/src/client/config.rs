@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::requests::SLOTS_MAX;
-use super::rids::RIDS;
+use super::ids::{RIDS, SLOTS_MAX};
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
 use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy, SessionTerms};

@@ -17,7 +17,6 @@ use std::time::Duration;
 use rand::Rng;
 
 use super::config::ClientConfig;
-use super::downloads::Flight;
 use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, TARGET_DELAY, Window, WindowLimits};
 use crate::wire::{Pressure, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
@@ -68,24 +67,24 @@ const PATHS_MAX: usize = 16;
 
 /// Whether a request has one packet or several.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Length {
+pub(crate) enum Length {
     Short,
     Long,
 }
 
 impl Length {
     /// Returns the number of packets for a body of `len` bytes, roughly.
-    pub(super) const fn packets(len: usize, config: &ClientConfig) -> usize {
+    pub(crate) const fn packets(len: usize, config: &ClientConfig) -> usize {
         (len + OVERHEAD).div_ceil(config.packet_max)
     }
 
-    pub(super) const fn of(len: usize, config: &ClientConfig) -> Self {
+    pub(crate) const fn of(len: usize, config: &ClientConfig) -> Self {
         if len + OVERHEAD <= config.packet_max { Self::Short } else { Self::Long }
     }
 
     /// Returns the maximum body length in bytes of a short request, which is one that fits in a
     /// single packet.
-    pub(super) const fn short_max(config: &ClientConfig) -> usize {
+    pub(crate) const fn short_max(config: &ClientConfig) -> usize {
         config.packet_max.saturating_sub(OVERHEAD)
     }
 }
@@ -93,7 +92,7 @@ impl Length {
 /// The share of the congestion windows that an operation in flight occupies, or that all operations
 /// of one request occupy.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Claim {
+pub(crate) struct Claim {
     length: Length,
     bytes: usize,
     /// Time over which the packets of the request's first transmission were paced, from the first
@@ -105,19 +104,19 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    pub(super) const fn length(self) -> Length {
+    pub(crate) const fn length(self) -> Length {
         self.length
     }
 
     /// Adds the bytes of `other` to this request's share of the congestion window. `other` is the
     /// share of a further operation that is sent in the same request.
-    pub(super) const fn add(&mut self, other: Self) {
+    pub(crate) const fn add(&mut self, other: Self) {
         self.bytes += other.bytes;
     }
 
     /// Splits this reservation of congestion window space, which covers `all` operations. Removes
     /// and returns the fraction `operations / all` of its bytes.
-    pub(super) const fn take_share(&mut self, operations: usize, all: usize) -> Self {
+    pub(crate) const fn take_share(&mut self, operations: usize, all: usize) -> Self {
         let bytes = self.bytes * operations / all;
         self.bytes -= bytes;
         Self { bytes, ..*self }
@@ -126,24 +125,32 @@ impl Claim {
 
 /// The measurements that congestion control takes from one reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sample {
-    pub(super) from: Address,
+pub(crate) struct Sample {
+    pub(crate) from: Address,
     /// Time at which the first packet of the request's first transmission was sent.
-    pub(super) sent: Instant,
+    pub(crate) sent: Instant,
     /// Time at which the first packet of the reply has arrived.
-    pub(super) arrived: Instant,
-    pub(super) timing: Option<Timing>,
+    pub(crate) arrived: Instant,
+    pub(crate) timing: Option<Timing>,
     /// Number of operations that the response completes. The next field, `len`, is the mean length
     /// of their replies in bytes.
-    pub(super) operations: usize,
-    pub(super) len: usize,
+    pub(crate) operations: usize,
+    pub(crate) len: usize,
     /// Whether the request was sent more than once. If its first transmission was lost, the
     /// measured round-trip time is too long. The client may still slow down because of such a
     /// sample, but does not take it as evidence that overload causes missing replies.
-    pub(super) was_retransmitted: bool,
+    pub(crate) was_retransmitted: bool,
     /// Number of extra unicast copies sent of each request packet, for nodes that multicast does
     /// not reach.
-    pub(super) copies: usize,
+    pub(crate) copies: usize,
+}
+
+/// A group of packets whose round trip has ended by their arrival or loss, as a sample for
+/// congestion control.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Flight {
+    pub(crate) sent: Instant,
+    pub(crate) packets: usize,
 }
 
 /// The client's own earlier packets behind which a request may have queued.
@@ -171,7 +178,7 @@ struct Path {
 /// A client's two congestion windows, for the nodes and for the network, and the congestion signals
 /// that it has received.
 #[derive(Debug)]
-pub(super) struct Congestion {
+pub(crate) struct Congestion {
     /// Whether congestion control is on. Without it every request is admitted, and none counts
     /// against the windows.
     is_enabled: bool,
@@ -219,7 +226,7 @@ pub(super) struct Congestion {
 }
 
 impl Congestion {
-    pub(super) fn new(config: &ClientConfig) -> Self {
+    pub(crate) fn new(config: &ClientConfig) -> Self {
         let window = |unit: usize, max| Window::new(WindowLimits { unit, initial: INITIAL * unit, min: 1, max });
         Self {
             is_enabled: config.congestion_control,
@@ -244,26 +251,26 @@ impl Congestion {
     }
 
     /// Returns whether the client uses congestion control.
-    pub(super) const fn is_enabled(&self) -> bool {
+    pub(crate) const fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
     /// Returns the size, in operations, of the congestion window that protects the server nodes
     /// from overload. A separate window protects the network.
-    pub(super) fn window(&self) -> f64 {
+    pub(crate) fn window(&self) -> f64 {
         self.nodes.size() as f64 / OPERATION as f64
     }
 
     /// Returns the difference in base delay (delay without queueing) between the most distant and
     /// the nearest node that has replied. The smoothed round-trip time does not show it, because it
     /// forgets a distant node while near ones reply.
-    pub(super) const fn spread(&self) -> Duration {
+    pub(crate) const fn spread(&self) -> Duration {
         self.spread
     }
 
     /// Returns whether a request with a body of `len` bytes may be sent now.
     #[inline]
-    pub(super) fn admits(&mut self, now: Instant, length: Length, len: usize) -> bool {
+    pub(crate) fn admits(&mut self, now: Instant, length: Length, len: usize) -> bool {
         !self.is_enabled
             || now >= self.resume[length as usize]
                 && self.nodes.admits(now, self.operations * OPERATION, OPERATION)
@@ -273,13 +280,13 @@ impl Congestion {
     /// Returns whether more is in flight than the congestion windows now permit. Bytes in flight
     /// are counted separately for single-packet and multi-packet requests, and `claim` selects
     /// which of the two counts is checked.
-    pub(super) const fn is_overfull(&self, claim: Claim) -> bool {
+    pub(crate) const fn is_overfull(&self, claim: Claim) -> bool {
         self.operations * OPERATION > self.nodes.size() || self.bytes[claim.length as usize] > self.network.size()
     }
 
     /// Returns the time until which congestion control pauses the sending of requests of this
     /// `length`.
-    pub(super) const fn resume(&self, length: Length) -> Instant {
+    pub(crate) const fn resume(&self, length: Length) -> Instant {
         self.resume[length as usize]
     }
 
@@ -288,7 +295,7 @@ impl Congestion {
     /// gives up at `deadline`. Each packet may also be sent as `copies` unicast copies. Returns `None`
     /// if congestion control is off.
     #[inline]
-    pub(super) fn claim(
+    pub(crate) fn claim(
         &mut self,
         now: Instant,
         length: Length,
@@ -322,7 +329,7 @@ impl Congestion {
     /// for `claim`, the request's share of the congestion windows. It is at most a quarter of
     /// `left`, the time until the request's deadline.
     #[inline]
-    pub(super) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
+    pub(crate) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
         match claim.length {
             Length::Short => Duration::ZERO,
             Length::Long => self.network.pause(claim.bytes, self.round_trip).min(PACING_MAX).min(left / 4),
@@ -333,7 +340,7 @@ impl Congestion {
     /// `claim` is the space that each operation of the request occupied in the windows; a request
     /// that opens a session has none.
     #[inline]
-    pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
+    pub(crate) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
         let Sample { from, sent, arrived, timing, operations, len, was_retransmitted, copies } = sample;
         let of_all = |one: InFlight| InFlight { cost: one.cost * operations, ..one };
         let in_nodes = timing.and_then(|timing| timing.mark.excess());
@@ -366,7 +373,7 @@ impl Congestion {
     /// Returns how many packets of long replies the client may request with its next pull, while
     /// `pulled` packets are in flight. That is a quarter of the network window, but no more than
     /// one pull can name. Returns 0 until that much is free, so that the client needs few pulls.
-    pub(super) fn room_to_pull(&mut self, now: Instant, pulled: usize) -> usize {
+    pub(crate) fn room_to_pull(&mut self, now: Instant, pulled: usize) -> usize {
         let window = (self.network.size() / PACKET).max(1);
         let least = window.div_ceil(4).min(Pull::PACKETS_MAX);
         if self.network.admits(now, pulled * PACKET, least * PACKET) { least } else { 0 }
@@ -379,7 +386,7 @@ impl Congestion {
     /// `arrived` is the arrival time of the answer, or `None` if the round trip says nothing about
     /// the network. `pulled` is the number of other reply packets that the client has requested and
     /// that are still in flight.
-    pub(super) fn flight_ended(
+    pub(crate) fn flight_ended(
         &mut self,
         now: Instant,
         from: Address,
@@ -402,7 +409,7 @@ impl Congestion {
     /// A few lost packets count as random loss, which must not pause sending. Many lost packets
     /// indicate a full queue. Such a queue may let so few messages through that round-trip times do
     /// not reveal it.
-    pub(super) fn packets_lost(&mut self, now: Instant, claim: Claim, flight: Flight, lost: usize) {
+    pub(crate) fn packets_lost(&mut self, now: Instant, claim: Claim, flight: Flight, lost: usize) {
         self.lost = Some(now);
         let message = self.of_flight(flight, 0);
         if lost >= OVERFLOW_PACKETS && 4 * lost >= flight.packets {
@@ -413,7 +420,7 @@ impl Congestion {
     }
 
     /// Returns how many lost packets of a request the client may retransmit at once.
-    pub(super) fn room_for_round(&mut self, now: Instant) -> usize {
+    pub(crate) fn room_for_round(&mut self, now: Instant) -> usize {
         let size = self.network.size();
         self.network.admits(now, size, PACKET);
         (size / PACKET).max(1)
@@ -421,7 +428,7 @@ impl Congestion {
 
     /// Returns the time to wait between an ACK and the next round of retransmitted packets, if the
     /// network window is smaller than a packet.
-    pub(super) fn pause_between_rounds(&self, round_trip: Duration) -> Duration {
+    pub(crate) fn pause_between_rounds(&self, round_trip: Duration) -> Duration {
         self.network.pause(PACKET, round_trip)
     }
 
@@ -432,7 +439,7 @@ impl Congestion {
     /// The wait grows with the round-trip time and the queueing delay of that query. The request's
     /// log entry, its acknowledgements and the reply all pass through the same network queue, and a
     /// full queue drops them repeatedly.
-    pub(super) fn await_reply(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
+    pub(crate) fn await_reply(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
         let (path, round_trip) = (self.paths.iter().find(|path| path.node == node), now.since(sent));
         let queue = round_trip.saturating_sub(path.and_then(|path| path.delay.base()).unwrap_or(round_trip));
         if queue > LONG_QUEUE {
@@ -443,7 +450,7 @@ impl Congestion {
     }
 
     /// Records that a server has refused, with a DROP, an operation that was sent at `sent`.
-    pub(super) fn dropped(&mut self, now: Instant, sent: Instant) {
+    pub(crate) fn dropped(&mut self, now: Instant, sent: Instant) {
         self.overloaded = Some(now);
         self.nodes.refused(now, self.in_nodes(sent));
     }
@@ -451,7 +458,7 @@ impl Congestion {
     /// Treats it as congestion that an operation has reached its deadline without a reply. Servers
     /// that are far behind give no other signal. The operation was sent at `sent`, and `claim` is
     /// the room that it took in the congestion windows.
-    pub(super) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
+    pub(crate) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
         // The pause is a multiple of the round trip. Failure that this prevents: no reply arrives
         // any more, and the pause stays as short as the round trip before the overload.
         (self.gave_up, self.round_trip) = (Some(now), now.since(sent));
@@ -464,7 +471,7 @@ impl Congestion {
     /// Records the first retransmission timeout of an operation that was sent at `sent`.
     /// `is_silent` means that no operation was answered since then, so more than one datagram may
     /// be missing.
-    pub(super) fn timed_out(&mut self, now: Instant, claim: Claim, sent: Instant, is_silent: bool) {
+    pub(crate) fn timed_out(&mut self, now: Instant, claim: Claim, sent: Instant, is_silent: bool) {
         self.lost = Some(now);
         self.network.lost(now, self.in_network(claim, sent));
         if is_silent {
@@ -475,7 +482,7 @@ impl Congestion {
     /// Frees the space in the congestion windows that ended operations have occupied. `operations`
     /// is their number, and `claim` their combined share.
     #[inline]
-    pub(super) const fn release(&mut self, claim: Claim, operations: usize) {
+    pub(crate) const fn release(&mut self, claim: Claim, operations: usize) {
         self.operations -= operations;
         self.bytes[claim.length as usize] -= claim.bytes;
     }
@@ -501,7 +508,7 @@ impl Congestion {
     /// Records whether an operation that is sent now has waited long in this client. `submitted` is
     /// the time of its submission, and `timeout` its time limit.
     #[inline]
-    pub(super) fn note_wait(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
+    pub(crate) fn note_wait(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
         self.has_held_long = submitted < now && now.since(submitted) >= HELD_LONG.min(timeout / 4);
     }
 
@@ -509,31 +516,31 @@ impl Congestion {
     /// network, and a long wait before sending. If congestion control works well, no queue forms
     /// outside the client, so only that wait reveals the overload.
     #[inline]
-    pub(super) fn pressure(&self, now: Instant) -> Pressure {
+    pub(crate) fn pressure(&self, now: Instant) -> Pressure {
         Pressure { in_network: self.link_queue.is_some_and(|at| now.since(at) < MEMORY), in_client: self.has_held_long }
     }
 
     /// Returns whether the servers or the network have lately shown a queue. A missing reply is
     /// then no evidence of a broken path.
-    pub(super) fn sees_overload(&self, now: Instant) -> bool {
+    pub(crate) fn sees_overload(&self, now: Instant) -> bool {
         self.saw_overload(now - MEMORY)
     }
 
     /// Returns whether the client has seen a sign of overload in the servers or the network at or
     /// after the time `since`.
-    pub(super) fn saw_overload(&self, since: Instant) -> bool {
+    pub(crate) fn saw_overload(&self, since: Instant) -> bool {
         self.overloaded >= Some(since)
     }
 
     /// Returns whether an operation in flight was given up since `since`.
-    pub(super) fn has_given_up(&self, since: Instant) -> bool {
+    pub(crate) fn has_given_up(&self, since: Instant) -> bool {
         self.gave_up >= Some(since)
     }
 
     /// Checks that the congestion windows' counts of bytes and operations in flight equal the
     /// totals of `claims`. Each item describes one request in flight: the window space that it
     /// occupies, and its number of operations.
-    pub(super) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
+    pub(crate) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
         let (mut operations, mut bytes) = (0, [0; 2]);
         for (claim, count) in claims {
             operations += count;

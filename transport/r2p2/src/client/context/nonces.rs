@@ -5,7 +5,7 @@ use crate::wire::Session;
 /// Generates identifiers for those requests of a client that have no session sequence number.
 /// Session updates, such as keep-alives, get serial numbers. The other requests get nonces.
 #[derive(Debug)]
-pub(super) struct Nonces {
+pub(crate) struct Nonces {
     last: u64,
     last_update: u32,
 }
@@ -13,18 +13,18 @@ pub(super) struct Nonces {
 impl Nonces {
     /// Creates a source whose nonces count up after `seed`, and whose session update numbers count
     /// up after `last_update`.
-    pub(super) const fn new(seed: u64, last_update: u32) -> Self {
+    pub(crate) const fn new(seed: u64, last_update: u32) -> Self {
         Self { last: seed, last_update: last_update & Session::UPDATE_NUMBER_MAX }
     }
 
     /// Returns the next nonce. It is never 0, which nodes interpret as no nonce.
-    pub(super) fn take(&mut self) -> u64 {
+    pub(crate) fn take(&mut self) -> u64 {
         self.last = self.last.wrapping_add(1).max(1);
         self.last
     }
 
     /// Returns the serial number of the next session update or SACK.
-    pub(super) const fn take_update(&mut self) -> u32 {
+    pub(crate) const fn take_update(&mut self) -> u32 {
         self.last_update = (self.last_update + 1) & Session::UPDATE_NUMBER_MAX;
         self.last_update
     }

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::config::ClientConfig;
-use super::counters::ClientCounters;
-use super::outcome::{ClientOutput, Completion, Outcome, Target};
-use super::requests::RequestId;
-use super::routing::Destinations;
 use crate::Instant;
+use crate::client::config::ClientConfig;
+use crate::client::counters::ClientCounters;
+use crate::client::ids::RequestId;
+use crate::client::outcome::{ClientOutput, Completion, Outcome, Target};
+use crate::client::request::Destinations;
 
 /// The queues from which the caller takes packets and completions.
 #[derive(Debug, Default)]
-pub(super) struct Output {
+pub(crate) struct Output {
     transmits: VecDeque<(Target, Bytes)>,
     /// Paced packets of multi-packet requests that are not due yet. The key is (due time, request,
     /// position among the packets of the transmission).
@@ -26,30 +26,30 @@ pub(super) struct Output {
 impl Output {
     /// Returns the number of outgoing packets that are ready for the caller to take and send.
     /// Packets that pacing still holds back do not count.
-    pub(super) fn packets(&self) -> usize {
+    pub(crate) fn packets(&self) -> usize {
         self.transmits.len()
     }
 
     /// Returns whether so many outgoing packets are queued that the client must delay new
     /// operations and skip retransmissions.
-    pub(super) fn is_congested(&self, config: &ClientConfig) -> bool {
+    pub(crate) fn is_congested(&self, config: &ClientConfig) -> bool {
         self.transmits.len() + self.paced.len() >= config.transmits_max
     }
 
     /// Returns whether the caller has left so many results of completed operations uncollected that
     /// the client must refuse new operations.
-    pub(super) fn is_neglected(&self, config: &ClientConfig) -> bool {
+    pub(crate) fn is_neglected(&self, config: &ClientConfig) -> bool {
         self.completions.len() >= config.outstanding_max + config.held_max
     }
 
     /// Queues a packet for one destination.
-    pub(super) fn send(&mut self, target: Target, packet: Bytes) {
+    pub(crate) fn send(&mut self, target: Target, packet: Bytes) {
         self.transmits.push_back((target, packet));
     }
 
     /// Queues a packet for all its destinations.
     #[inline]
-    pub(super) fn send_to_all(&mut self, to: &Destinations<'_>, packet: Bytes) {
+    pub(crate) fn send_to_all(&mut self, to: &Destinations<'_>, packet: Bytes) {
         if to.copies.is_empty() && to.in_turn.is_none() {
             return self.send(to.target, packet);
         }
@@ -64,7 +64,7 @@ impl Output {
     /// Paces the queued packets after the first `skipped` evenly over the time from `now` to `now +
     /// over`. They are one transmission of the request `id`, with each packet queued once for every
     /// destination in `to`.
-    pub(super) fn pace(&mut self, now: Instant, id: RequestId, to: &Destinations<'_>, skipped: usize, over: Duration) {
+    pub(crate) fn pace(&mut self, now: Instant, id: RequestId, to: &Destinations<'_>, skipped: usize, over: Duration) {
         let (packets, each) =
             (self.transmits.drain(skipped..), 1 + to.copies.len() + usize::from(to.in_turn.is_some()));
         let gaps = (packets.len() / each).saturating_sub(1).max(1) as u32;
@@ -73,20 +73,20 @@ impl Output {
     }
 
     /// Moves the queued packets at `positions` to the end of the queue.
-    pub(super) fn send_last(&mut self, positions: Range<usize>) {
+    pub(crate) fn send_last(&mut self, positions: Range<usize>) {
         if positions.end < self.transmits.len() {
             self.transmits.make_contiguous()[positions.start..].rotate_left(positions.len());
         }
     }
 
     /// Returns the time at which the next paced packet is due.
-    pub(super) fn next_paced(&self) -> Option<Instant> {
+    pub(crate) fn next_paced(&self) -> Option<Instant> {
         self.paced.first_key_value().map(|((at, ..), _)| *at)
     }
 
     /// Queues the paced packets that are due, unless their request has ended.
     #[inline]
-    pub(super) fn release(&mut self, now: Instant, is_outstanding: impl Fn(RequestId) -> bool) {
+    pub(crate) fn release(&mut self, now: Instant, is_outstanding: impl Fn(RequestId) -> bool) {
         while let Some(first) = self.paced.first_entry().filter(|first| first.key().0 <= now) {
             let ((_, id, _), packet) = first.remove_entry();
             self.transmits.extend(is_outstanding(id).then_some(packet));
@@ -95,7 +95,7 @@ impl Output {
 
     /// Queues a completion, and counts its outcome.
     #[inline]
-    pub(super) fn complete(&mut self, completion: Completion, counters: &mut ClientCounters) {
+    pub(crate) fn complete(&mut self, completion: Completion, counters: &mut ClientCounters) {
         *match &completion.outcome {
             Outcome::Ok(_) => &mut counters.completed_ok,
             Outcome::NotExecuted(_) => &mut counters.completed_not_executed,
@@ -111,7 +111,7 @@ impl Output {
 
     /// Takes the next packet, or the next completion if no packet waits.
     #[inline]
-    pub(super) fn take(&mut self, counters: &mut ClientCounters) -> Option<ClientOutput> {
+    pub(crate) fn take(&mut self, counters: &mut ClientCounters) -> Option<ClientOutput> {
         if let Some((target, packet)) = self.transmits.pop_front() {
             counters.packets_sent += 1;
             return Some(ClientOutput::Transmit { target, packet });
@@ -122,7 +122,7 @@ impl Output {
     /// Takes the result of the next completed operation. Returns `None` while an outgoing packet
     /// waits for the caller to send it.
     #[inline]
-    pub(super) fn take_completion(&mut self) -> Option<Completion> {
+    pub(crate) fn take_completion(&mut self) -> Option<Completion> {
         if self.transmits.is_empty() { self.completions.pop_front() } else { None }
     }
 }
@@ -131,9 +131,9 @@ impl Output {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use super::super::request::Path;
     use super::*;
     use crate::Address;
+    use crate::client::request::Path;
 
     #[test]
     fn each_copy_of_a_packet_has_its_own_memory() {

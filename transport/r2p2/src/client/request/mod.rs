@@ -1,5 +1,8 @@
 //! One request in flight: its operations, its packets, and the state of its retransmission.
 
+mod destinations;
+mod upload;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -9,7 +12,6 @@ use rand::Rng;
 use super::config::ClientConfig;
 use super::congestion::{Claim, Length};
 use super::outcome::{Kind, Ticket};
-use super::upload::{Part, Upload};
 use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
 use crate::rtt::RttEstimator;
 use crate::wire::{
@@ -17,22 +19,25 @@ use crate::wire::{
 };
 use crate::{Address, Instant};
 
+pub(crate) use destinations::{Destinations, Path};
+pub(crate) use upload::{Next, Part, Report, Upload};
+
 /// One read or write that the application has submitted, or the content of a request that manages
 /// the session, such as a keep-alive.
 #[derive(Debug)]
-pub(super) struct Operation {
-    pub(super) ticket: Ticket,
+pub(crate) struct Operation {
+    pub(crate) ticket: Ticket,
     /// Sequence number of the operation in its session; 0 without a session.
-    pub(super) seq: u64,
-    pub(super) submitted: Instant,
+    pub(crate) seq: u64,
+    pub(crate) submitted: Instant,
     /// Time at which the client gives the operation up.
-    pub(super) deadline: Instant,
-    pub(super) body: Bytes,
+    pub(crate) deadline: Instant,
+    pub(crate) body: Bytes,
 }
 
 impl Operation {
     /// Creates an operation that has no sequence number in a session yet.
-    pub(super) const fn new(ticket: Ticket, body: Bytes, submitted: Instant, deadline: Instant) -> Self {
+    pub(crate) const fn new(ticket: Ticket, body: Bytes, submitted: Instant, deadline: Instant) -> Self {
         Self { ticket, seq: 0, submitted, deadline, body }
     }
 
@@ -40,14 +45,14 @@ impl Operation {
     /// overload, the client does not send an operation that is still queued after this time.
     /// Without this rule, each operation would be sent just before its deadline, and none would be
     /// answered in time.
-    pub(super) const fn half_time(&self) -> Instant {
+    pub(crate) const fn half_time(&self) -> Instant {
         Instant::from_nanos(self.submitted.as_nanos().midpoint(self.deadline.as_nanos()))
     }
 }
 
 /// The purpose of a request, with the values that identify it in replies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// A request to open a session. The application gets no completion for it.
     Open { nonce: u64 },
     /// A session update: a keep-alive, an acknowledgement of messages, or the end of the session.
@@ -68,39 +73,39 @@ impl Role {
     /// Returns the `Role` (purpose and identifiers) for sending `operation` in a request of its
     /// own. `self` is the role of the request that currently carries it. For `Session`, the
     /// sequence number becomes that of `operation`. Other variants are returned unchanged.
-    pub(super) const fn of(self, operation: &Operation) -> Self {
+    pub(crate) const fn of(self, operation: &Operation) -> Self {
         if let Self::Session { client, .. } = self { Self::Session { client, seq: operation.seq } } else { self }
     }
 
     /// Returns whether the request has operations for the service.
-    pub(super) const fn is_operation(self) -> bool {
+    pub(crate) const fn is_operation(self) -> bool {
         matches!(self, Self::Session { .. } | Self::Plain { .. })
     }
 
     /// Returns whether the request comes from the application, which is then told the outcome. It
     /// is false for the client's internal requests.
-    pub(super) const fn has_completion(self) -> bool {
+    pub(crate) const fn has_completion(self) -> bool {
         self.is_operation() || self.is_admin()
     }
 
     /// Returns whether this is an admin request.
-    pub(super) const fn is_admin(self) -> bool {
+    pub(crate) const fn is_admin(self) -> bool {
         matches!(self, Self::Admin { .. })
     }
 
     /// Returns whether the request is a session update: a keep-alive, an acknowledgement of
     /// messages, or the end of the session.
-    pub(super) const fn is_update(self) -> bool {
+    pub(crate) const fn is_update(self) -> bool {
         matches!(self, Self::Update { .. })
     }
 
     /// Returns whether the request opens, updates or uses a session.
-    pub(super) const fn has_session(self) -> bool {
+    pub(crate) const fn has_session(self) -> bool {
         matches!(self, Self::Open { .. } | Self::Update { .. } | Self::Session { .. })
     }
 
     /// Returns the nonce of a request that has no session.
-    pub(super) const fn nonce(self) -> Option<u64> {
+    pub(crate) const fn nonce(self) -> Option<u64> {
         match self {
             Self::Plain { nonce, .. } => nonce,
             Self::Admin { nonce, .. } => Some(nonce),
@@ -109,28 +114,15 @@ impl Role {
     }
 }
 
-/// Destination of one transmission of a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Path {
-    /// The request is sent only to this node, which the client takes for the leader because of its
-    /// latest reply.
-    Sticky(Address),
-    /// Only this node, as a direct read, which the node answers without a log entry.
-    Reader(Address),
-    /// The transmission goes to the whole group, and possibly also to a single node. For an admin
-    /// request, it goes only to the node that the request addresses.
-    Full,
-}
-
 /// The parameters that can differ between the transmissions of one request.
 #[derive(Clone, Copy)]
-pub(super) struct Transmission {
-    pub(super) part: Part,
-    pub(super) path: Path,
-    pub(super) session: Option<wire::Session>,
-    pub(super) timing: Option<Timing>,
+pub(crate) struct Transmission {
+    pub(crate) part: Part,
+    pub(crate) path: Path,
+    pub(crate) session: Option<wire::Session>,
+    pub(crate) timing: Option<Timing>,
     /// Id of the cluster, or 0 while it is not known.
-    pub(super) cluster: u64,
+    pub(crate) cluster: u64,
 }
 
 /// A request that waits for its replies. It has one operation, or several if it is a bundle.
@@ -138,7 +130,7 @@ pub(super) struct Transmission {
 /// Each transmission is encoded from the operations that have not ended. So no transmission has an
 /// operation that was given up, and transmissions have the same bytes until an operation ends.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(crate) struct Request {
     role: Role,
     kind: Kind,
     rid: u16,
@@ -184,7 +176,7 @@ struct Copies {
 impl Request {
     /// Creates a request whose first retransmission timeout is `wait`. `operations` must be empty;
     /// only its allocation is reused.
-    pub(super) const fn new(
+    pub(crate) const fn new(
         now: Instant,
         role: Role,
         kind: Kind,
@@ -220,24 +212,24 @@ impl Request {
         }
     }
 
-    pub(super) const fn role(&self) -> Role {
+    pub(crate) const fn role(&self) -> Role {
         self.role
     }
 
-    pub(super) const fn kind(&self) -> Kind {
+    pub(crate) const fn kind(&self) -> Kind {
         self.kind
     }
 
-    pub(super) const fn rid(&self) -> u16 {
+    pub(crate) const fn rid(&self) -> u16 {
         self.rid
     }
 
     /// Returns the operations that have not ended.
-    pub(super) const fn operations(&self) -> &VecDeque<Operation> {
+    pub(crate) const fn operations(&self) -> &VecDeque<Operation> {
         &self.operations
     }
 
-    pub(super) fn into_operations(self) -> VecDeque<Operation> {
+    pub(crate) fn into_operations(self) -> VecDeque<Operation> {
         self.operations
     }
 
@@ -245,7 +237,7 @@ impl Request {
     /// sequence number in its `role`. The session must be the same. The sequence number may exceed
     /// that of the request's first operation by at most `u16::MAX`.
     #[inline]
-    pub(super) fn can_name(&self, role: Role) -> bool {
+    pub(crate) fn can_name(&self, role: Role) -> bool {
         matches!((self.role, role), (Role::Session { client: own, seq: first }, Role::Session { client, seq })
             if client == own && seq - first <= u16::MAX.into())
     }
@@ -253,7 +245,7 @@ impl Request {
     /// Adds an operation to the request. `claim` is the room that the operation occupies in the
     /// congestion windows, and is added to the request's total.
     #[inline]
-    pub(super) fn append(&mut self, operation: Operation, claim: Option<Claim>) {
+    pub(crate) fn append(&mut self, operation: Operation, claim: Option<Claim>) {
         self.operations.push_back(operation);
         match (&mut self.claim, claim) {
             (Some(whole), Some(claim)) => whole.add(claim),
@@ -264,21 +256,21 @@ impl Request {
     /// Removes the operation at position `at`. The caller must then call `settle`
     /// to update the request's accounting.
     #[inline]
-    pub(super) fn take(&mut self, at: usize) -> Option<Operation> {
+    pub(crate) fn take(&mut self, at: usize) -> Option<Operation> {
         if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }
     }
 
     /// Updates this request, which may carry several operations, after `taken` of them were
     /// removed. Returns the space that the removed operations occupied in the congestion windows.
     #[inline]
-    pub(super) fn settle(&mut self, taken: usize) -> Option<Claim> {
+    pub(crate) fn settle(&mut self, taken: usize) -> Option<Claim> {
         self.role = self.operations.front().map_or(self.role, |first| self.role.of(first));
         self.claim.as_mut().map(|whole| whole.take_share(taken, taken + self.operations.len()))
     }
 
     /// Moves the operation at position `at` into a request of its own, which inherits this
     /// request's retransmission state. `operations` must be empty; only its allocation is reused.
-    pub(super) fn detach(&mut self, at: usize, operations: VecDeque<Operation>) -> Self {
+    pub(crate) fn detach(&mut self, at: usize, operations: VecDeque<Operation>) -> Self {
         let role = self.role.of(&self.operations[at]);
         let mut own = Self::new(Instant::ZERO, role, self.kind, self.rid, Duration::ZERO, operations);
         own.copies = self.copies;
@@ -289,7 +281,7 @@ impl Request {
 
     /// Returns the position of the operation `seq` of the session `client`.
     #[inline]
-    pub(super) fn position_of(&self, client: u64, seq: u64) -> Option<usize> {
+    pub(crate) fn position_of(&self, client: u64, seq: u64) -> Option<usize> {
         let is_own = matches!(self.role, Role::Session { client: own, .. } if own == client);
         let is_first = self.operations.front().filter(|_| is_own)?.seq == seq;
         if is_first { Some(0) } else { self.operations.iter().position(|operation| operation.seq == seq) }
@@ -299,7 +291,7 @@ impl Request {
     /// matching request id is not enough: ids recur, so an attacker may have recorded a reply for
     /// each id.
     #[inline]
-    pub(super) fn position_named(&self, packet: &Extensions) -> Option<usize> {
+    pub(crate) fn position_named(&self, packet: &Extensions) -> Option<usize> {
         let is_named = match (self.role, packet.session) {
             (Role::Plain { nonce: None, .. }, None) => true,
             (role, None) => role.nonce().is_some_and(|nonce| packet.entry_index == Some(nonce)),
@@ -313,134 +305,134 @@ impl Request {
     }
 
     /// Returns the earliest deadline of the operations.
-    pub(super) fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         self.operations.iter().fold(Instant::FAR_FUTURE, |earliest, operation| earliest.min(operation.deadline))
     }
 
     /// Returns the time of the request's first transmission.
-    pub(super) const fn first_sent(&self) -> Instant {
+    pub(crate) const fn first_sent(&self) -> Instant {
         self.copies.first_sent
     }
 
     /// Returns the room that this request takes up in the client's congestion windows, divided by
     /// its number of operations.
-    pub(super) fn claim(&self) -> Option<Claim> {
+    pub(crate) fn claim(&self) -> Option<Claim> {
         self.claim.map(|mut whole| whole.take_share(1, self.operations.len()))
     }
 
     /// Returns how much room this request, with all its operations, takes in the client's
     /// congestion windows.
-    pub(super) const fn whole_claim(&self) -> Option<Claim> {
+    pub(crate) const fn whole_claim(&self) -> Option<Claim> {
         self.claim
     }
 
     /// Returns whether congestion control counts the request as short, which means that it fits
     /// into one packet. `false` if the request does not count against the client's congestion
     /// windows.
-    pub(super) fn is_short(&self) -> bool {
+    pub(crate) fn is_short(&self) -> bool {
         self.claim.is_some_and(|claim| claim.length() == Length::Short)
     }
 
     /// Returns whether a part of a long reply has arrived.
-    pub(super) const fn is_downloading(&self) -> bool {
+    pub(crate) const fn is_downloading(&self) -> bool {
         self.answer_began.is_some()
     }
 
     /// Returns whether any operation of the request was answered.
-    pub(super) const fn was_answered(&self) -> bool {
+    pub(crate) const fn was_answered(&self) -> bool {
         self.was_answered
     }
 
-    pub(super) const fn set_answered(&mut self) {
+    pub(crate) const fn set_answered(&mut self) {
         self.was_answered = true;
     }
 
     /// Returns the time at which the request left the client, that is, when the caller took its
     /// first packet for sending.
-    pub(super) const fn left(&self) -> Instant {
+    pub(crate) const fn left(&self) -> Instant {
         self.copies.left
     }
 
-    pub(super) const fn set_left(&mut self, now: Instant) {
+    pub(crate) const fn set_left(&mut self, now: Instant) {
         self.copies.left = now;
     }
 
     /// Returns the time of the request's latest transmission.
-    pub(super) const fn last_sent(&self) -> Instant {
+    pub(crate) const fn last_sent(&self) -> Instant {
         self.copies.last_sent
     }
 
     /// Records that a packet of a reply has `arrived`, and returns the arrival time of the reply's
     /// first packet.
-    pub(super) fn note_reply(&mut self, arrived: Instant) -> Instant {
+    pub(crate) fn note_reply(&mut self, arrived: Instant) -> Instant {
         *self.answer_began.get_or_insert(arrived)
     }
 
     /// Returns the number of times that the request was transmitted.
-    pub(super) const fn attempts(&self) -> u32 {
+    pub(crate) const fn attempts(&self) -> u32 {
         self.copies.attempts
     }
 
     /// Returns the state for retransmitting single packets of the request. `None` unless it was
     /// sent with a session and in several packets.
-    pub(super) fn upload(&self) -> Option<&Upload> {
+    pub(crate) fn upload(&self) -> Option<&Upload> {
         self.upload.as_deref()
     }
 
-    pub(super) fn upload_mut(&mut self) -> Option<&mut Upload> {
+    pub(crate) fn upload_mut(&mut self) -> Option<&mut Upload> {
         self.upload.as_deref_mut()
     }
 
     /// Returns the number of timeouts without a reply.
-    pub(super) const fn timeouts(&self) -> u32 {
+    pub(crate) const fn timeouts(&self) -> u32 {
         self.copies.timeouts
     }
 
     /// Returns the current retransmission timeout, without jitter.
-    pub(super) const fn wait(&self) -> Duration {
+    pub(crate) const fn wait(&self) -> Duration {
         self.copies.wait
     }
 
     /// Returns the destination of the request's latest transmission.
-    pub(super) const fn path(&self) -> Path {
+    pub(crate) const fn path(&self) -> Path {
         self.copies.path
     }
 
     /// Returns whether the first transmission went to each node by unicast, in addition to the
     /// group's address.
-    pub(super) const fn went_to_each(&self) -> bool {
+    pub(crate) const fn went_to_each(&self) -> bool {
         self.copies.to_each
     }
 
     /// Returns whether further transmissions must go to the whole group, because the request has
     /// timed out or got a NOT LEADER reply.
-    pub(super) const fn needs_group(&self) -> bool {
+    pub(crate) const fn needs_group(&self) -> bool {
         self.copies.to_group
     }
 
     /// Returns whether the request was ever sent as a direct read, which one node answers without a
     /// log entry.
-    pub(super) const fn was_direct(&self) -> bool {
+    pub(crate) const fn was_direct(&self) -> bool {
         self.copies.was_direct
     }
 
     /// Returns whether a DROP or NOT LEADER reply arrived after the latest transmission. The
     /// request's timer then means a retry, not a missing reply.
-    pub(super) const fn is_backing_off(&self) -> bool {
+    pub(crate) const fn is_backing_off(&self) -> bool {
         self.copies.is_backing_off
     }
 
     /// Returns whether the request's timer is set only to send a retransmission that the client
     /// postponed at the last timeout. When such a timer fires, it does not count as another
     /// timeout.
-    pub(super) const fn is_released(&self) -> bool {
+    pub(crate) const fn is_released(&self) -> bool {
         self.copies.is_released
     }
 
     /// Makes this request's deferred retransmission due at `now`. If `is_timeout` is true, the
     /// retransmission counts as another timeout of the request. Does nothing if the request is
     /// backing off after a DROP or NOT LEADER reply.
-    pub(super) const fn release(&mut self, now: Instant, is_timeout: bool) {
+    pub(crate) const fn release(&mut self, now: Instant, is_timeout: bool) {
         if !self.copies.is_backing_off {
             (self.copies.is_released, self.copies.retry_at) = (!is_timeout, now);
         }
@@ -453,7 +445,7 @@ impl Request {
     /// Resending packets that a server's ACK has listed as missing does not invalidate the sample.
     /// Otherwise, if every long request lost a packet, there would be no samples and the timeout
     /// would keep doubling.
-    pub(super) fn round_trip(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn round_trip(&self, now: Instant) -> Option<Duration> {
         let is_one_copy = self.copies.attempts == 1 || self.upload.is_some() && self.copies.timeouts == 0;
         let is_sample = is_one_copy && !self.copies.is_backing_off && !self.role.is_admin() && !self.role.is_update();
         is_sample.then(|| now.since(self.copies.first_sent))
@@ -464,7 +456,7 @@ impl Request {
     /// If the request has several packets and no session, only its first packet is emitted.
     /// [`write_remainder`](Self::write_remainder) emits the others later.
     #[inline]
-    pub(super) fn write_copy(
+    pub(crate) fn write_copy(
         &mut self,
         now: Instant,
         Transmission { part, path, session, timing, cluster }: Transmission,
@@ -527,7 +519,7 @@ impl Request {
 
     /// Emits all packets but the first, after a server has acknowledged the first. Returns `false`
     /// if the request waits for no ACK.
-    pub(super) fn write_remainder(&mut self, config: &ClientConfig, emit: &mut impl FnMut(Bytes)) -> bool {
+    pub(crate) fn write_remainder(&mut self, config: &ClientConfig, emit: &mut impl FnMut(Bytes)) -> bool {
         let Role::Plain { nonce, handshake: true } = self.role else { return false };
         self.role = Role::Plain { nonce, handshake: false };
         let extensions = Extensions { entry_index: nonce, ..Extensions::default() };
@@ -543,7 +535,7 @@ impl Request {
 
     /// Records that the request was transmitted on `path`. `to_each` is whether it also went to
     /// each node by unicast.
-    pub(super) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
+    pub(crate) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
         (self.copies.last_sent, self.copies.path) = (now, path);
         self.copies.to_each |= to_each;
         self.copies.was_direct |= matches!(path, Path::Reader(_));
@@ -552,7 +544,7 @@ impl Request {
     }
 
     /// Records that the latest transmission got no reply, and doubles the retransmission timeout.
-    pub(super) fn timed_out(&mut self, rtt: &mut RttEstimator) {
+    pub(crate) fn timed_out(&mut self, rtt: &mut RttEstimator) {
         if !self.role.is_admin() && !self.role.is_update() {
             rtt.timed_out(self.copies.wait);
         }
@@ -563,7 +555,7 @@ impl Request {
 
     /// Records that a server has refused the request with a DROP, and doubles the time until the
     /// next retransmission.
-    pub(super) fn dropped(&mut self, rtt: &RttEstimator) {
+    pub(crate) fn dropped(&mut self, rtt: &RttEstimator) {
         self.copies.is_backing_off = true;
         self.copies.wait = rtt.doubled(self.copies.wait);
     }
@@ -571,7 +563,7 @@ impl Request {
     /// Records a NOT LEADER reply to this request, and returns the node that the client wrongly
     /// took for the leader. Returns `None` if the reply needs no action: the request already went
     /// to all nodes, or a retry is already scheduled.
-    pub(super) const fn missed_leader(&mut self) -> Option<Address> {
+    pub(crate) const fn missed_leader(&mut self) -> Option<Address> {
         self.answer_began = None;
         let (Path::Sticky(node), false) = (self.copies.path, self.copies.is_backing_off) else { return None };
         (self.copies.is_backing_off, self.copies.to_group) = (true, true);
@@ -579,13 +571,13 @@ impl Request {
     }
 
     /// Reduces the retransmission timeout to at most `wait`.
-    pub(super) fn limit_wait(&mut self, wait: Duration) {
+    pub(crate) fn limit_wait(&mut self, wait: Duration) {
         self.copies.wait = self.copies.wait.min(wait);
     }
 
     /// Makes the next retransmission due after `wait`, plus a jitter of up to a quarter of `wait`.
     /// An operation without a session is never retransmitted.
-    pub(super) fn retry_after(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
+    pub(crate) fn retry_after(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
         let jitter = wait / 4 * rng.random_range(0..1024) / 1024;
         if !matches!(self.role, Role::Plain { .. }) {
             self.copies.retry_at = now + wait + jitter;
@@ -594,12 +586,12 @@ impl Request {
 
     /// Returns when the request's timer must fire: at the next retransmission, or at an operation's
     /// deadline if that is earlier.
-    pub(super) fn wake_time(&self) -> Instant {
+    pub(crate) fn wake_time(&self) -> Instant {
         self.copies.retry_at.min(self.deadline())
     }
 
     /// Says what the client does when the request's timer fires at `at`.
-    pub(super) fn timer_reason(&self, at: Instant) -> &'static str {
+    pub(crate) fn timer_reason(&self, at: Instant) -> &'static str {
         match self.role {
             _ if at < self.copies.retry_at => "give up operation",
             _ if self.copies.is_backing_off => "retry after refusal",

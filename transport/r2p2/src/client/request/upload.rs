@@ -26,7 +26,7 @@ const SPARE_ROUNDS: usize = 24;
 /// Tracks which packets of a multi-packet request are lost and must be retransmitted. It is used
 /// only for requests that belong to a session.
 #[derive(Debug)]
-pub(super) struct Upload {
+pub(crate) struct Upload {
     packets: Vec<Sent>,
     /// Indices of the request's packets that were lost and have not been retransmitted yet.
     wanted: BTreeSet<u16>,
@@ -67,7 +67,7 @@ enum Phase {
 
 /// The part of a request that a client sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Part {
+pub(crate) enum Part {
     Whole,
     /// No packet of the request, only an inquiry that asks the servers which packets are missing.
     Inquiry,
@@ -77,18 +77,18 @@ pub(super) enum Part {
 
 /// What the client learns from an ACK that lists missing packets of a request, and its next step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Report {
+pub(crate) struct Report {
     /// Send time of the inquiry (query for missing packets) that the ACK answers, if this is the
     /// first ACK for it.
-    pub(super) inquired: Option<Instant>,
+    pub(crate) inquired: Option<Instant>,
     /// Number of packets that have turned out to be lost.
-    pub(super) lost: usize,
-    pub(super) next: Next,
+    pub(crate) lost: usize,
+    pub(crate) next: Next,
 }
 
 /// The next step of a client after an ACK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Next {
+pub(crate) enum Next {
     /// The ACK needs no action: the client retransmits nothing now, and leaves the request's
     /// retransmission timer as it is.
     Nothing,
@@ -102,7 +102,7 @@ pub(super) enum Next {
 
 impl Upload {
     /// Creates the state of a request that is sent `now` as `packets` packets.
-    pub(super) fn new(now: Instant, packets: u16) -> Self {
+    pub(crate) fn new(now: Instant, packets: u16) -> Self {
         Self {
             packets: vec![Sent { at: now, is_repair: false }; packets.into()],
             wanted: BTreeSet::new(),
@@ -115,25 +115,25 @@ impl Upload {
     }
 
     /// Returns the number of packets of the request.
-    pub(super) const fn packets(&self) -> u16 {
+    pub(crate) const fn packets(&self) -> u16 {
         self.packets.len() as u16
     }
 
     /// Returns when the latest round of this request's packets was sent, and how many packets it
     /// had. A round is either the first transmission or one batch of retransmissions.
-    pub(super) const fn round(&self) -> (Instant, usize) {
+    pub(crate) const fn round(&self) -> (Instant, usize) {
         self.round
     }
 
     /// Returns whether the request's timer is set for the next round of retransmissions, and not
     /// for an overdue reply.
-    pub(super) const fn is_round_due(&self) -> bool {
+    pub(crate) const fn is_round_due(&self) -> bool {
         matches!(self.phase, Phase::Pausing | Phase::Forgotten)
     }
 
     /// Returns whether so many rounds of retransmissions have failed that the next one must wait
     /// for a timeout.
-    pub(super) const fn is_stuck(&self) -> bool {
+    pub(crate) const fn is_stuck(&self) -> bool {
         self.rounds >= self.packets.len() + SPARE_ROUNDS
     }
 
@@ -143,7 +143,7 @@ impl Upload {
     /// After a timeout, the client asks the servers which packets they lack. If the ACK answers
     /// such an inquiry, `inquired` is the time at which the inquiry was sent. It is `None` if the
     /// ACK answers the request's last packet.
-    pub(super) fn acknowledged(&mut self, inquired: Option<Instant>, missing: &BTreeSet<u16>, end: usize) -> Report {
+    pub(crate) fn acknowledged(&mut self, inquired: Option<Instant>, missing: &BTreeSet<u16>, end: usize) -> Report {
         let at = inquired.or(self.packets.last().map(|last| last.at)).unwrap_or(Instant::ZERO);
         let inquired = inquired.filter(|at| *at > self.answered);
         self.answered = inquired.unwrap_or(self.answered);
@@ -172,7 +172,7 @@ impl Upload {
     /// Selects the packets of a multi-packet request that the caller must send `now`. `part` asks
     /// for all packets, a limited number of the lost ones, or none. Returns the packet numbers, and
     /// whether the caller must then ask the servers which packets are still missing.
-    pub(super) fn take(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
+    pub(crate) fn take(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
         let room = match part {
             Part::Inquiry => return (Vec::new(), true),
             Part::Whole => usize::MAX,

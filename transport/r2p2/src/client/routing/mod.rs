@@ -1,13 +1,24 @@
 //! Choice of the destinations for each transmission of a request.
+//!
+//! [`Routing`] chooses between the group and single nodes. [`Paths`] knows which nodes need a copy
+//! of the packets for the group, because multicast does not reach them.
+
+mod group_loss;
+mod paths;
+mod readers;
 
 use std::time::Duration;
 
 use super::config::{ClientConfig, Route};
-use super::group_loss::GroupLoss;
+use super::congestion::{Congestion, Length};
 use super::outcome::{Kind, Target, Ticket};
-use super::readers::Readers;
-use super::request::{Path, Request, Role};
+use super::request::{Destinations, Path, Request, Role};
 use crate::{Address, Instant};
+
+pub(crate) use paths::Paths;
+
+use group_loss::GroupLoss;
+use readers::Readers;
 
 /// Queueing delay, as reported in a node's reply, at or above which the client considers the nodes
 /// busy. A single client alone causes no such delay.
@@ -20,40 +31,9 @@ const LOADED_FOR: Duration = Duration::from_secs(1);
 /// a busy leader, because reads on followers wait for the leader too.
 const LOAD_WEIGHT: u32 = 16;
 
-/// The destinations of one transmission of a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Destinations<'a> {
-    pub(super) target: Target,
-    /// Why `target` was chosen: as the presumed leader, as the node that answers a read without a
-    /// log entry, or by default.
-    pub(super) path: Path,
-    /// Nodes that get a unicast copy in addition to the group, because packets for the group may
-    /// not reach them.
-    pub(super) copies: &'a [Address],
-    /// Whether every node is in `copies` and so gets a unicast copy. The client does this after
-    /// packets to the group's address have been lost.
-    pub(super) to_each: bool,
-    /// The node that also gets this retransmission by unicast, after repeated timeouts. It is
-    /// chosen round-robin.
-    pub(super) in_turn: Option<Address>,
-}
-
-impl<'a> Destinations<'a> {
-    /// Returns the destinations for a packet to the group, with unicast copies for the `unreached`
-    /// nodes, which multicast does not reach.
-    pub(super) const fn group(unreached: &'a [Address]) -> Self {
-        Self { target: Target::Group, path: Path::Full, copies: unreached, to_each: false, in_turn: None }
-    }
-
-    /// Returns the destinations for a read that bypasses the log and is sent only to `node`.
-    pub(super) const fn reader(node: Address) -> Self {
-        Self { target: Target::Address(node), path: Path::Reader(node), copies: &[], to_each: false, in_turn: None }
-    }
-}
-
 /// Learns from replies and timeouts where requests should go.
 #[derive(Debug)]
-pub(super) struct Routing {
+pub(crate) struct Routing {
     /// The presumed leader, used with [`Route::Sticky`]: the node that sent the latest reply. With
     /// `direct_reads`, replies to reads do not count.
     sticky: Option<Address>,
@@ -66,7 +46,7 @@ pub(super) struct Routing {
 impl Routing {
     /// Creates the state with which a new client chooses the destinations of its requests. Some
     /// reads are sent to a single node; `first_reader` selects which of `nodes` gets them at first.
-    pub(super) fn new(nodes: &[Address], first_reader: usize) -> Self {
+    pub(crate) fn new(nodes: &[Address], first_reader: usize) -> Self {
         Self {
             sticky: None,
             readers: Readers::new(nodes, first_reader),
@@ -79,7 +59,7 @@ impl Routing {
     /// that multicast does not reach. `is_direct` says that the request is a read that should go to
     /// a single node, which answers it without a log entry.
     #[inline]
-    pub(super) fn choose<'a>(
+    pub(crate) fn choose<'a>(
         &mut self,
         now: Instant,
         ticket: Ticket,
@@ -119,13 +99,13 @@ impl Routing {
 
     /// Whether a node has lately reported high load. The client should then send each read to a
     /// single node, instead of having it ordered in the log.
-    pub(super) fn sees_load(&self, now: Instant) -> bool {
+    pub(crate) fn sees_load(&self, now: Instant) -> bool {
         now < self.loaded_until
     }
 
     /// Records that the node `from` has answered `request`. `load` is the queueing delay that the
     /// node has reported in its reply.
-    pub(super) fn answered(
+    pub(crate) fn answered(
         &mut self,
         now: Instant,
         from: Address,
@@ -150,17 +130,53 @@ impl Routing {
         }
     }
 
+    /// Concludes from the reply to `request` whether packets for the group arrive. Returns whether
+    /// the reply needed a retransmission to single nodes. `is_earlier_copy` says that the servers
+    /// had the request before its latest transmission.
+    #[inline]
+    pub(crate) fn judge_group(
+        &mut self,
+        now: Instant,
+        request: &Request,
+        is_earlier_copy: bool,
+        congestion: &Congestion,
+        paths: &mut Paths,
+        config: &ClientConfig,
+    ) -> bool {
+        // Failure that this prevents: each stall of a node looks like lost multicast, and the
+        // client sends four copies of everything.
+        let was_only_late = request.claim().is_some() && is_earlier_copy && request.timeouts() == config.unicast_after;
+        if was_only_late {
+            return false;
+        }
+
+        let needed_unicast = request.timeouts() >= config.unicast_after;
+        // A copy that was withheld says nothing about the path to the group.
+        let has_tried_group = request.attempts() > config.unicast_after;
+        if !needed_unicast || has_tried_group && !congestion.sees_overload(now) {
+            if request.role().is_operation() {
+                self.completed(request, config);
+            }
+            // A full link loses long requests first. Probes show whether multicast works.
+            let is_long = request.claim().is_some_and(|claim| claim.length() == Length::Long);
+            if needed_unicast && !(is_long && config.remote) {
+                paths.doubt(config);
+            }
+        }
+        needed_unicast
+    }
+
     /// Records that `request` was answered. If the reply came only after the client had
     /// retransmitted to individual nodes, a gateway or router may be dropping requests. The client
     /// then sends its next requests directly to each node as well.
-    pub(super) fn completed(&mut self, request: &Request, config: &ClientConfig) {
+    fn completed(&mut self, request: &Request, config: &ClientConfig) {
         if config.may_have_forwarder() && !request.went_to_each() {
             self.group_loss.answered(request.timeouts() >= config.unicast_after);
         }
     }
 
     /// Records that the latest transmission of `request` got no reply in time.
-    pub(super) fn timed_out(&mut self, now: Instant, request: &Request) {
+    pub(crate) fn timed_out(&mut self, now: Instant, request: &Request) {
         match request.path() {
             Path::Sticky(node) => self.not_leader(node),
             Path::Reader(node) => self.readers.timed_out(now, node, request.first_sent()),
@@ -169,31 +185,31 @@ impl Routing {
     }
 
     /// Stops sending new requests to `node` alone, because it does not seem to be the leader.
-    pub(super) fn not_leader(&mut self, node: Address) {
+    pub(crate) fn not_leader(&mut self, node: Address) {
         self.sticky = self.sticky.filter(|sticky| *sticky != node);
     }
 
     /// Forgets which node seems to be the leader.
-    pub(super) const fn forget_leader(&mut self) {
+    pub(crate) const fn forget_leader(&mut self) {
         self.sticky = None;
     }
 
     /// Replaces the list of nodes to which the client sends requests. Keeps what the client has
     /// learned about the nodes that remain in the list.
-    pub(super) fn set_nodes(&mut self, nodes: &[Address]) {
+    pub(crate) fn set_nodes(&mut self, nodes: &[Address]) {
         self.readers.set_nodes(nodes);
         self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));
     }
 
     /// Returns the node that the client takes for the leader.
     #[cfg(test)]
-    pub(super) const fn sticky(&self) -> Option<Address> {
+    pub(crate) const fn sticky(&self) -> Option<Address> {
         self.sticky
     }
 
     /// Checks that the nodes among which the client distributes its reads are exactly those in
     /// `config`. The error describes the violated invariant.
-    pub(super) fn check(&self, config: &ClientConfig) -> Result<(), String> {
+    pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), String> {
         invariant!(self.readers.nodes().eq(config.nodes.iter().copied()), "direct reads go to {:?}", self.readers);
         Ok(())
     }

@@ -9,9 +9,11 @@
 
 use std::time::Duration;
 
-use super::config::{ClientConfig, Delivery};
-use crate::message::MessageHead;
-use crate::wire::Header;
+use crate::client::config::{ClientConfig, Delivery};
+use crate::client::context::Context;
+use crate::client::outcome::Target;
+use crate::message::{MessageHead, write_packets};
+use crate::wire::{Extensions, Header, MessageType, Policy};
 use crate::{Address, Instant};
 
 /// Minimum time between two multicast probes, which test which nodes multicast reaches. It is also
@@ -27,7 +29,7 @@ const OPEN_EVERY: Duration = Duration::from_secs(10);
 /// Tracks which nodes a client's multicast reaches, and when the next probes of these paths are
 /// due.
 #[derive(Debug, Default)]
-pub(super) struct Paths {
+pub(crate) struct Paths {
     /// The nodes that get a unicast copy of each request, because they have not answered a
     /// multicast probe.
     unreached: Vec<Address>,
@@ -59,15 +61,15 @@ pub(super) struct Paths {
 /// The path probes to send along with a request: by unicast to each node, by multicast to the
 /// group, or both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct DueProbes {
-    pub(super) to_each_node: bool,
-    pub(super) to_group: bool,
+struct DueProbes {
+    to_each_node: bool,
+    to_group: bool,
 }
 
 impl Paths {
     /// Creates the state of a new client. If the nodes are on other machines, it assumes that
     /// multicast reaches none of them until they answer a probe.
-    pub(super) fn new(config: &ClientConfig) -> Self {
+    pub(crate) fn new(config: &ClientConfig) -> Self {
         let mut paths = Self::default();
         paths.nodes_changed(config);
         paths
@@ -75,13 +77,13 @@ impl Paths {
 
     /// Returns the nodes that get a unicast copy of each request, because they have not answered a
     /// multicast probe.
-    pub(super) fn unreached(&self) -> &[Address] {
+    pub(crate) fn unreached(&self) -> &[Address] {
         &self.unreached
     }
 
     /// Returns the number of extra datagrams, beyond the first, that are needed to deliver one
     /// packet to all nodes.
-    pub(super) fn copies(&self, config: &ClientConfig) -> usize {
+    pub(crate) fn copies(&self, config: &ClientConfig) -> usize {
         let is_list = config.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::List);
         if is_list { config.nodes.len().saturating_sub(1) } else { self.unreached.len() }
     }
@@ -89,22 +91,42 @@ impl Paths {
     /// Returns whether the client sends probes along with its requests, to find out which nodes
     /// multicast reaches. A client on the same machine as the nodes probes only after multicast has
     /// failed.
-    pub(super) fn is_probing(&self, config: &ClientConfig) -> bool {
+    pub(crate) fn is_probing(&self, config: &ClientConfig) -> bool {
         config.remote || !self.unreached.is_empty()
     }
 
     /// Handles a change of the list of nodes in `config`. The client no longer knows whether
     /// multicast reaches all nodes, so it checks that again if probing is in use.
-    pub(super) fn nodes_changed(&mut self, config: &ClientConfig) {
+    pub(crate) fn nodes_changed(&mut self, config: &ClientConfig) {
         if self.is_probing(config) {
             self.doubt(config);
+        }
+    }
+
+    /// Sends the path probes that are due. They accompany a request to the group, test which nodes
+    /// multicast reaches, and keep NATs open. `spare_rid` supplies their request ids.
+    pub(crate) fn send_due_probes(
+        &mut self,
+        now: Instant,
+        mut spare_rid: impl FnMut() -> Option<u16>,
+        cx: &mut Context,
+    ) {
+        let due = self.take_due_probes(now, &cx.config);
+        if due.to_each_node {
+            for at in 0..cx.config.nodes.len() {
+                send_probe(Target::Address(cx.config.nodes[at]), &mut spare_rid, cx);
+            }
+        }
+        if due.to_group {
+            let probe = send_probe(Target::Group, spare_rid, cx);
+            self.group_probed(probe);
         }
     }
 
     /// Records that the client is sending a request to all nodes, and returns which probe packets
     /// it must send along with it. Probes test which nodes are reachable by multicast, and keep NAT
     /// mappings open for replies.
-    pub(super) fn take_due_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
+    fn take_due_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
         let to_each_node = config.remote && now >= self.open_at;
         if to_each_node {
             (self.opened, self.open_at) = (now, now + OPEN_EVERY);
@@ -128,19 +150,19 @@ impl Paths {
     /// dropped them. The probe tests which nodes multicast reaches. Without this call, the client
     /// would consider the silent nodes unreached and send them unicast copies of all requests. That
     /// would fill the queue further.
-    pub(super) fn exempt_probe(&mut self) {
+    pub(crate) fn exempt_probe(&mut self) {
         self.awaited.clear();
     }
 
     /// Remembers the header of the multicast probe just sent, to recognise its replies. `probe` is
     /// `None` if it could not be sent.
-    pub(super) fn group_probed(&mut self, probe: Option<MessageHead>) {
+    fn group_probed(&mut self, probe: Option<MessageHead>) {
         self.probe = probe.map(|head| (head.rid, head.extensions.entry_index));
     }
 
     /// Forgets which nodes multicast reaches. Each node gets a unicast copy of every request until
     /// it answers a multicast probe.
-    pub(super) fn doubt(&mut self, config: &ClientConfig) {
+    pub(crate) fn doubt(&mut self, config: &ClientConfig) {
         self.is_confirmed = false;
         self.reopen();
         if config.has_multicast() {
@@ -151,14 +173,14 @@ impl Paths {
 
     /// Schedules the next unicast probe to each node soon, because a NAT may have dropped its
     /// mapping for this client.
-    pub(super) fn reopen(&mut self) {
+    pub(crate) fn reopen(&mut self) {
         self.open_at = self.open_at.min(self.opened + INTERVAL);
     }
 
     /// Checks whether a reply that matches no pending client operation answers the last probe that
     /// the client sent by multicast. If so, records that multicast reaches the node `from`, and
     /// returns `true`.
-    pub(super) fn probe_answered(&mut self, reply: &Header, from: Address) -> bool {
+    pub(crate) fn probe_answered(&mut self, reply: &Header, from: Address) -> bool {
         if self.probe != Some((reply.rid, reply.extensions.entry_index)) {
             return false;
         }
@@ -172,7 +194,7 @@ impl Paths {
 
     /// Records that `node` has answered an operation, and so is up. If probes have shown that
     /// multicast does not reach it, logs a warning, unless one was already logged.
-    pub(super) fn heard(&mut self, node: Address) {
+    pub(crate) fn heard(&mut self, node: Address) {
         if self.is_confirmed && !self.is_reported && self.unreached.contains(&node) {
             self.is_reported = true;
             tracing::warn!(%node, "multicast of this client does not reach a node, which gets copies instead");
@@ -180,20 +202,35 @@ impl Paths {
     }
 
     /// Checks that every node that gets unicast copies of requests is one of the nodes in `config`.
-    pub(super) fn check(&self, config: &ClientConfig) -> Result<(), String> {
+    pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), String> {
         let stranger = self.unreached.iter().find(|node| !config.nodes.contains(node));
         invariant!(stranger.is_none(), "{stranger:?} gets copies but is no node");
         Ok(())
     }
 }
 
+/// Sends a probe (an admin request that tests a path) to `target`, and returns its header
+/// fields. `None` if it could not be sent.
+fn send_probe(target: Target, spare_rid: impl FnOnce() -> Option<u16>, cx: &mut Context) -> Option<MessageHead> {
+    let request = &cx.config.probing.as_ref()?.request;
+    // Nodes of other clusters may receive the same multicast address.
+    let cluster = cx.known_cluster();
+    let entry_index = cx.config.nonce_seed.map(|_| cx.nonces.take());
+    let extensions = Extensions { admin: true, cluster, entry_index, ..Extensions::default() };
+    let head = MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: spare_rid()?, extensions };
+
+    write_packets(&head, request, cx.config.packet_max, &mut |packet| cx.output.send(target, packet)).ok()?;
+    cx.counters.probes_sent += 1;
+    Some(head)
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
 
-    use super::super::config::Probing;
     use super::*;
-    use crate::wire::{Extensions, MessageType, Packet, Policy};
+    use crate::client::config::Probing;
+    use crate::wire::Packet;
 
     const NODES: [Address; 2] = [Address::v4(Ipv4Addr::LOCALHOST, 1), Address::v4(Ipv4Addr::LOCALHOST, 2)];
 

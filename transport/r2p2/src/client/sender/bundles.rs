@@ -5,12 +5,12 @@
 
 use std::collections::VecDeque;
 
-use super::config::ClientConfig;
-use super::congestion::Length;
-use super::outcome::Kind;
-use super::request::Request;
-use super::requests::RequestId;
 use crate::Instant;
+use crate::client::config::ClientConfig;
+use crate::client::congestion::Length;
+use crate::client::ids::RequestId;
+use crate::client::outcome::Kind;
+use crate::client::request::Request;
 use crate::congestion::TARGET_DELAY;
 use crate::wire::ITEM_LEN;
 
@@ -50,7 +50,7 @@ const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 /// operations separately, which spreads them over the nodes. Every node executes writes anyway, so
 /// bundles of short writes always help.
 #[derive(Debug)]
-pub(super) struct Bundles {
+pub(crate) struct Bundles {
     /// Requests that have not been sent yet, oldest first, in one queue for each [`Kind`] (read or
     /// write). New operations are batched into the last request of their queue.
     unsent: [VecDeque<RequestId>; 2],
@@ -185,9 +185,21 @@ impl Bundles {
         request.operations().len() > 1 && request.attempts() > 1 && request.timeouts() >= timeouts()
     }
 
+    /// Records that a reply packet has answered `answered` operations of `request`. If the
+    /// request batches several operations, its first reply adjusts how many operations later
+    /// requests may batch.
+    #[inline]
+    pub(super) fn note_answered(&mut self, request: &mut Request, answered: usize) {
+        if request.operations().len() > 1 && !request.was_answered() {
+            self.taken(request);
+            self.answered(request.kind(), request.operations().len(), answered);
+        }
+        request.set_answered();
+    }
+
     /// Records that the nodes have answered an operation in `bundle`, a request with several
     /// operations. This shows that bundles of that size get through.
-    pub(super) fn taken(&mut self, bundle: &Request) {
+    fn taken(&mut self, bundle: &Request) {
         self.taken_len = self.taken_len.max(len_of(bundle));
         if self.cap.1 == 0 && bundle.operations().len() >= 2 * self.cap.0 {
             self.capped_for = 0;
@@ -213,7 +225,7 @@ impl Bundles {
     ///
     /// Otherwise, after a few stalls, a client with a small congestion window would send its
     /// operations one by one for minutes.
-    pub(super) const fn shared(&mut self, rid: u16) {
+    pub(crate) const fn shared(&mut self, rid: u16) {
         if rid == self.capped_by {
             (self.cap.1, self.capped_for) = (0, 0);
         }
@@ -239,7 +251,7 @@ impl Bundles {
     /// `kind` (read or write). A request had `sent` operations, and its first reply answered
     /// `answered` of them. The limit may shrink if that reply was partial, but is always at least
     /// twice `answered`.
-    pub(super) fn answered(&mut self, kind: Kind, sent: usize, answered: usize) {
+    pub(crate) fn answered(&mut self, kind: Kind, sent: usize, answered: usize) {
         let limit = &mut self.limits[kind as usize];
         // A node also parts replies by chance, when it looks at its network. So one of them takes
         // only a quarter.

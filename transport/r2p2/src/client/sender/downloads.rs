@@ -10,9 +10,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::requests::RequestId;
+use crate::client::congestion::{Congestion, Flight};
+use crate::client::context::Context;
+use crate::client::ids::RequestId;
+use crate::client::outcome::Target;
+use crate::message::{MessageHead, write_packets};
 use crate::reassembly::Reassembler;
-use crate::wire::{Header, Mark, Pull, UNASKED_PACKETS};
+use crate::wire::{Extensions, Header, Mark, MessageType, Policy, Pull, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
 /// Number of successive passes (rounds of requests for a response's missing packets) that bring no
@@ -21,7 +25,7 @@ const FRUITLESS_PASSES_MAX: u32 = 2;
 
 /// The multi-packet responses that a client is receiving. Older operations get their packets first.
 #[derive(Debug, Default)]
-pub(super) struct Downloads {
+pub(crate) struct Downloads {
     by_request: BTreeMap<RequestId, Download>,
     /// Number of requested packets in flight for all responses: the sum of [`Download::pulled`].
     pulled: usize,
@@ -61,14 +65,6 @@ struct Download {
     fruitless: u32,
 }
 
-/// A group of packets whose round trip has ended by their arrival or loss, as a sample for
-/// congestion control.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Flight {
-    pub(super) sent: Instant,
-    pub(super) packets: usize,
-}
-
 /// The state of the reception of a multi-packet reply, at the moment when the operation's
 /// retransmission timer fires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,7 +97,7 @@ impl Downloads {
     /// Returns when the first packet of the response to request `id` arrived, if that response has
     /// several packets.
     #[inline]
-    pub(super) fn began(&self, id: RequestId) -> Option<Instant> {
+    pub(crate) fn began(&self, id: RequestId) -> Option<Instant> {
         self.by_request.get(&id).map(|download| download.began)
     }
 
@@ -141,15 +137,25 @@ impl Downloads {
         Some(Flight { sent, packets: std::mem::take(&mut download.arrived) })
     }
 
+    /// Requests missing packets of incomplete responses from the servers, while the congestion
+    /// window has room.
+    pub(super) fn send_pulls(&mut self, now: Instant, congestion: &mut Congestion, cx: &mut Context) {
+        while let room @ 1.. = congestion.room_to_pull(now, self.pulled)
+            && let Some((server, response, pull)) = self.next_pull(now, room, &cx.reassembler)
+        {
+            let Extensions { session, entry_index, cluster, .. } = response.extensions;
+            let extensions = Extensions { session, entry_index, cluster, ..Extensions::default() };
+            let head = MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: response.rid, extensions };
+            let mut emit = |packet| cx.output.send(Target::Address(server), packet);
+            let written = write_packets(&head, &pull.emit(), cx.config.packet_max, &mut emit);
+            cx.counters.pulls_sent += u64::from(written.is_ok());
+        }
+    }
+
     /// Prepares the next `Pull`, a message that asks a server for at most `room` missing packets of
     /// a response. Returns the server's address, a packet header of that response, and the `Pull`.
     /// Returns `None` if there is nothing to ask for.
-    pub(super) fn next_pull(
-        &mut self,
-        now: Instant,
-        room: usize,
-        reassembler: &Reassembler,
-    ) -> Option<(Address, Header, Pull)> {
+    fn next_pull(&mut self, now: Instant, room: usize, reassembler: &Reassembler) -> Option<(Address, Header, Pull)> {
         self.by_request.values_mut().find_map(|download| {
             let pull = Pull::of(download.missing(reassembler)?.take(room))?;
             let (first, last, count) = (pull.packets().next()?, pull.packets().next_back()?, pull.packets().count());

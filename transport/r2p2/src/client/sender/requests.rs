@@ -3,33 +3,12 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::congestion::Claim;
-use super::outcome::{Kind, Ticket};
-use super::request::{Operation, Request, Role};
 use super::rids::Rids;
 use crate::Instant;
-
-/// Limit on the number of requests that exist at the same time.
-pub(super) const SLOTS_MAX: usize = 1 << SLOT_BITS;
-const SLOT_BITS: u32 = 16;
-
-/// Identifies a request inside the client. The high bits hold the serial number (ticket) of the
-/// request's first operation, so older requests have smaller ids. The low bits are its position in
-/// the table of requests in flight.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct RequestId(pub(super) u64);
-
-impl RequestId {
-    /// Returns the ticket (the caller's handle) of the operation for which this request was
-    /// created. A request may carry further operations.
-    pub(super) const fn ticket(self) -> Ticket {
-        Ticket(self.0 >> SLOT_BITS)
-    }
-
-    const fn slot(self) -> usize {
-        self.0 as usize & (SLOTS_MAX - 1)
-    }
-}
+use crate::client::congestion::Claim;
+use crate::client::ids::{RequestId, SLOTS_MAX};
+use crate::client::outcome::{Kind, Ticket};
+use crate::client::request::{Operation, Request, Role};
 
 /// The requests in flight. Each has a 16-bit id on the wire (`rid`), and a timer that starts with
 /// its first transmission.
@@ -38,7 +17,7 @@ impl RequestId {
 /// from a request that combined several operations. Several requests can thus share a `rid`, and
 /// only sequence numbers tell their replies apart.
 #[derive(Debug)]
-pub(super) struct Requests {
+pub(crate) struct Requests {
     slots: Vec<Slot>,
     vacant: Vec<u32>,
     /// Empty lists of operations, whose memory the next requests use.
@@ -58,6 +37,9 @@ pub(super) struct Requests {
     /// The requests that have timed out and whose retransmission is deferred, ordered by the time
     /// of their latest transmission.
     withheld: BTreeSet<(Instant, RequestId)>,
+    /// Send time and id of the most recently sent request that has been answered. Unanswered
+    /// requests that were sent before it may be lost.
+    newest_answered: Option<(Instant, RequestId)>,
     /// Cached id of the oldest request with application operations. That request may have ended
     /// since the cache was last used.
     oldest: Option<RequestId>,
@@ -85,23 +67,24 @@ impl Requests {
             detached: BTreeSet::new(),
             timers: BTreeSet::new(),
             withheld: BTreeSet::new(),
+            newest_answered: None,
             oldest: None,
         }
     }
 
     /// Returns the number of requests in the table, including those that only manage the session,
     /// such as keep-alives.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.vacant.len()
     }
 
     /// Returns the number of operations in flight, without admin requests and session requests.
-    pub(super) const fn in_flight(&self) -> usize {
+    pub(crate) const fn in_flight(&self) -> usize {
         self.in_flight
     }
 
     /// Returns the number of admin requests in flight.
-    pub(super) const fn admin_in_flight(&self) -> usize {
+    pub(crate) const fn admin_in_flight(&self) -> usize {
         self.admin_in_flight
     }
 
@@ -127,7 +110,7 @@ impl Requests {
     }
 
     #[inline]
-    pub(super) fn find(&self, id: RequestId) -> Option<&Request> {
+    pub(crate) fn find(&self, id: RequestId) -> Option<&Request> {
         self.slots.get(id.slot()).filter(|slot| slot.id == id)?.request.as_ref()
     }
 
@@ -140,7 +123,7 @@ impl Requests {
     /// callback `position` returns the operation's position in a request, or `None` if it is not
     /// there. Returns the id of the matching request, and that position.
     #[inline]
-    pub(super) fn find_rid(
+    pub(crate) fn find_rid(
         &self,
         rid: u16,
         position: impl Fn(&Request) -> Option<usize>,
@@ -152,14 +135,14 @@ impl Requests {
     /// Returns the request that contains the operation `ticket`, and the operation's position in
     /// it. Only a cancellation needs this, so it searches all requests instead of maintaining an
     /// index.
-    pub(super) fn find_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
+    pub(crate) fn find_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
         let mut older = self.iter().filter(|(slot, _)| slot.id.ticket() <= ticket);
         older
             .find_map(|(slot, of)| Some((slot.id, of.operations().binary_search_by_key(&ticket, |of| of.ticket).ok()?)))
     }
 
     /// Returns whether `rid` was ever assigned, in flight or not.
-    pub(super) fn was_issued(&self, rid: u16) -> bool {
+    pub(crate) fn was_issued(&self, rid: u16) -> bool {
         self.rids.was_issued(rid)
     }
 
@@ -257,14 +240,27 @@ impl Requests {
         }
     }
 
+    /// Returns whether a request was answered that was sent after `copy`, the send time and id of
+    /// another request.
+    pub(super) fn is_overtaken(&self, copy: (Instant, RequestId)) -> bool {
+        self.newest_answered > Some(copy)
+    }
+
     /// After a reply, triggers the postponed retransmissions of all requests that were sent before
-    /// the answered request. `answered` is the send time and id of the answered request.
+    /// an answered request. `answered` is the send time and id of the request with this reply, or
+    /// `None` if the reply says nothing about the loss of other requests.
     ///
     /// `needed_unicast` says that the reply came only after a retransmission by unicast. The
     /// earlier requests then time out at once, so that they are retransmitted by unicast too.
     #[inline]
-    pub(super) fn release_overtaken(&mut self, now: Instant, answered: (Instant, RequestId), needed_unicast: bool) {
-        while self.withheld.first().is_some_and(|copy| *copy < answered)
+    pub(super) fn release_overtaken(
+        &mut self,
+        now: Instant,
+        answered: Option<(Instant, RequestId)>,
+        needed_unicast: bool,
+    ) {
+        self.newest_answered = self.newest_answered.max(answered);
+        while self.withheld.first().is_some_and(|copy| self.is_overtaken(*copy))
             && let Some((_, id)) = self.withheld.pop_first()
         {
             self.find_mut(id).into_iter().for_each(|request| request.release(now, needed_unicast));
@@ -278,7 +274,7 @@ impl Requests {
     }
 
     /// Returns the time of the earliest timer, and what the client does then.
-    pub(super) fn next_timer(&self) -> Option<(Instant, &'static str)> {
+    pub(crate) fn next_timer(&self) -> Option<(Instant, &'static str)> {
         let &(at, id) = self.timers.first()?;
         Some((at, self.find(id)?.timer_reason(at)))
     }
@@ -332,7 +328,7 @@ impl Requests {
     fn reserve(&mut self, ticket: Ticket) -> (RequestId, VecDeque<Operation>) {
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
         verify!((slot as usize) < SLOTS_MAX, "the limits of the configuration bound the slots");
-        let id = RequestId(ticket.0 << SLOT_BITS | u64::from(slot));
+        let id = RequestId::new(ticket, slot);
         match self.slots.get_mut(slot as usize) {
             Some(slot) => slot.id = id,
             None => self.slots.push(Slot { id, wake: None, request: None }),
@@ -366,8 +362,8 @@ impl Requests {
 
 #[cfg(test)]
 mod tests {
-    use super::super::request::Path;
     use super::*;
+    use crate::client::request::Path;
 
     /// Sends a request whose operations have these numbers as ticket, seq and deadline.
     fn send(requests: &mut Requests, seqs: &[u64]) -> RequestId {

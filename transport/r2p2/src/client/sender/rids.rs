@@ -2,10 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::requests::RequestId;
-
-/// Number of distinct request ids on the wire, where they have 16 bits.
-pub(super) const RIDS: usize = 1 << 16;
+use crate::client::ids::RequestId;
 
 /// The rids (16-bit request ids) in flight, and a counter that cycles through all rids.
 ///
@@ -125,6 +122,7 @@ impl Rids {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::ids::RIDS;
 
     const ID: RequestId = RequestId(7);
 

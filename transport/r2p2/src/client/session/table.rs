@@ -4,14 +4,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::config::{ActsFor, ClientConfig};
-use super::request::Role;
-use super::requests::RequestId;
+use crate::client::config::{ActsFor, ClientConfig};
+use crate::client::ids::RequestId;
+use crate::client::request::Role;
 use crate::{Instant, wire};
 
 /// State of the session for new operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Current {
+pub(crate) enum Current {
     /// No session, and no request for one.
     Closed,
     /// The client has asked the servers to open a session, in the request with this id. Unsent
@@ -23,7 +23,7 @@ pub(super) enum Current {
 
 /// A session that the servers have opened.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(crate) struct Session {
     client: u64,
     first_unacked: u64,
     /// For each sequence number from `first_unacked` on, whether its operation has ended. The
@@ -60,14 +60,14 @@ impl Session {
     /// Returns whether the session has no operations, and has been unused for so long that it must
     /// be replaced or renewed before the next one.
     #[inline]
-    pub(super) fn is_idle(&self, now: Instant, config: &ClientConfig) -> bool {
+    pub(crate) fn is_idle(&self, now: Instant, config: &ClientConfig) -> bool {
         let idle_max = || config.session_expiry.map_or(config.session_idle, |own| own.min(config.session_idle));
         self.outstanding == 0 && now.since(self.used) > idle_max()
     }
 
     /// Returns whether the next sequence number is below the first unacknowledged one plus
     /// `window`.
-    pub(super) fn has_room(&self, window: u64) -> bool {
+    pub(crate) fn has_room(&self, window: u64) -> bool {
         (self.ended.len() as u64) < window
     }
 
@@ -88,7 +88,7 @@ impl Session {
 
     /// Records that the operation `seq` was answered or given up.
     #[inline]
-    pub(super) fn end(&mut self, seq: u64) {
+    pub(crate) fn end(&mut self, seq: u64) {
         let flag = seq
             .checked_sub(self.first_unacked)
             .and_then(|offset| usize::try_from(offset).ok())
@@ -126,7 +126,7 @@ impl Session {
     }
 
     /// Returns whether this session has already given the sequence number `seq` to an operation.
-    pub(super) fn has_taken(&self, seq: u64) -> bool {
+    pub(crate) fn has_taken(&self, seq: u64) -> bool {
         seq >= 1 && seq < self.first_unacked + self.ended.len() as u64
     }
 
@@ -151,25 +151,25 @@ impl Session {
 
 /// The current session of a client, and earlier ones that still have outstanding operations.
 #[derive(Debug)]
-pub(super) struct Sessions {
+pub(crate) struct SessionTable {
     /// The open session and earlier ones with outstanding operations, oldest first. There is nearly
     /// always only one.
     all: Vec<Session>,
     current: Current,
 }
 
-impl Sessions {
-    pub(super) const fn new() -> Self {
+impl SessionTable {
+    pub(crate) const fn new() -> Self {
         Self { all: Vec::new(), current: Current::Closed }
     }
 
     /// Returns the state of the session for new operations.
-    pub(super) const fn current(&self) -> Current {
+    pub(crate) const fn current(&self) -> Current {
         self.current
     }
 
     /// Returns the id of the open session.
-    pub(super) const fn id(&self) -> Option<u64> {
+    pub(crate) const fn id(&self) -> Option<u64> {
         match self.current {
             Current::Open(client) => Some(client),
             Current::Closed | Current::Opening(_) => None,
@@ -177,7 +177,7 @@ impl Sessions {
     }
 
     /// Returns the id of the request for a session, while that request is in flight.
-    pub(super) const fn opening(&self) -> Option<RequestId> {
+    pub(crate) const fn opening(&self) -> Option<RequestId> {
         match self.current {
             Current::Opening(id) => Some(id),
             Current::Closed | Current::Open(_) => None,
@@ -186,28 +186,28 @@ impl Sessions {
 
     /// Returns the session `client`, if it is open or has outstanding operations.
     #[inline]
-    pub(super) fn get(&self, client: u64) -> Option<&Session> {
+    pub(crate) fn get(&self, client: u64) -> Option<&Session> {
         self.all.iter().rfind(|session| session.client == client)
     }
 
     #[inline]
-    pub(super) fn get_mut(&mut self, client: u64) -> Option<&mut Session> {
+    pub(crate) fn get_mut(&mut self, client: u64) -> Option<&mut Session> {
         self.all.iter_mut().rfind(|session| session.client == client)
     }
 
     /// Returns the latest time at which the servers are known to have seen activity in the current
     /// session. `None` if no session is open.
-    pub(super) fn used(&self) -> Option<Instant> {
+    pub(crate) fn used(&self) -> Option<Instant> {
         Some(self.get(self.id()?)?.used)
     }
 
     /// Records that the request `id` asks the servers for a session.
-    pub(super) const fn requested(&mut self, id: RequestId) {
+    pub(crate) const fn requested(&mut self, id: RequestId) {
         self.current = Current::Opening(id);
     }
 
     /// Records that the request `id` to open a session has ended, with or without success.
-    pub(super) fn request_ended(&mut self, id: RequestId) {
+    pub(crate) fn request_ended(&mut self, id: RequestId) {
         if self.current == Current::Opening(id) {
             self.current = Current::Closed;
         }
@@ -216,7 +216,7 @@ impl Sessions {
     /// Adds a session with the id `client`, and uses it for new operations. `asked` is the time at
     /// which the client requested the session. Returns `false`, and changes nothing, if the id is 0
     /// or belongs to a session that the client still tracks.
-    pub(super) fn open(&mut self, client: u64, asked: Instant) -> bool {
+    pub(crate) fn open(&mut self, client: u64, asked: Instant) -> bool {
         let is_new = client != 0 && self.get(client).is_none();
         if is_new {
             self.all.push(Session::new(client, asked));
@@ -227,7 +227,7 @@ impl Sessions {
 
     /// Stops using the session `client` for new operations. Its state stays until its operations
     /// have ended. Returns `false` if it was not the open session.
-    pub(super) fn leave(&mut self, client: u64) -> bool {
+    pub(crate) fn leave(&mut self, client: u64) -> bool {
         let is_open = self.current == Current::Open(client);
         if is_open {
             self.current = Current::Closed;
@@ -238,7 +238,7 @@ impl Sessions {
 
     /// Allocates the next sequence number of the open session. Returns it with the session's id, as
     /// the `Role` that identifies the new operation in replies. `None` if no session is open.
-    pub(super) fn take_seq(&mut self) -> Option<Role> {
+    pub(crate) fn take_seq(&mut self) -> Option<Role> {
         let client = self.id()?;
         Some(Role::Session { client, seq: self.get_mut(client)?.take_seq() })
     }
@@ -246,14 +246,14 @@ impl Sessions {
     /// Records that the servers have put a request into their log and answered it. `client` is the
     /// id of the request's session, and `sent` is the time of the request's first transmission.
     /// `seq` is the request's sequence number, or 0 for a session update such as a keep-alive.
-    pub(super) fn ordered(&mut self, client: u64, seq: u64, sent: Instant) {
+    pub(crate) fn ordered(&mut self, client: u64, seq: u64, sent: Instant) {
         if let Some(session) = self.get_mut(client) {
             session.ordered(seq, sent);
         }
     }
 
     /// Records that the operation `seq` of the session `client` was given up.
-    pub(super) fn gave_up(&mut self, client: u64, seq: u64) {
+    pub(crate) fn gave_up(&mut self, client: u64, seq: u64) {
         if let Some(session) = self.get_mut(client) {
             session.gave_up(seq);
         }
@@ -262,7 +262,7 @@ impl Sessions {
     /// Forgets the session with the id `client`, if it is no longer the current session and has no
     /// outstanding operations.
     #[inline]
-    pub(super) fn forget_if_unused(&mut self, client: u64) {
+    pub(crate) fn forget_if_unused(&mut self, client: u64) {
         if self.current != Current::Open(client) {
             self.all.retain(|session| session.client != client || session.outstanding > 0);
         }
@@ -271,7 +271,7 @@ impl Sessions {
     /// Returns the header extension that names the session in a request's packets. `role` is the
     /// request's purpose, such as opening a session or carrying an operation. `None` if the request
     /// has no session, or its session is no longer known.
-    pub(super) fn extension(&self, role: Role, config: &ClientConfig) -> Option<wire::Session> {
+    pub(crate) fn extension(&self, role: Role, config: &ClientConfig) -> Option<wire::Session> {
         match role {
             Role::Open { nonce } => {
                 let expiry = config.session_expiry.unwrap_or_default();
@@ -291,7 +291,7 @@ impl Sessions {
     /// half of `session_idle`, the time after which the client considers it idle. Second, the
     /// client has given up on an operation, and only a new entry makes the servers ignore late
     /// copies of that operation.
-    pub(super) fn may_skip_log(&self, now: Instant, role: Role, session_idle: Duration) -> bool {
+    pub(crate) fn may_skip_log(&self, now: Instant, role: Role, session_idle: Duration) -> bool {
         let Role::Session { client, .. } = role else { return false };
         self.get(client).is_some_and(|session| {
             now.since(session.used) <= session_idle / 2 && !guard!("client-direct-read-unfenced", session.is_unfenced())
@@ -302,7 +302,7 @@ impl Sessions {
     /// outstanding sequence number must belong to exactly one operation, and at most one request
     /// may be opening a session. Each session is also checked against `window`, the size of its
     /// sequence number window.
-    pub(super) fn check(&self, roles: impl Iterator<Item = Role>, window: u64) -> Result<(), String> {
+    pub(crate) fn check(&self, roles: impl Iterator<Item = Role>, window: u64) -> Result<(), String> {
         let (mut requests, mut operations) = (0, 0);
         for role in roles {
             requests += usize::from(matches!(role, Role::Open { .. }));
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn an_earlier_session_is_kept_until_its_last_operation_ends() {
-        let mut sessions = Sessions::new();
+        let mut sessions = SessionTable::new();
         assert!(!sessions.open(0, Instant::ZERO) && sessions.open(7, Instant::ZERO));
         let role = sessions.take_seq().unwrap();
         assert!(!sessions.leave(8) && sessions.leave(7));
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_read_needs_the_log_if_the_session_is_old_or_unfenced() {
-        let (mut sessions, idle) = (Sessions::new(), Duration::from_nanos(10));
+        let (mut sessions, idle) = (SessionTable::new(), Duration::from_nanos(10));
         sessions.open(7, Instant::ZERO);
         let role = sessions.take_seq().unwrap();
         assert_eq!([5, 6].map(|now| sessions.may_skip_log(Instant::from_nanos(now), role, idle)), [true, false]);

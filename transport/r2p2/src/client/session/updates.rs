@@ -10,16 +10,16 @@ use bytes::Bytes;
 
 use super::contact::Contact;
 use super::inbox::{Event, Inbox};
-use super::request::Role;
-use super::requests::RequestId;
 use super::sacks::Sacks;
-use super::session::Sessions;
+use super::table::SessionTable;
 use crate::Instant;
+use crate::client::ids::RequestId;
+use crate::client::request::Role;
 use crate::wire::{Sack, Session};
 
 /// Time for which the leader collects session updates, such as keep-alives, before it appends them
 /// to the log. The client expects the reply to take this long in addition to the round-trip time.
-pub(super) const COLLECTED_FOR: Duration = Duration::from_millis(20);
+pub(crate) const COLLECTED_FOR: Duration = Duration::from_millis(20);
 
 /// Bound on clock drift: two machines measure the same duration with a relative difference of at
 /// most 1 / `CLOCK_RATIO`. Clocks that are corrected over the network stay well below half of that.
@@ -29,7 +29,7 @@ const CLOCK_RATIO: u32 = 500;
 /// An abandoned session ends too, but the service is told that it has expired. The discriminant is
 /// the code on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Fate {
+pub(crate) enum Fate {
     Lives = 0,
     Closed = 1,
     Abandoned = 2,
@@ -38,7 +38,7 @@ pub(super) enum Fate {
 /// Decides when a client sends session updates: keep-alives, acknowledgements of the service's
 /// messages, and the end of the session. It also queues the session's events for the application.
 #[derive(Debug)]
-pub(super) struct SessionUpdates {
+pub(crate) struct SessionUpdates {
     /// Expiry time that the client has chosen for its sessions. Without one it sends no keep-alives.
     expiry: Option<Duration>,
     inbox: Inbox,
@@ -59,7 +59,7 @@ pub(super) struct SessionUpdates {
 }
 
 impl SessionUpdates {
-    pub(super) fn new(expiry: Option<Duration>) -> Self {
+    pub(crate) fn new(expiry: Option<Duration>) -> Self {
         Self {
             expiry,
             inbox: Inbox::new(),
@@ -76,7 +76,7 @@ impl SessionUpdates {
     /// leader uses labels to identify its rounds of retransmissions and its probes. They arrive on
     /// the packets of messages that the service pushes to this client, and count even if the
     /// message is still incomplete.
-    pub(super) fn note_label(&mut self, now: Instant, label: u16) {
+    pub(crate) fn note_label(&mut self, now: Instant, label: u16) {
         self.sacks.note_label(now, label, &self.inbox);
     }
 
@@ -85,7 +85,7 @@ impl SessionUpdates {
     ///
     /// `named` carries the message's sequence number. A non-zero `label` means that the leader asks
     /// for a selective acknowledgement.
-    pub(super) fn receive(&mut self, now: Instant, named: Session, label: u16, body: Option<Bytes>) -> bool {
+    pub(crate) fn receive(&mut self, now: Instant, named: Session, label: u16, body: Option<Bytes>) -> bool {
         let is_new = self.inbox.accept(named.seq, named.first_unacked, body);
         self.sacks.plan(now, label != 0, &self.inbox);
         is_new
@@ -94,7 +94,7 @@ impl SessionUpdates {
     /// Handles a probe (an EVENT packet) with which the servers let the client notice lost pushed
     /// messages. `body` has the number of the newest message pushed to this session. The servers no
     /// longer have the messages numbered below `first`.
-    pub(super) fn receive_probe(&mut self, now: Instant, first: u64, body: &[u8]) {
+    pub(crate) fn receive_probe(&mut self, now: Instant, first: u64, body: &[u8]) {
         let Ok(newest) = body.try_into().map(u64::from_be_bytes) else { return };
         self.inbox.expect(newest, first);
         self.is_asked_again |= first.min(newest) <= self.inbox.taken();
@@ -104,29 +104,29 @@ impl SessionUpdates {
     /// Returns the time at which the next selective acknowledgement (SACK) is due, if any. The
     /// caller must then call [`take_sack`](Self::take_sack).
     #[inline]
-    pub(super) fn sack_at(&self) -> Option<Instant> {
+    pub(crate) fn sack_at(&self) -> Option<Instant> {
         self.sacks.due_at()
     }
 
     /// Returns the SACK (selective acknowledgement) that is due, with its number. `next_number`
     /// supplies the number of a new SACK; a retransmission keeps the old number.
-    pub(super) fn take_sack(&mut self, now: Instant, next_number: impl FnOnce() -> u32) -> Option<(u32, Sack)> {
+    pub(crate) fn take_sack(&mut self, now: Instant, next_number: impl FnOnce() -> u32) -> Option<(u32, Sack)> {
         self.sacks.take(now, &self.inbox, next_number)
     }
 
     /// Takes the next event for the application.
-    pub(super) fn take_event(&mut self) -> Option<Event> {
+    pub(crate) fn take_event(&mut self) -> Option<Event> {
         self.inbox.take().or_else(|| Some(Event::ContactLost { silence: self.contact.take_report()? }))
     }
 
     /// Returns whether an event waits for the application.
-    pub(super) fn has_event(&self) -> bool {
+    pub(crate) fn has_event(&self) -> bool {
         self.inbox.is_ready() || self.contact.has_report()
     }
 
     /// Returns the request id of the session update in flight: a keep-alive, an acknowledgement of
     /// messages, or the end of the session.
-    pub(super) const fn in_flight(&self) -> Option<RequestId> {
+    pub(crate) const fn in_flight(&self) -> Option<RequestId> {
         match self.in_flight {
             Some((id, _)) => Some(id),
             None => None,
@@ -135,32 +135,32 @@ impl SessionUpdates {
 
     /// Returns whether the session update in flight is a request to end the session, rather than
     /// only a keep-alive or an acknowledgement.
-    pub(super) fn is_closing(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         self.in_flight.is_some_and(|(_, fate)| fate != Fate::Lives)
     }
 
     /// Returns whether the client must now send a session update to acknowledge the service's
     /// messages that the application has taken.
-    pub(super) const fn owes_acknowledgement(&self) -> bool {
+    pub(crate) const fn owes_acknowledgement(&self) -> bool {
         self.in_flight.is_none() && (self.inbox.taken() > self.confirmed || self.is_asked_again)
     }
 
     /// Returns whether the client must now send a keep-alive for its session, or acknowledge
     /// messages from the service.
-    pub(super) fn is_due(&self, now: Instant, sessions: &Sessions) -> bool {
+    pub(crate) fn is_due(&self, now: Instant, sessions: &SessionTable) -> bool {
         self.owes_acknowledgement() || self.keep_alive_at(sessions).is_some_and(|at| at <= now)
     }
 
     /// Returns the time at which the client must send a keep-alive for its open session. An
     /// operation postpones it once the servers have logged and answered that operation. `None`
     /// without a chosen expiry time, or while a session update is in flight.
-    pub(super) fn keep_alive_at(&self, sessions: &Sessions) -> Option<Instant> {
+    pub(crate) fn keep_alive_at(&self, sessions: &SessionTable) -> Option<Instant> {
         let expiry = self.expiry.filter(|_| self.in_flight.is_none())?;
         Some(sessions.used()? + expiry / 4)
     }
 
     /// Returns the time until which the open session certainly exists on the servers.
-    pub(super) fn alive_until(&self, sessions: &Sessions) -> Option<Instant> {
+    pub(crate) fn alive_until(&self, sessions: &SessionTable) -> Option<Instant> {
         let expiry = self.expiry?;
         Some(sessions.used()? + (expiry - expiry / CLOCK_RATIO))
     }
@@ -172,14 +172,14 @@ impl SessionUpdates {
     /// time. Without this limit, one lost keep-alive could end the session. The session could also
     /// end if the clients' multicast does not reach the leader, because followers forward only
     /// retransmissions to it.
-    pub(super) fn wait_max(&self) -> Duration {
+    pub(crate) fn wait_max(&self) -> Duration {
         self.expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
     }
 
     /// Builds the request that keeps the session `client` alive, closes it or abandons it, as
     /// `fate` says. The request also acknowledges the messages that the service has pushed. Returns
     /// the request's purpose, which includes its serial `number`, and its body.
-    pub(super) fn compose(&self, client: u64, number: u32, fate: Fate) -> (Role, Bytes) {
+    pub(crate) fn compose(&self, client: u64, number: u32, fate: Fate) -> (Role, Bytes) {
         let acknowledged = self.inbox.taken();
         let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
         (Role::Update { client, number, acknowledged, closes: fate != Fate::Lives }, body.into())
@@ -187,7 +187,7 @@ impl SessionUpdates {
 
     /// Records that a session update has been sent as the request `id`. An update is a keep-alive,
     /// an acknowledgement of the service's messages, or the end of the session.
-    pub(super) fn sent(&mut self, now: Instant, id: RequestId, fate: Fate) {
+    pub(crate) fn sent(&mut self, now: Instant, id: RequestId, fate: Fate) {
         (self.in_flight, self.is_asked_again) = (Some((id, fate)), false);
         self.contact.ask(now);
         // The application has taken messages, and the leader may be waiting for that room.
@@ -199,14 +199,14 @@ impl SessionUpdates {
     /// Records that the servers have confirmed a session update, such as a keep-alive. With that
     /// update, the client acknowledged the service's pushed messages up to the number
     /// `acknowledged`.
-    pub(super) fn confirm(&mut self, acknowledged: u64) {
+    pub(crate) fn confirm(&mut self, acknowledged: u64) {
         self.confirmed = self.confirmed.max(acknowledged);
         self.contact = Contact::default();
     }
 
     /// Records that the session update in flight (a keep-alive, an acknowledgement or a request to
     /// close) was answered or given up.
-    pub(super) fn ended(&mut self) {
+    pub(crate) fn ended(&mut self) {
         // Without a reply to its closing update, the session ends by its expiry.
         if self.is_closing() {
             self.session_ended();
@@ -216,7 +216,7 @@ impl SessionUpdates {
 
     /// Records that a session was opened. The messages that the service pushes to it are numbered
     /// from 1.
-    pub(super) fn session_opened(&mut self) {
+    pub(crate) fn session_opened(&mut self) {
         if self.inbox.is_used() {
             self.session_ended();
         }
@@ -227,38 +227,38 @@ impl SessionUpdates {
 
     /// Records that the session has ended. An application that has received messages or has chosen
     /// an expiry time gets [`Event::SessionEnded`].
-    pub(super) fn session_ended(&mut self) {
+    pub(crate) fn session_ended(&mut self) {
         self.inbox.begin(self.expiry.is_some() || self.inbox.is_used());
         (self.contact, self.sacks) = Default::default();
         (self.confirmed, self.is_asked_again) = (0, false);
     }
 
     /// Returns the time at which the application asked for a keep-alive that is not yet confirmed.
-    pub(super) const fn renewal(&self) -> Option<Instant> {
+    pub(crate) const fn renewal(&self) -> Option<Instant> {
         self.renewal
     }
 
     /// Sets the time at which the application asked for a keep-alive of its session that the
     /// servers have yet to confirm. `None` means that no such keep-alive is pending.
-    pub(super) const fn set_renewal(&mut self, asked: Option<Instant>) {
+    pub(crate) const fn set_renewal(&mut self, asked: Option<Instant>) {
         self.renewal = asked;
     }
 
     /// Records that the servers have answered a request. That withdraws a waiting
     /// [`Event::ContactLost`].
-    pub(super) fn heard(&mut self) {
+    pub(crate) fn heard(&mut self) {
         self.contact.hear();
     }
 
     /// Returns the time at which the client will next report [`Event::ContactLost`], unless the
     /// servers confirm before then that its session is alive.
-    pub(super) fn contact_lost_at(&self, sessions: &Sessions) -> Option<Instant> {
+    pub(crate) fn contact_lost_at(&self, sessions: &SessionTable) -> Option<Instant> {
         let expiry = self.expiry?;
         self.contact.report_at(sessions.used()?, expiry)
     }
 
     /// Queues an [`Event::ContactLost`] if one is due, and returns whether it was.
-    pub(super) fn report_lost_contact(&mut self, now: Instant, sessions: &Sessions) -> bool {
+    pub(crate) fn report_lost_contact(&mut self, now: Instant, sessions: &SessionTable) -> bool {
         self.expiry.is_some_and(|expiry| sessions.used().is_some_and(|used| self.contact.report(now, used, expiry)))
     }
 
@@ -266,7 +266,7 @@ impl SessionUpdates {
     /// `in_flight` is set, and none otherwise. `roles` gives the purpose of each outstanding
     /// operation. Also checks the invariants of the buffer for messages that the service has
     /// pushed.
-    pub(super) fn check(&self, roles: impl Iterator<Item = Role>) -> Result<(), String> {
+    pub(crate) fn check(&self, roles: impl Iterator<Item = Role>) -> Result<(), String> {
         let updates = roles.filter(|role| role.is_update()).count();
         invariant!(updates == usize::from(self.in_flight.is_some()), "{updates} updates for {:?}", self.in_flight);
         self.inbox.check()
@@ -283,8 +283,8 @@ mod tests {
         Instant::ZERO + Duration::from_secs(seconds)
     }
 
-    fn open() -> (SessionUpdates, Sessions) {
-        let mut sessions = Sessions::new();
+    fn open() -> (SessionUpdates, SessionTable) {
+        let mut sessions = SessionTable::new();
         sessions.open(7, at(0));
         (SessionUpdates::new(Some(EXPIRY)), sessions)
     }

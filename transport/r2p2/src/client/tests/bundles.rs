@@ -18,7 +18,7 @@ impl World {
     /// Returns a world whose client has learned that `count` writes can share a reply.
     fn bundling(count: usize) -> Self {
         let mut world = Self::open(bundling());
-        world.client.bundles.answered(Kind::Write, count, count);
+        world.client.sender.bundles_mut().answered(Kind::Write, count, count);
         world
     }
 
@@ -149,7 +149,7 @@ fn operations_that_are_answered_one_by_one_go_alone() {
 fn a_bundle_has_one_packet_and_respects_the_limit_of_requests() {
     for (request_max, len, sizes) in [(1 << 20, 600, vec![2, 1]), (100, 40, vec![2, 1]), (100, 50, vec![1, 1, 1])] {
         let mut world = World::open(ClientConfig { request_max, ..bundling() });
-        world.client.bundles.answered(Kind::Write, 3, 3);
+        world.client.sender.bundles_mut().answered(Kind::Write, 3, 3);
         for _ in 0..3 {
             world.client.submit(world.now, Kind::Write, vec![0; len].into()).unwrap();
         }
@@ -268,7 +268,7 @@ fn a_deadline_neither_hastens_the_next_copy_nor_leaves_its_operation_in_it() {
     let mut world = World::bundling(3);
     let give_up = config().give_up;
     for give_up in [give_up, ms(1), give_up] {
-        world.client.config.give_up = give_up;
+        world.client.cx.config.give_up = give_up;
         world.client.submit(world.now, Kind::Write, "x".into()).unwrap();
     }
     assert_eq!(world.seqs_sent(), [[1, 2, 3]]);

@@ -94,10 +94,10 @@ fn an_operation_that_was_held_for_half_of_its_time_is_not_executed() {
 fn a_client_reports_that_an_operation_has_waited_long_for_its_window() {
     let mut world = slowed(config(), 8);
     world.round_trip(1, Duration::ZERO, None);
-    assert!(world.client.congestion.pressure(world.now).in_client, "after a pause of 500 ms or more");
+    assert!(world.client.sender.congestion().pressure(world.now).in_client, "after a pause of 500 ms or more");
     world.run_to(world.now + ms(200));
     world.round_trip(1, Duration::ZERO, None);
-    assert!(!world.client.congestion.pressure(world.now).in_client);
+    assert!(!world.client.sender.congestion().pressure(world.now).in_client);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn time_in_the_servers_and_distance_do_not_slow_a_client_down() {
 fn jitter_does_not_slow_a_lone_client_down_much() {
     for (least, most, len, factor) in [(1, 9, 1200, 1.5), (20, 40, 1200, 1.1), (20, 40, LONG, 1.2), (1, 9, LONG, 5.0)] {
         let mut world = World::new(ClientConfig { retransmit_min: ms(200), ..config() });
-        world.client.sessions.open(SESSION, world.now);
+        world.client.sessions.table.open(SESSION, world.now);
         let (mut rng, mut needed) = (SmallRng::seed_from_u64(1), Duration::ZERO);
         for _ in 0..500 {
             let network = rng.random_range(ms(least)..ms(most));
@@ -204,7 +204,7 @@ fn time_in_the_socket_of_the_client_is_no_queue_in_the_network() {
         world.pass(ms(10 * turn));
         world.client.handle_waiting_datagram(world.now, arrived, NODES[0], &packets_of(&head, b"")[0]);
     }
-    assert!(!world.client.congestion.pressure(world.now).in_network);
+    assert!(!world.client.sender.congestion().pressure(world.now).in_network);
 }
 
 #[test]

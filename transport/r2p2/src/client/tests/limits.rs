@@ -74,7 +74,7 @@ fn an_operation_is_cancelled_once() {
 fn a_session_request_cannot_be_cancelled() {
     let mut world = World::new(config());
     world.submit("a");
-    let opening = world.client.sessions.opening().unwrap();
+    let opening = world.client.sessions.table.opening().unwrap();
     assert!(!world.client.cancel(world.now, opening.ticket()));
 }
 
@@ -94,14 +94,14 @@ fn waiting_packets_hold_operations_and_skip_retransmissions() {
     for _ in 0..4 {
         world.client.submit(world.now, Kind::Write, "x".into()).unwrap();
     }
-    assert_eq!((world.client.held(), world.client.output.packets()), (2, 2));
+    assert_eq!((world.client.held(), world.client.cx.output.packets()), (2, 2));
     assert_eq!(world.sent().len(), 4, "taking packets releases held operations");
 
     world.now += ms(100);
     world.client.handle_timeout(world.now);
-    assert_eq!(world.client.output.packets(), 2);
+    assert_eq!(world.client.cx.output.packets(), 2);
     assert_eq!(world.client.counters().retransmissions_skipped, 2);
-    assert!(world.client.requests.next_timer().unwrap().0 > world.now);
+    assert!(world.client.sender.requests().next_timer().unwrap().0 > world.now);
 }
 
 #[test]

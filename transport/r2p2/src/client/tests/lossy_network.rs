@@ -24,7 +24,7 @@ fn operations_to_a_silent_group_are_given_up() {
     pair.drive();
     assert_eq!(pair.client.counters().completed_not_executed, 10);
     assert_eq!(pair.client.outstanding(), 0);
-    assert!(pair.client.requests.len() == 0 && pair.client.requests.next_timer().is_none());
+    assert!(pair.client.sender.requests().len() == 0 && pair.client.sender.requests().next_timer().is_none());
 }
 
 #[test]

@@ -19,9 +19,13 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use pair::{Faults, Pair};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
 
+use super::session::{COLLECTED_FOR, SessionTable};
 use super::*;
-use crate::wire::{Digest, digest};
+use crate::message::MessageHead;
+use crate::wire::{self, Digest, Extensions, Items, Mark, Policy, ReplyStatus, Timing, digest};
 
 const NODES: [Address; 3] = [
     Address::v4(Ipv4Addr::new(10, 0, 0, 1), 9000),
@@ -129,8 +133,8 @@ impl World {
         world.answer(&held, NODES[0], b"");
         world.done();
         // A new session state makes the first operation of each test use seq 1.
-        world.client.sessions = Sessions::new();
-        world.client.sessions.open(SESSION, world.now);
+        world.client.sessions.table = SessionTable::new();
+        world.client.sessions.table.open(SESSION, world.now);
         world
     }
 

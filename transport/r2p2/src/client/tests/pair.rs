@@ -208,12 +208,15 @@ impl Pair {
         }
         assert_eq!(self.done.len(), self.submitted.len());
         self.check_fencing();
-        assert_eq!((self.client.outstanding(), self.client.requests.in_flight(), self.client.held()), (0, 0, 0));
+        assert_eq!(
+            (self.client.outstanding(), self.client.sender.requests().in_flight(), self.client.held()),
+            (0, 0, 0)
+        );
         // Without operations, the invariants permit no timer and no session but the open one.
-        assert_eq!((self.client.requests.len(), self.client.check()), (0, Ok(())));
+        assert_eq!((self.client.sender.requests().len(), self.client.check()), (0, Ok(())));
         // Giving up advances first-unacknowledged like completing does. Without outstanding
         // operations it equals the next seq.
-        if let Some(session) = self.client.session().and_then(|client| self.client.sessions.get(client)) {
+        if let Some(session) = self.client.session().and_then(|client| self.client.sessions.table.get(client)) {
             assert!(session.has_room(1));
         }
     }

@@ -157,7 +157,7 @@ fn admin_requests_go_only_to_their_node() {
     world.answer_with(&sent, NODES[2], MessageHead { extensions: sent.head.extensions, ..reply(&sent) }, b"fine");
     let done = world.only_done();
     assert_eq!((done.ticket, done.outcome), (ticket, Outcome::Ok("fine".into())));
-    assert_eq!(world.client.routing.sticky(), None);
+    assert_eq!(world.client.sender.routing_mut().sticky(), None);
     let settled = world.client.retransmit_timeout();
     assert_eq!(settled, config().retransmit_initial, "timeouts of admin requests do not count");
 }

@@ -161,7 +161,7 @@ fn expiry_does_not_move_other_operations_to_the_new_session() {
     world.answer(&again, NODES[0], b"B");
     assert_eq!(world.only_done().outcome, Outcome::Ok("B".into()));
     assert_eq!(world.client.session(), Some(200));
-    assert!(world.client.sessions.get(SESSION).is_none());
+    assert!(world.client.sessions.table.get(SESSION).is_none());
     assert_eq!(world.client.counters().sessions_expired, 1);
 }
 
