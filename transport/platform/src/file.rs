@@ -14,6 +14,8 @@ use std::path::Path;
 
 use crate::check;
 
+pub use crate::access::Access;
+
 /// Returns the available and the total bytes of the file system that contains `path`.
 ///
 /// # Errors
@@ -76,15 +78,6 @@ pub fn may_have_posix_acl(path: &Path) -> bool {
     prefer_linux!(file::has_posix_acl(path));
     _ = path;
     true
-}
-
-/// A way to use a file or directory.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Access {
-    /// Reading the contents.
-    Read,
-    /// Changing the contents, the name or the permissions.
-    Write,
 }
 
 /// Checks whether other users may have this `access` to `path`, although its owner and permission

@@ -19,6 +19,7 @@ macro_rules! prefer_linux {
     };
 }
 
+mod access;
 pub mod child;
 pub mod file;
 #[cfg(target_os = "linux")]

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use exacl::Perm;
 
+use crate::access::Access;
 use crate::check;
-use crate::file::Access;
 
 // Options in netinet/tcp.h, in seconds: for a peer that does not read, and for a silent one.
 const PERSIST_TIMEOUT: libc::c_int = 0x40;
