@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use hovercraft::Instant;
 
-use super::importer::{Error, Importer, Observer, Progress};
+use super::progress::{Error, Observer, Progress};
+use super::session::Session;
 use super::source::{Connection, Source, TICK};
 use super::step::{Position, Step};
 use crate::resp::{Blob, write};
@@ -33,7 +34,7 @@ const REPLICAS_MAX: usize = 64;
 const MARK_LEN: usize = 40;
 
 pub(super) struct Follower<'a> {
-    importer: &'a mut Importer,
+    session: &'a mut Session,
     source: &'a Source,
     observer: &'a mut dyn Observer,
     /// Whether source and cluster have both answered. Before that, a failure is not retried,
@@ -46,8 +47,8 @@ pub(super) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    pub(super) fn new(importer: &'a mut Importer, source: &'a Source, observer: &'a mut dyn Observer) -> Self {
-        Self { importer, source, observer, has_begun: false, is_finishing: false, replicas: BTreeSet::new() }
+    pub(super) fn new(session: &'a mut Session, source: &'a Source, observer: &'a mut dyn Observer) -> Self {
+        Self { session, source, observer, has_begun: false, is_finishing: false, replicas: BTreeSet::new() }
     }
 
     /// Follows the source until the user interrupts. Returns once the cluster has all writes that
@@ -60,9 +61,9 @@ impl<'a> Follower<'a> {
                 }
                 result => return result,
             }
-            let until = self.importer.now() + RETRY_AFTER;
-            while self.importer.now() < until {
-                self.importer.pause(TICK)?;
+            let until = self.session.now() + RETRY_AFTER;
+            while self.session.now() < until {
+                self.session.pause(TICK)?;
                 self.note_interrupt()?;
             }
         }
@@ -73,7 +74,7 @@ impl<'a> Follower<'a> {
     /// point, or a second interrupt, fails with `Error::Interrupted`.
     fn note_interrupt(&mut self) -> Result<(), Error> {
         if self.observer.take_interrupt()
-            && (!self.importer.has_copy() || std::mem::replace(&mut self.is_finishing, true))
+            && (!self.session.has_copy() || std::mem::replace(&mut self.is_finishing, true))
         {
             return Err(Error::Interrupted);
         }
@@ -81,7 +82,7 @@ impl<'a> Follower<'a> {
     }
 
     fn idle(&mut self) -> Result<(), Error> {
-        self.importer.pause(Duration::ZERO)?;
+        self.session.pause(Duration::ZERO)?;
         self.note_interrupt()
     }
 
@@ -121,7 +122,7 @@ impl<'a> Follower<'a> {
         let mut link = Connection::open(self.source, &mut || self.idle())?;
         let before = self.sample(&mut link)?;
         link.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"], &mut || self.idle())?;
-        let copy = self.importer.step(if self.has_begun { Step::Resume } else { Step::Begin { follows: true } })?;
+        let copy = self.session.step(if self.has_begun { Step::Resume } else { Step::Begin { follows: true } })?;
         let is_retry = std::mem::replace(&mut self.has_begun, true);
         self.observer.report(Progress::Waiting);
         let (history, next) = copy
@@ -145,7 +146,7 @@ impl<'a> Follower<'a> {
                 let position = Position { history: history.to_owned(), offset, micros };
                 self.upload(&mut link)?;
                 // An empty line keeps the source from dropping a replica that loads.
-                self.importer.load(Some(position.clone()), self.observer, &mut || _ = link.send(b"\n"))?;
+                self.session.load(Some(position.clone()), self.observer, &mut || _ = link.send(b"\n"))?;
                 position
             }
             _ => return Err(link.unexpected(&reply)),
@@ -155,12 +156,12 @@ impl<'a> Follower<'a> {
 
     /// Passes the source's RDB file to the cluster.
     fn upload(&mut self, link: &mut Connection) -> Result<(), Error> {
-        let (header, piece_len, mut sent) = (link.line(&mut || self.idle())?, self.importer.piece_len(), 0);
+        let (header, piece_len, mut sent) = (link.line(&mut || self.idle())?, self.session.piece_len(), 0);
         if let Some(mark) = header.strip_prefix("$EOF:").map(str::as_bytes).filter(|mark| mark.len() == MARK_LEN) {
             // The source sends nothing behind the mark until the first acknowledgement.
             let is_enough = |input: &[u8]| input.len() >= piece_len + MARK_LEN || input.ends_with(mark);
             while let len @ 1.. = link.await_input(is_enough, &mut || self.idle())?.len() - MARK_LEN {
-                self.importer.upload(&mut sent, None, link.take(len.min(piece_len)), self.observer)?;
+                self.session.upload(&mut sent, None, link.take(len.min(piece_len)), self.observer)?;
             }
             link.take(MARK_LEN);
             return Ok(());
@@ -170,7 +171,7 @@ impl<'a> Follower<'a> {
         while sent < len {
             let wanted = (len - sent).min(piece_len as u64) as usize;
             link.await_input(|input| input.len() >= wanted, &mut || self.idle())?;
-            self.importer.upload(&mut sent, Some(len), link.take(wanted), self.observer)?;
+            self.session.upload(&mut sent, Some(len), link.take(wanted), self.observer)?;
         }
         Ok(())
     }
@@ -190,29 +191,29 @@ impl<'a> Follower<'a> {
             }
             self.note_interrupt()?;
             let sets_goal = self.is_finishing && goal.is_none();
-            if sets_goal || self.importer.now() >= next_sample {
+            if sets_goal || self.session.now() >= next_sample {
                 let sample = self.sample(&mut probe)?;
                 if sample.history != position.history {
                     return Err(link.lost("its replication id has changed"));
                 }
                 goal = goal.or(sets_goal.then_some(sample.offset));
-                next_sample = self.importer.now() + TICK;
+                next_sample = self.session.now() + TICK;
                 ahead.truncate(SAMPLES_MAX - 1);
-                ahead.push_back((self.importer.now(), sample));
+                ahead.push_back((self.session.now(), sample));
             }
             if ahead.back().is_none_or(|(_, newest)| newest.offset <= position.offset) {
                 link.exempt_silence();
             }
 
-            let bytes = link.next_bytes(self.importer.piece_len())?;
+            let bytes = link.next_bytes(self.session.piece_len())?;
             position.offset = position.offset.saturating_add(bytes.len() as u64);
             while ahead.front().is_some_and(|(_, oldest)| oldest.offset <= position.offset) {
                 position.micros = ahead.pop_front().map_or(0, |(_, reached)| reached.micros);
             }
-            self.importer.step(Step::Stream { bytes: Blob(bytes), end: position.clone() })?;
+            self.session.step(Step::Stream { bytes: Blob(bytes), end: position.clone() })?;
             self.observer.report(Progress::Following {
                 bytes: ahead.back().map_or(0, |(_, newest)| newest.offset.saturating_sub(position.offset)),
-                delay: ahead.front().map_or(Duration::ZERO, |(taken, _)| self.importer.now().since(*taken)),
+                delay: ahead.front().map_or(Duration::ZERO, |(taken, _)| self.session.now().since(*taken)),
             });
         }
     }

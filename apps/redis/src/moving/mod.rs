@@ -8,11 +8,14 @@
 mod export;
 mod follow;
 mod importer;
+mod progress;
+mod session;
 mod source;
 pub(crate) mod step;
 
 pub use export::Export;
-pub use importer::{Error, Importer, Observer, Progress};
+pub use importer::Importer;
+pub use progress::{Error, Observer, Progress};
 pub use source::Source;
 
 pub use crate::server::Directory;

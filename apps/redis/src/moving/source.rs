@@ -8,7 +8,7 @@ use std::time::Duration;
 use hovercraft::Instant;
 use r2p2_udp::Clock;
 
-use super::importer::Error;
+use super::progress::Error;
 use super::step::Position;
 use crate::request::PIECE_LEN;
 use crate::resp::{read, write};

@@ -17,10 +17,28 @@ use super::dump::{self, Dump};
 use super::files::{self, Directory};
 use super::handover::{DIRECTORY_VARIABLE, FILTER_FILE, OUT_OF_MEMORY, RULESET_VARIABLE};
 use super::output::Output;
-use super::process::{CONFIGURATION, SILENCE_MAX};
 use super::sandbox;
 
 const MODULE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/module.so"));
+
+/// Time after which a silent Redis server counts as dead. A script can hang despite its work
+/// budget, which does not limit the Lua functions that are implemented in C.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(300);
+
+/// Configuration of the Redis server: no persistence, no eviction and no TCP port. `RESTORE`
+/// validates its payload, because a damaged value would crash every replica.
+const CONFIGURATION: &str = "
+    port 0
+    unixsocket socket
+    save \"\"
+    loglevel warning
+    maxclients 64
+    latency-tracking no
+    enable-debug-command yes
+    sanitize-dump-payload yes
+    crash-memcheck-enabled no
+    client-output-buffer-limit normal 1gb 0 0
+";
 
 /// The environment variables that the Redis server inherits. Other variables may hold secrets of
 /// the node.

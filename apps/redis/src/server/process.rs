@@ -6,30 +6,11 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use super::batch::{Batch, Replies};
-use super::child::{Child, Ending, Installation};
+use super::child::{Child, Ending, Installation, SILENCE_MAX};
 use super::dump::Dump;
 use super::journal::Journal;
 use super::marks::{OUTER, Reader};
 use crate::resp::{read, write};
-
-/// Time after which a silent Redis server counts as dead. A script can hang despite its work
-/// budget, which does not limit the Lua functions that are implemented in C.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(300);
-
-/// Configuration of the Redis server: no persistence, no eviction and no TCP port. `RESTORE`
-/// validates its payload, because a damaged value would crash every replica.
-pub(super) const CONFIGURATION: &str = "
-    port 0
-    unixsocket socket
-    save \"\"
-    loglevel warning
-    maxclients 64
-    latency-tracking no
-    enable-debug-command yes
-    sanitize-dump-payload yes
-    crash-memcheck-enabled no
-    client-output-buffer-limit normal 1gb 0 0
-";
 
 #[derive(Debug)]
 pub(super) struct Process {

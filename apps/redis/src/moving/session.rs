@@ -1,0 +1,173 @@
+//! [`Session`]: the session with the cluster that sends the steps of an import.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft::Instant;
+use hovercraft::client::{ClientOptions, Kind, LastError, NotExecuted, Outcome, PipelinedClient};
+use hovercraft::service::{decode, encode};
+
+use super::progress::{Error, Observer, Progress};
+use super::step::{CHECK, Position, STEP, Step};
+use crate::notice::{MAGIC, Notice};
+use crate::request::{OVERHEAD_MAX, PIECE_LEN};
+use crate::resp::Blob;
+
+/// Time after which the nodes discard the upload of a silent importer.
+const SESSION_EXPIRY: Duration = Duration::from_secs(10);
+/// Maximum time for which a step of the import waits for its reply while the cluster has no
+/// reachable leader.
+const LOST_MAX: Duration = Duration::from_secs(30);
+/// Time limit for a step of the import while a leader is reachable. Redis needs minutes to load a
+/// large file.
+const GIVE_UP: Duration = Duration::from_secs(3600);
+/// Maximum time between two calls of the `waiting` callback while a step waits for its reply.
+pub(super) const TICK: Duration = Duration::from_secs(1);
+
+/// An importer's session with the cluster. Dropping it closes the session, which discards an
+/// unfinished upload.
+#[derive(Debug)]
+pub(super) struct Session {
+    client: PipelinedClient,
+    token: u64,
+    piece_len: usize,
+    has_copy: bool,
+}
+
+impl Session {
+    /// Opens a socket and sends nothing yet.
+    pub(super) fn connect(options: &ClientOptions) -> Result<Self, Error> {
+        let options = ClientOptions {
+            session_expiry: Some(SESSION_EXPIRY),
+            give_up: GIVE_UP,
+            direct_reads: false,
+            ..options.clone()
+        };
+        Ok(Self {
+            client: PipelinedClient::connect(&options).map_err(|error| Error::Failed(error.to_string()))?,
+            token: RandomState::new().hash_one(0),
+            piece_len: options.request_max.saturating_sub(OVERHEAD_MAX).clamp(256, PIECE_LEN),
+            has_copy: false,
+        })
+    }
+
+    /// Whether the cluster held a read-only copy of a running Redis, according to its last reply.
+    pub(super) fn has_copy(&self) -> bool {
+        self.has_copy
+    }
+
+    /// Maximum number of bytes of imported data in one request to the cluster.
+    pub(super) fn piece_len(&self) -> usize {
+        self.piece_len
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.client.now()
+    }
+
+    /// Keeps the session alive, and waits for at most `timeout`.
+    pub(super) fn pause(&mut self, timeout: Duration) -> Result<(), Error> {
+        self.client.wait(timeout).map_err(socket_failed)?;
+        while self.client.poll_event().is_some() {}
+        Ok(())
+    }
+
+    /// Uploads `piece`, the part of an RDB file at the offset `sent`, and advances `sent` past it.
+    /// Reports the progress to `observer`, with `len` as the length of the whole file.
+    pub(super) fn upload(
+        &mut self,
+        sent: &mut u64,
+        len: Option<u64>,
+        piece: Vec<u8>,
+        observer: &mut dyn Observer,
+    ) -> Result<(), Error> {
+        let offset = std::mem::replace(sent, *sent + piece.len() as u64);
+        self.step(Step::Upload { offset, bytes: Blob(piece) })?;
+        observer.report(Progress::Uploading { sent: *sent, len });
+        if observer.take_interrupt() { Err(Error::Interrupted) } else { Ok(()) }
+    }
+
+    /// Has the cluster validate and load the uploaded RDB file, and returns the number of keys in
+    /// it. Calls `waiting` at least once a second until the cluster is done.
+    pub(super) fn load(
+        &mut self,
+        position: Option<Position>,
+        observer: &mut dyn Observer,
+        waiting: &mut dyn FnMut(),
+    ) -> Result<u64, Error> {
+        observer.report(Progress::Checking);
+        let keys = decode(&self.call(Kind::Read, &encode(&(CHECK, self.token)), waiting)?).map_err(|_| unreadable())?;
+        if observer.take_interrupt() {
+            return Err(Error::Interrupted);
+        }
+        observer.report(Progress::Loading { keys });
+        self.step_while(Step::Load(position), waiting).map(|_| keys)
+    }
+
+    /// Executes one step of the import. Returns the position in the source's replication stream
+    /// that the cluster has reached, or `None` if it has no copy of a source.
+    pub(super) fn step(&mut self, step: Step) -> Result<Option<Position>, Error> {
+        self.step_while(step, &mut || {})
+    }
+
+    fn step_while(&mut self, step: Step, waiting: &mut dyn FnMut()) -> Result<Option<Position>, Error> {
+        let reply = self.call(Kind::Write, &encode(&(STEP, self.token, step)), waiting)?;
+        let mut notices = Notice::parse_all(reply.strip_prefix(MAGIC).ok_or_else(unreadable)?);
+        let (_, payload) = notices.find(|(notice, _)| matches!(notice, Notice::Done { .. })).ok_or_else(unreadable)?;
+        let position: Option<Position> = decode(payload).map_err(|_| unreadable())?;
+        self.has_copy = position.is_some();
+        Ok(position)
+    }
+
+    fn call(&mut self, kind: Kind, request: &Bytes, waiting: &mut dyn FnMut()) -> Result<Bytes, Error> {
+        let ticket = self.client.submit(kind, request).map_err(|error| Error::Failed(error.to_string()))?;
+        let mut reached_at = self.now();
+        let outcome = loop {
+            let completed = self.client.wait(TICK).map_err(socket_failed)?;
+            if let Some(completion) = completed.into_iter().find(|completion| completion.ticket == ticket) {
+                break completion.outcome;
+            }
+            waiting();
+            if self.client.last_error() == LastError::NoReply {
+                reached_at = self.now();
+            } else if self.now().since(reached_at) >= LOST_MAX {
+                self.client.cancel(ticket);
+            }
+        };
+        Err(match outcome {
+            Outcome::Ok(reply) => return Ok(reply),
+            Outcome::ServiceError(why) => {
+                // A step that fails has discarded the import.
+                self.has_copy &= kind == Kind::Read;
+                Error::Failed(String::from_utf8_lossy(&why).into_owned())
+            }
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => Error::Failed(reason),
+            Outcome::NotExecuted(NotExecuted::Key(refusal)) => Error::Failed(refusal.to_string()),
+            Outcome::TooLarge { limit } => Error::Failed(format!(
+                "the nodes limit a request to {limit} bytes; use the same `limits.request_max` here"
+            )),
+            Outcome::ClusterReplaced => Error::Failed("another cluster has taken the place of this one".to_owned()),
+            Outcome::Expired => Error::Unavailable("the session with the cluster has expired".to_owned()),
+            Outcome::NotExecuted(_) | Outcome::Unknown | Outcome::ReplyGone => {
+                Error::Unavailable(format!("the cluster has not answered: {}", self.client.last_error()))
+            }
+        })
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        // If the cluster does not confirm this, the session expires.
+        _ = self.client.close(SESSION_EXPIRY / 2);
+    }
+}
+
+fn socket_failed(error: io::Error) -> Error {
+    Error::Failed(format!("the socket to the cluster has failed: {error}"))
+}
+
+fn unreadable() -> Error {
+    Error::Failed("the reply of the cluster cannot be read; use the same program as the nodes".to_owned())
+}
