@@ -13,7 +13,7 @@ use r2p2_udp::Clock;
 use rand::Rng;
 use simulator::streams::stream;
 
-use super::lab::Lab;
+use super::namespaces::Namespaces;
 use super::setup::{Host, Setup};
 
 /// Maximum rate over all clients in a round. Bounds memory and the time for the check.
@@ -29,7 +29,7 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
     let (seed, options) = (setup.seed, options.clone());
     let options = move |number: u64| {
         let explain = |error| io::Error::other(format!("cannot enter its namespace: {error}"));
-        Lab::move_thread(Host::Clients).map_err(explain)?;
+        Namespaces::move_thread(Host::Clients).map_err(explain)?;
         // Client 0 sends the final reads, which must not time out early.
         let short_timeout = Duration::from_millis(stream(seed, "client", number).random_range(300..3_000));
         Ok(ClientOptions {

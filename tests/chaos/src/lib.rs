@@ -6,12 +6,13 @@
 //! - [`schedule`]: the faults and their times, a pure function of seed and round.
 //! - [`links`]: datagram loss as nftables rules.
 //! - [`guard`]: limits for faults, so that they do not exceed what the cluster must survive.
-//! - [`lab`]: namespaces, bridge, packet filters and delays.
+//! - [`namespaces`]: network namespaces, bridge, packet filters and delays.
 //! - [`process`] and [`group`]: a process with its log, and all processes of the cluster.
 //! - [`clients`]: the load.
-//! - [`run`]: the rounds. Its parts are `faults` (injects the schedule), `operating` (operator
-//!   commands and supervision), `rest` (the wait for a stable cluster after the faults) and `watch`
-//!   (current members and leader).
+//! - [`plan`]: the parameters of a run.
+//! - [`run`]: the rounds. Its parts are `faults` (injects the schedule), `supervisor` (operator
+//!   commands and restarts) and `stability` (the checks after the faults). They act on the
+//!   `testbed`, which learns the current members and leader from `watch`.
 //! - [`leaders`]: the leader of each term, and whether a fault explains each change.
 //! - [`report`]: the result of a run.
 //!
@@ -31,16 +32,18 @@ pub mod clients;
 mod faults;
 pub mod group;
 pub mod guard;
-pub mod lab;
 pub mod leaders;
 pub mod links;
-mod operating;
+pub mod namespaces;
+pub mod plan;
 pub mod process;
 pub mod report;
-mod rest;
 pub mod run;
 pub mod schedule;
 pub mod setup;
+mod stability;
+mod supervisor;
+mod testbed;
 mod watch;
 
 /// Exit code of `chaos` if namespaces are not permitted or tools are missing. 77 is the customary

@@ -78,7 +78,7 @@ impl Delays {
 
 /// Network namespaces of the hosts. Works only inside the enclosing namespace.
 #[derive(Debug)]
-pub struct Lab {
+pub struct Namespaces {
     /// Mechanism for delays that this kernel provides.
     pub delays: Delays,
     network: Network,
@@ -86,7 +86,7 @@ pub struct Lab {
     addresses: BTreeMap<Host, Ipv4Addr>,
 }
 
-impl Lab {
+impl Namespaces {
     /// Creates the bridge and a namespace for each host.
     ///
     /// # Errors
@@ -98,30 +98,30 @@ impl Lab {
             "ip link add {INTERFACE} type bridge mcast_snooping 0 && ip addr add {OPERATOR}/16 dev {INTERFACE} && ip link set {INTERFACE} up"
         ))?;
         let addresses = hosts.iter().map(|host| (*host, address(*host))).collect();
-        let mut lab = Self { delays: Delays::None, network, addresses };
+        let mut namespaces = Self { delays: Delays::None, network, addresses };
         // A bridge takes the lowest hardware address of its ports unless it has one of its own.
         sh(&format!(
             "ip link set {INTERFACE} address 02:00:00:00:00:01 && touch {HOSTS} && mount --bind {HOSTS} /etc/hosts"
         ))?;
-        lab.write_names()?;
+        namespaces.write_names()?;
         for host in hosts {
             add_namespace(&host.name())?;
             if (network, *host) == (Network::Nat, Host::Clients) {
                 // Behind a symmetric NAT, replies to requests through a gateway cannot arrive.
-                lab.add_nat(if hosts.contains(&Host::Gateway) { "" } else { "fully-random" })?;
+                namespaces.add_nat(if hosts.contains(&Host::Gateway) { "" } else { "fully-random" })?;
             } else {
-                lab.plug(&host.name(), address(*host))?;
+                namespaces.plug(&host.name(), address(*host))?;
             }
         }
         for delays in [Delays::Netem, Delays::Slow] {
-            lab.delays = delays;
-            if lab.add_delay(hosts[0], Duration::from_millis(1)).is_ok() {
-                lab.remove_delay(hosts[0])?;
-                return Ok(lab);
+            namespaces.delays = delays;
+            if namespaces.add_delay(hosts[0], Duration::from_millis(1)).is_ok() {
+                namespaces.remove_delay(hosts[0])?;
+                return Ok(namespaces);
             }
         }
-        lab.delays = Delays::None;
-        Ok(lab)
+        namespaces.delays = Delays::None;
+        Ok(namespaces)
     }
 
     /// Connects a namespace to the bridge. It also gets the IPv6 address fd77::N, where N is the

@@ -8,7 +8,7 @@ use std::process::ExitStatus;
 use hovercraft_commands::processes::{self, Role};
 use r2p2::Instant;
 
-use super::lab::Lab;
+use super::namespaces::Namespaces;
 use super::setup::Host;
 
 /// Number of log lines to show for a process that has ended.
@@ -71,7 +71,7 @@ impl Process {
     /// # Errors
     /// If the process cannot be started.
     pub fn start(&mut self, program: &Path, config: &Path, options: &[&str]) -> io::Result<()> {
-        let mut command = processes::wrapped(&Lab::enter(self.host), program);
+        let mut command = processes::wrapped(&Namespaces::enter(self.host), program);
         command.args(self.role.arguments(config)).args(options);
         // Without a log the process would run, and the checks of its log would pass on nothing.
         File::options().create(true).append(true).open(self.role.log(&self.directory))?;

@@ -11,9 +11,9 @@ use hovercraft_core::membership::MemberRole;
 use super::group::{Ended, Node};
 use super::guard::View;
 use super::report::FaultResult;
-use super::run::Chaos;
 use super::schedule::{Kind, Target};
 use super::setup::Host;
+use super::testbed::Testbed;
 
 /// Time limit of a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,57 +23,98 @@ const RESTART_AFTER: Duration = Duration::from_millis(200);
 const CONFIRMATION: Duration = Duration::from_millis(50);
 
 /// A running `hovercraft cluster` command.
-pub(super) struct Job {
-    pub(super) kind: Kind,
-    pub(super) child: Child,
-    pub(super) what: String,
+struct Job {
+    kind: Kind,
+    child: Child,
+    what: String,
     /// Node that the command removes.
-    pub(super) leaving: Option<u16>,
+    leaving: Option<u16>,
 }
 
 /// A replacement in progress: one node joins, then another one is removed.
-pub(super) struct Replacement {
-    pub(super) new_node: u16,
-    pub(super) old_node: u16,
+struct Replacement {
+    new_node: u16,
+    old_node: u16,
 }
 
-impl Chaos {
-    pub(super) fn transfer(&mut self, to: Option<Target>) -> io::Result<Option<FaultResult>> {
-        let Some(target) = to else { return self.command(Kind::Transfer, &["transfer"], None) };
-        let Some(id) = self.resolve(target) else { return Ok(Some(FaultResult::Skipped)) };
-        self.command(Kind::Transfer, &["transfer", &id.to_string()], None)
+/// The operator's commands and the replacement that are in progress.
+#[derive(Default)]
+pub(super) struct Supervisor {
+    jobs: Vec<Job>,
+    replacement: Option<Replacement>,
+}
+
+impl Supervisor {
+    /// Whether no command runs, and no replacement is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        self.jobs.is_empty() && self.replacement.is_none()
     }
 
-    pub(super) fn replace(&mut self, target: Target, announced: bool) -> io::Result<Option<FaultResult>> {
+    pub(super) fn abandon_replacement(&mut self) {
+        self.replacement = None;
+    }
+
+    /// Restarts processes, collects the results of commands, and advances the replacement.
+    pub(super) fn turn(&mut self, testbed: &mut Testbed) -> io::Result<()> {
+        self.supervise(testbed)?;
+        self.poll_jobs(testbed)?;
+        self.continue_replacement(testbed)
+    }
+
+    /// State that decides which nodes may lose their data now. `None` if the members or the leader
+    /// are unknown.
+    pub(super) fn view(&self, testbed: &Testbed) -> Option<View> {
+        let report = testbed.watch.known()?;
+        let membership = &report.membership;
+        report.leader?;
+        let voters = membership.incoming().count().min(membership.outgoing().count());
+        let leaving = self.jobs.iter().filter(|job| job.leaving.is_some()).count();
+        let lost = testbed.group.nodes.iter().filter(|node| node.lost.is_some()).count();
+        Some(View { voters, leaving, lost })
+    }
+
+    pub(super) fn transfer(&mut self, testbed: &mut Testbed, to: Option<Target>) -> io::Result<Option<FaultResult>> {
+        let Some(target) = to else { return self.command(testbed, Kind::Transfer, &["transfer"], None) };
+        let Some(id) = testbed.resolve(target) else { return Ok(Some(FaultResult::Skipped)) };
+        self.command(testbed, Kind::Transfer, &["transfer", &id.to_string()], None)
+    }
+
+    pub(super) fn replace(
+        &mut self,
+        testbed: &mut Testbed,
+        target: Target,
+        announced: bool,
+    ) -> io::Result<Option<FaultResult>> {
         let idle = |node: &&Node| !node.wanted && !node.leaving;
-        let new_node = self.group.nodes.iter().find(idle).map(|node| node.id);
-        let old_node = self.resolve(target).filter(|id| !self.group.nodes[usize::from(*id) - 1].leaving);
+        let new_node = testbed.group.nodes.iter().find(idle).map(|node| node.id);
+        let old_node = testbed.resolve(target).filter(|id| !testbed.group.nodes[usize::from(*id) - 1].leaving);
         let (Some(new_node), Some(old_node), None) = (new_node, old_node, &self.replacement) else {
             return Ok(Some(FaultResult::Skipped));
         };
-        self.note(&format!("replace n{old_node} by n{new_node}"));
+        testbed.note(&format!("replace n{old_node} by n{new_node}"));
         if announced {
-            self.command(Kind::Replace, &["add", &new_node.to_string()], None)?;
+            self.command(testbed, Kind::Replace, &["add", &new_node.to_string()], None)?;
         }
-        self.group.wipe(new_node)?;
-        self.mark_as_lost(new_node);
-        let node = self.group.node(new_node);
+        testbed.group.wipe(new_node)?;
+        testbed.mark_as_lost(new_node);
+        let node = testbed.group.node(new_node);
         node.wanted = true;
         self.replacement = Some(Replacement { new_node, old_node });
         Ok(None)
     }
 
-    pub(super) fn continue_replacement(&mut self) -> io::Result<()> {
+    fn continue_replacement(&mut self, testbed: &mut Testbed) -> io::Result<()> {
         let Some(replacement) = &self.replacement else { return Ok(()) };
         let (new_node, old_node) = (replacement.new_node, replacement.old_node);
-        if self.group.node(new_node).lost.is_none() && self.group.node(new_node).wanted {
-            let may_leave = self.view().is_some_and(View::may_remove_one) && self.group.node(old_node).lost.is_none();
+        if testbed.group.node(new_node).lost.is_none() && testbed.group.node(new_node).wanted {
+            let may_leave =
+                self.view(testbed).is_some_and(View::may_remove_one) && testbed.group.node(old_node).lost.is_none();
             self.replacement = None;
             if may_leave {
-                self.group.node(old_node).leaving = true;
-                self.command(Kind::Replace, &["remove", &old_node.to_string()], Some(old_node))?;
+                testbed.group.node(old_node).leaving = true;
+                self.command(testbed, Kind::Replace, &["remove", &old_node.to_string()], Some(old_node))?;
             } else {
-                self.report.fault(Kind::Replace, FaultResult::Skipped);
+                testbed.report.fault(Kind::Replace, FaultResult::Skipped);
             }
         }
         Ok(())
@@ -82,20 +123,21 @@ impl Chaos {
     /// Starts a `hovercraft cluster` command.
     pub(super) fn command(
         &mut self,
+        testbed: &mut Testbed,
         kind: Kind,
         words: &[&str],
         leaving: Option<u16>,
     ) -> io::Result<Option<FaultResult>> {
         let what = words.join(" ");
-        self.note(&format!("cluster {what}"));
-        let mut command = Command::new(&self.plan.program);
+        testbed.note(&format!("cluster {what}"));
+        let mut command = Command::new(&testbed.plan.program);
         command.arg("cluster").args(words).args(["--timeout", &COMMAND_TIMEOUT.as_secs().to_string(), "--config"]);
-        command.arg(self.group.config()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.arg(testbed.group.config()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         self.jobs.push(Job { kind, child: command.spawn()?, what, leaving });
         Ok(None)
     }
 
-    pub(super) fn poll_jobs(&mut self) -> io::Result<()> {
+    fn poll_jobs(&mut self, testbed: &mut Testbed) -> io::Result<()> {
         for at in (0..self.jobs.len()).rev() {
             if self.jobs[at].child.try_wait()?.is_none() {
                 continue;
@@ -104,12 +146,12 @@ impl Chaos {
             let output = job.child.wait_with_output()?;
             let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ");
             match output.status.code() {
-                Some(0) => self.report.fault(job.kind, FaultResult::Done),
+                Some(0) => testbed.report.fault(job.kind, FaultResult::Done),
                 Some(1) if !said.contains("panicked") => {
-                    self.report.fault(job.kind, FaultResult::Refused);
-                    self.note(&format!("cluster {}: {said}", job.what));
+                    testbed.report.fault(job.kind, FaultResult::Refused);
+                    testbed.note(&format!("cluster {}: {said}", job.what));
                 }
-                _ => self.violation(format!("`hovercraft cluster {}` {}: {said}", job.what, output.status)),
+                _ => testbed.violation(format!("`hovercraft cluster {}` {}: {said}", job.what, output.status)),
             }
         }
         Ok(())
@@ -117,21 +159,21 @@ impl Chaos {
 
     /// Handles processes that have ended, starts nodes that should run, and updates which nodes
     /// have lost their state.
-    pub(super) fn supervise(&mut self) -> io::Result<()> {
+    fn supervise(&self, testbed: &mut Testbed) -> io::Result<()> {
         // A removal or a leader transfer may change the leader.
         if self.replacement.is_some() || self.jobs.iter().any(|job| job.kind != Kind::Snapshot) {
-            self.report.leaders.expect(self.clock.now());
+            testbed.report.leaders.expect(testbed.clock.now());
         }
-        for ended in self.group.ended() {
-            self.has_ended(ended)?;
+        for ended in testbed.group.ended() {
+            has_ended(testbed, ended)?;
         }
-        let now = self.clock.now();
-        for host in self.group.start_wanted(now)? {
-            self.note(&format!("start {}", host.name()));
+        let now = testbed.clock.now();
+        for host in testbed.group.start_wanted(now)? {
+            testbed.note(&format!("start {}", host.name()));
         }
-        let Some(report) = self.watch.known() else { return Ok(()) };
+        let Some(report) = testbed.watch.known() else { return Ok(()) };
         for (member, state) in &report.membership.members {
-            let Some(node) = self.group.nodes.iter_mut().find(|node| node.id == member.node().0) else { continue };
+            let Some(node) = testbed.group.nodes.iter_mut().find(|node| node.id == member.node().0) else { continue };
             let incarnation = member.incarnation().0;
             if state.role != MemberRole::Voter || node.lost.is_some_and(|lost| incarnation <= lost) {
                 continue;
@@ -140,47 +182,47 @@ impl Chaos {
                 // This incarnation may have been killed after it became a voter. Only the running
                 // process can confirm its own incarnation.
                 let address =
-                    self.options.nodes.iter().find(|(id, _)| *id == member.node()).map(|(_, address)| *address);
-                let status = address.map(|address| self.operator.status(address, CONFIRMATION));
+                    testbed.options.nodes.iter().find(|(id, _)| *id == member.node()).map(|(_, address)| *address);
+                let status = address.map(|address| testbed.operator.status(address, CONFIRMATION));
                 if !status.is_some_and(|status| status.is_ok_and(|status| status.incarnation == incarnation)) {
                     continue;
                 }
                 (node.lost, node.was_removed) = (None, false);
                 node.incarnation = incarnation;
                 let line = format!("n{} is a voter as incarnation {incarnation}", node.id);
-                self.note(&line);
+                testbed.note(&line);
                 continue;
             }
             node.incarnation = node.incarnation.max(incarnation);
         }
         Ok(())
     }
+}
 
-    fn has_ended(&mut self, ended: Ended) -> io::Result<()> {
-        let Ended { host, status, log_tail } = ended;
-        let not_before = self.clock.now() + RESTART_AFTER;
-        if let Some(process) = self.group.process(host) {
-            process.not_before = not_before;
-            // A process that has just started does not handle SIGTERM yet, and is ended by it.
-            let as_asked = status.success() || status.signal() == Some(libc::SIGTERM);
-            if std::mem::take(&mut process.stopping) && as_asked {
-                return Ok(());
-            }
-        }
-        let Host::Node(id) = host else {
-            self.violation(format!("{} ended unexpectedly ({status}):\n{log_tail}", host.name()));
+fn has_ended(testbed: &mut Testbed, ended: Ended) -> io::Result<()> {
+    let Ended { host, status, log_tail } = ended;
+    let not_before = testbed.clock.now() + RESTART_AFTER;
+    if let Some(process) = testbed.group.process(host) {
+        process.not_before = not_before;
+        // A process that has just started does not handle SIGTERM yet, and is ended by it.
+        let as_asked = status.success() || status.signal() == Some(libc::SIGTERM);
+        if std::mem::take(&mut process.stopping) && as_asked {
             return Ok(());
-        };
-        let node = self.group.node(id);
-        if node.leaving && log_tail.contains("removed") {
-            (node.wanted, node.leaving, node.was_removed) = (false, false, true);
-            // A later node with this id starts without any state.
-            let incarnation = node.incarnation;
-            node.lost = Some(node.lost.unwrap_or(incarnation));
-            self.note(&format!("n{id} was removed and has ended"));
-        } else {
-            self.violation(format!("n{id} ended unexpectedly ({status}):\n{log_tail}"));
         }
-        Ok(())
     }
+    let Host::Node(id) = host else {
+        testbed.violation(format!("{} ended unexpectedly ({status}):\n{log_tail}", host.name()));
+        return Ok(());
+    };
+    let node = testbed.group.node(id);
+    if node.leaving && log_tail.contains("removed") {
+        (node.wanted, node.leaving, node.was_removed) = (false, false, true);
+        // A later node with this id starts without any state.
+        let incarnation = node.incarnation;
+        node.lost = Some(node.lost.unwrap_or(incarnation));
+        testbed.note(&format!("n{id} was removed and has ended"));
+    } else {
+        testbed.violation(format!("n{id} ended unexpectedly ({status}):\n{log_tail}"));
+    }
+    Ok(())
 }

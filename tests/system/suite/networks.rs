@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-use ::chaos::lab::{HOSTS, Lab, namespace_command, sh};
+use ::chaos::namespaces::{HOSTS, Namespaces, namespace_command, sh};
 use ::chaos::process::Process;
 use ::chaos::setup::{Host, Network, OPERATOR};
 use hovercraft_cli::kv::Request;
@@ -38,7 +38,7 @@ fn all_addresses_change_under_load_and_a_name_server_follows() {
     let load = load();
     for host in NODES.into_iter().chain([Host::Clients]) {
         load.answered(100);
-        let at = format!("{}:7400", site.lab.move_host(host).unwrap());
+        let at = format!("{}:7400", site.namespaces.move_host(host).unwrap());
         signal(server.id(), libc::SIGHUP);
         until("the membership has the new address", || host == Host::Clients || members().contains(&at));
     }
@@ -71,7 +71,7 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     };
     until("the status shows the copies", copies_are_shown);
     for role in [Host::Gateway, Host::Aggregator] {
-        site.lab.move_host(role).unwrap();
+        site.namespaces.move_host(role).unwrap();
     }
     for (role, name) in [(0, "aggregator.appends_forwarded"), (1, "gateway.feedback_accepted")] {
         let mut first = None;
@@ -111,7 +111,7 @@ fn members_find_each_other_by_the_names_in_the_membership() {
     load.answered(100);
     // Node 2 stays unplugged until it has moved too.
     sh("ip link set v-n2 down").unwrap();
-    NODES[..2].iter().for_each(|host| _ = site.lab.move_host(*host).unwrap());
+    NODES[..2].iter().for_each(|host| _ = site.namespaces.move_host(*host).unwrap());
     load.answered(100);
     load.finish();
 }
@@ -211,7 +211,7 @@ fn up_works_without_any_multicast_route() {
 
 /// Hosts in namespaces, and their processes.
 struct Site {
-    lab: Lab,
+    namespaces: Namespaces,
     processes: Vec<Process>,
     has_begun: bool,
 }
@@ -224,9 +224,9 @@ impl Site {
         if std::env::var_os(INSIDE).is_some() {
             let roles = [Host::Gateway, Host::Aggregator].into_iter().filter(|_| network == Network::NoMulticast);
             let hosts: Vec<Host> = NODES.into_iter().chain(roles).chain([Host::Clients]).collect();
-            let lab = Lab::new(&hosts, network).unwrap();
+            let namespaces = Namespaces::new(&hosts, network).unwrap();
             create_cluster(Path::new("/run/key")).unwrap();
-            return Some(Self { lab, processes: Vec::new(), has_begun: false });
+            return Some(Self { namespaces, processes: Vec::new(), has_begun: false });
         }
         let words = prerequisites::check("namespaces", namespace_command())?;
         let mut again = Command::new(&words[0]);
@@ -290,7 +290,9 @@ fn has_ipv6() -> bool {
 
 /// Runs `work` on the host of the clients. Its threads and processes stay there.
 fn on_clients<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    thread::scope(|scope| scope.spawn(|| Lab::move_thread(Host::Clients).map(|()| work())).join().unwrap().unwrap())
+    thread::scope(|scope| {
+        scope.spawn(|| Namespaces::move_thread(Host::Clients).map(|()| work())).join().unwrap().unwrap()
+    })
 }
 
 fn client_options() -> ClientOptions {

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use chaos::run::{self, Plan};
+use chaos::plan::Plan;
 use chaos::schedule::Kind;
 use chaos::setup::{Datapaths, Network, Overrides, Setup};
-use chaos::{SKIPPED, lab};
+use chaos::{SKIPPED, namespaces, run};
 use clap::Parser;
 use hovercraft_core::Mode;
 use hovercraft_runtime::config::{Durability, FanOut};
@@ -138,7 +138,7 @@ fn outside(args: &Args) -> io::Result<ExitCode> {
     let path = std::env::join_paths(folders).map_err(io::Error::other)?;
     // SAFETY: no other thread runs yet.
     unsafe { std::env::set_var("PATH", path) };
-    let words = match lab::namespace_command() {
+    let words = match namespaces::namespace_command() {
         Ok(words) => words,
         Err(why) => {
             eprintln!("chaos skipped: {why}");
