@@ -24,14 +24,13 @@ use std::io::{self, Read, Write};
 use r2p2::Instant;
 
 use super::numbering::Numbering;
-use super::replicated::Replicated;
 use super::unacknowledged::Unacknowledged;
 use crate::id::LogIndex;
 use crate::log::settings::Settings;
 use crate::panics::catch;
 use crate::restore::{RestoreError, array, read_error, read_exactly};
 use crate::service::table::scope;
-use crate::service::{AgreedClock, Machine, PartitionTokens, SnapshotView, Timers, UnixTime};
+use crate::service::{AgreedClock, Descriptor, Machine, PartitionTokens, SnapshotView, Timers, UnixTime};
 use crate::session::fields::{FieldReader, write_u64s};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
@@ -185,12 +184,12 @@ impl Head {
     /// Reads the header of a snapshot, up to where the service's state begins. The caller has
     /// already read the format `version`. It is safe to call with arbitrary bytes.
     ///
-    /// Fails if the snapshot's last log index is below `applied_min`. Also fails if the service in
-    /// `replicated` cannot execute the snapshot's service version.
+    /// Fails if the snapshot's last log index is below `applied_min`. Also fails if `check_fit`
+    /// refuses the snapshot's service version.
     pub(super) fn read(
         (version, from): (u16, &mut dyn Read),
         applied_min: LogIndex,
-        replicated: &Replicated,
+        check_fit: impl FnOnce(&Descriptor) -> Result<(), RestoreError>,
     ) -> Result<Self, RestoreError> {
         use SnapshotError as Bad;
         if version != VERSION {
@@ -208,7 +207,7 @@ impl Head {
         }
         let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?);
         let settings = settings.ok_or(Bad::Damaged("the settings cannot be read"))?;
-        replicated.check_fit(&settings.service)?;
+        check_fit(&settings.service)?;
         let sessions = stream_section(from, SECTION_SESSIONS, |from| SessionTable::read(settings.sessions, from))?;
         let (clock, timers, unacknowledged) = stream_section(from, SECTION_PENDING, read_pending)?;
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);

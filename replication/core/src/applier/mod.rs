@@ -887,7 +887,7 @@ impl Applier {
         (version, from): (u16, &mut dyn Read),
     ) -> Result<(), RestoreError> {
         assert!(!self.health.is_broken(), "an applier cannot go on after an error");
-        let head = Head::read((version, from), self.applied(), &self.replicated)?;
+        let head = Head::read((version, from), self.applied(), |service| self.replicated.check_fit(service))?;
         let recount_tables = stream::recounter(&tables, &self.tables);
         // The node core takes checkpoints only for a service whose tables have grown.
         self.table_growth += u64::from(!tables.is_empty());

@@ -829,7 +829,8 @@ mod tests {
         Box::new(original.freeze((0, 0))).write(&mut bytes).unwrap();
         let from = &mut &bytes[..];
         let (tables, version) = frozen::read_tables(from, &Default::default()).unwrap();
-        restored.restore(Head::read((version, from), 0, &original).unwrap(), (tables, from)).unwrap();
+        let head = Head::read((version, from), 0, |service| original.check_fit(service)).unwrap();
+        restored.restore(head, (tables, from)).unwrap();
         assert_eq!((restored.digest(), restored.apply_report()), (original.digest(), original.apply_report()));
         assert!(restored.apply_report().has_messages && restored.apply_report().due == DUE && restored.check().is_ok());
         restored.reset().unwrap();

@@ -6,7 +6,7 @@ use r2p2::wire::{BUNDLE_MAX, ClientKey, Extensions, Items, Mark, Session};
 use r2p2::{Address, Digest, DigestKey, Instant};
 
 use crate::id::NodeId;
-use crate::log::settings::Settings;
+use crate::log::settings::{SEQ_WINDOW_MAX, Settings};
 use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
 pub use crate::storage::ENTRY_LEN;
@@ -407,7 +407,7 @@ const OVER_QUOTA_BIT: u32 = 1 << 27;
 
 /// Maximum amount by which the sequence number of a bundle (a request with several operations) may
 /// exceed the first unacknowledged sequence number of its session.
-pub(crate) const BUNDLE_DISTANCE_MAX: u64 = 1 << 13;
+pub(crate) const BUNDLE_DISTANCE_MAX: u64 = SEQ_WINDOW_MAX;
 
 const _: () = assert!(3u64.pow(BUNDLE_MAX as u32).checked_mul(BUNDLE_DISTANCE_MAX + 1).is_some());
 

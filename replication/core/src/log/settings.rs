@@ -440,7 +440,7 @@ const KEYS: [Key; 7] = [
 
 /// Upper bound on [`SessionLimits::seq_window`]. With a wider window, a log entry with several
 /// operations could not encode the client's first unacknowledged sequence number.
-const SEQ_WINDOW_MAX: u64 = super::entry::BUNDLE_DISTANCE_MAX;
+pub(super) const SEQ_WINDOW_MAX: u64 = 1 << 13;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct SettingsMessage {

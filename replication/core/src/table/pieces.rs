@@ -7,14 +7,10 @@
 //! memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read, Write};
-use std::sync::Arc;
+use std::io::{self, Write};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use siphasher::sip128::SipHasher13;
-
-use super::Version;
-use super::saved::Saved;
 
 /// Minimum and maximum size of a piece in bytes. The average is about 12 KiB.
 const PIECE_LEN: std::ops::Range<usize> = 4 << 10..48 << 10;
@@ -133,38 +129,6 @@ fn first_piece_len(bytes: &[u8]) -> usize {
         *at >= PIECE_LEN.start && hash.leading_zeros() >= BOUNDARY_BITS
     });
     end.unwrap_or(bytes.len())
-}
-
-/// Reads the pieces of a checkpoint as one stream. After an error, [`Store::check`](super::Store::check)
-/// returns its cause.
-pub(crate) struct PieceReader {
-    /// Declared before `saved`, which holds the file, so that it is dropped first.
-    version: Arc<dyn Version>,
-    saved: Arc<Saved>,
-    next: usize,
-    piece: Bytes,
-}
-
-impl PieceReader {
-    /// Starts to read `saved`, which must be the latest checkpoint in its file.
-    pub(super) fn new(saved: Arc<Saved>) -> Self {
-        Self { version: saved.file().engine().version(), saved, next: 0, piece: Bytes::new() }
-    }
-}
-
-impl Read for PieceReader {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let record = self.saved.record();
-        if self.piece.is_empty() && self.next < record.pieces().len() {
-            let piece = record.piece(&*self.version, self.next);
-            self.piece = piece.map_err(|error| io::Error::other(self.saved.file().fail(&error)))?;
-            self.next += 1;
-        }
-
-        let len = to.len().min(self.piece.len());
-        self.piece.copy_to_slice(&mut to[..len]);
-        Ok(len)
-    }
 }
 
 #[cfg(test)]

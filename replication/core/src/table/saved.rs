@@ -1,9 +1,12 @@
-//! One checkpoint in its file: [`Saved`].
+//! One checkpoint in its file: [`Saved`], and the [`PieceReader`] of its state outside the tables.
 
+use std::io::{self, Read};
 use std::sync::Arc;
 
-use super::ByteTable;
+use bytes::{Buf, Bytes};
+
 use super::record::Record;
+use super::{ByteTable, Version};
 use crate::service::table::file::{Base, TableFile};
 use crate::service::table::layers::Layers;
 
@@ -37,5 +40,37 @@ impl Saved {
     pub(super) fn tables(&self) -> Vec<ByteTable> {
         let table = |&(id, totals): &(_, _)| ByteTable::of(Layers::stored(Base::new(&self.file, id), totals));
         self.record.tables().iter().map(table).collect()
+    }
+}
+
+/// Reads the pieces of a checkpoint as one stream. After an error, [`Store::check`](super::Store::check)
+/// returns its cause.
+pub(crate) struct PieceReader {
+    /// Declared before `saved`, which holds the file, so that it is dropped first.
+    version: Arc<dyn Version>,
+    saved: Arc<Saved>,
+    next: usize,
+    piece: Bytes,
+}
+
+impl PieceReader {
+    /// Starts to read `saved`, which must be the latest checkpoint in its file.
+    pub(super) fn new(saved: Arc<Saved>) -> Self {
+        Self { version: saved.file().engine().version(), saved, next: 0, piece: Bytes::new() }
+    }
+}
+
+impl Read for PieceReader {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let record = self.saved.record();
+        if self.piece.is_empty() && self.next < record.pieces().len() {
+            let piece = record.piece(&*self.version, self.next);
+            self.piece = piece.map_err(|error| io::Error::other(self.saved.file().fail(&error)))?;
+            self.next += 1;
+        }
+
+        let len = to.len().min(self.piece.len());
+        self.piece.copy_to_slice(&mut to[..len]);
+        Ok(len)
     }
 }

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use bytes::Bytes;
 
 use super::import::Import;
-use super::pieces::{PieceReader, PieceWriter};
+use super::pieces::PieceWriter;
 use super::record::Record;
-use super::saved::Saved;
+use super::saved::{PieceReader, Saved};
 use super::stream::Image;
 use super::view::{Export, Step, View};
 use super::{Batch, ByteTable, EngineFiles, TableId};

@@ -2,41 +2,16 @@
 //! the type asks for.
 
 use std::any::type_name;
-use std::fmt;
 use std::hash::{Hash, Hasher};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::de::value::{StrDeserializer, U32Deserializer};
 use serde::de::{DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
 
+use super::refused::Refused;
 use super::tracer::{CompoundId, Content, Goal, Layout, Tracer, Way};
 use crate::service::schema::Primitive;
 use crate::service::table::{TYPE_NAME, scope};
-
-/// The error that ends one trial deserialization (a pass). It keeps only the name of a missing
-/// field.
-#[derive(Debug, thiserror::Error)]
-#[error("a made-up value was refused")]
-pub(super) struct Refused(Option<&'static str>);
-
-impl Refused {
-    pub(super) const VALUE: Self = Self(None);
-
-    /// Name of the field that a struct has reported as missing, because it has no default. `None`
-    /// for other errors.
-    pub(super) fn missing(&self) -> Option<&'static str> {
-        self.0
-    }
-}
-
-impl serde::de::Error for Refused {
-    fn custom<T: fmt::Display>(_: T) -> Self {
-        Self::VALUE
-    }
-
-    fn missing_field(field: &'static str) -> Self {
-        Self(Some(field))
-    }
-}
 
 type Traced<T> = Result<T, Refused>;
 
@@ -48,8 +23,20 @@ pub(super) struct At<'a> {
 }
 
 impl<'a> At<'a> {
-    pub(super) fn new(tracer: &'a mut Tracer, way: Way<'a>) -> Self {
-        Self { tracer, way }
+    /// Lets `run` deserialize a generated value at one position (a field, an element or the root)
+    /// of the type being traced. Records what the result reveals about that type.
+    pub(super) fn enter<T>(tracer: &mut Tracer, way: Way<'_>, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
+        let inner = tracer.begin(way)?;
+
+        // A conversion may panic on a made-up value instead of returning an error.
+        let value = catch_unwind(AssertUnwindSafe(|| run(At { tracer, way: inner })));
+        if value.is_err() {
+            tracer.note_panic(way.slot);
+        }
+        let value = value.unwrap_or(Err(Refused::VALUE));
+
+        tracer.finish(way, value.is_ok())?;
+        value
     }
 
     /// Records that the value being deserialized has a compound type, such as a struct or an enum,
@@ -211,7 +198,7 @@ impl Parts<'_> {
     fn enter<T>(&mut self, position: usize, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
         let slot = self.tracer.slot(self.id, position).ok_or(Refused::VALUE)?;
         let route = self.way.route.and_then(|route| route.strip_prefix(&[position]));
-        self.tracer.enter(Way { slot, route, ..self.way }, run)
+        At::enter(self.tracer, Way { slot, route, ..self.way }, run)
     }
 
     /// Number of items to generate for an option, a list or a map in a trial deserialization. It is

@@ -11,6 +11,7 @@
 //! The result depends only on the type, so every node finds the same schema.
 
 mod deserializer;
+mod refused;
 mod samples;
 mod tracer;
 
@@ -21,6 +22,7 @@ use crate::panics::catch;
 use crate::service::Message;
 use crate::service::codec::without_paths;
 use crate::service::table::TableType;
+use deserializer::At;
 use tracer::{Goal, Tracer};
 
 pub(super) use samples::TEXTS;
@@ -74,7 +76,9 @@ pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(Sh
 fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
     let passes = tracer.routes().into_iter().flat_map(|route| [(route.clone(), true), (route, false)]);
     passes.filter_map(|((route, place), is_empty)| {
-        Some((tracer.pursue(&route, Goal::Sample { is_empty }, |at| T::deserialize(at))?, place))
+        let goal = Goal::Sample { is_empty };
+        let sample = tracer.pursue(&route, goal, |tracer, way| At::enter(tracer, way, |at| T::deserialize(at)))?;
+        Some((sample, place))
     })
 }
 
@@ -85,7 +89,7 @@ pub(super) fn text<T: DeserializeOwned>() -> Schema {
 
 fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
     let mut tracer = Tracer::new(is_text);
-    tracer.explore(&|at| T::deserialize(at).map(drop));
+    tracer.explore(&|tracer, way| At::enter(tracer, way, |at| T::deserialize(at).map(drop)));
     tracer
 }
 

@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::deserializer::{At, Refused};
+use super::refused::Refused;
 use super::samples::{Sample, VARIATIONS_MAX};
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
 use crate::service::table::TableType;
@@ -190,7 +189,7 @@ impl Tracer {
 
     /// Discovers all fields, elements and variants of a type by deserializing it repeatedly from
     /// generated input. `run` performs one such deserialization.
-    pub(super) fn explore(&mut self, run: &dyn Fn(At<'_>) -> Result<(), Refused>) {
+    pub(super) fn explore(&mut self, run: &dyn Fn(&mut Self, Way<'_>) -> Result<(), Refused>) {
         self.pursue(&[], Goal::Reach, run);
         let mut id = 0;
         while let Some(Compound { layout, identities, .. }) = self.compounds.get(id) {
@@ -216,11 +215,11 @@ impl Tracer {
         &mut self,
         route: &[usize],
         goal: Goal,
-        run: impl Fn(At<'_>) -> Result<T, Refused>,
+        run: impl Fn(&mut Self, Way<'_>) -> Result<T, Refused>,
     ) -> Option<T> {
         loop {
             self.pass = Pass { goal, ..Pass::default() };
-            let value = self.enter(Way { slot: ROOT, route: Some(route), variation: 0 }, &run);
+            let value = run(self, Way { slot: ROOT, route: Some(route), variation: 0 });
             // Each retry uses up a variation of some slot, so the loop ends.
             if self.pass.end != Some(End::Retry) {
                 return value.ok();
@@ -228,23 +227,9 @@ impl Tracer {
         }
     }
 
-    /// Lets `run` deserialize a generated value at one position (a field, an element or the root)
-    /// of the type being traced. Records what the result reveals about that type.
-    pub(super) fn enter<T>(
-        &mut self,
-        way: Way<'_>,
-        run: impl FnOnce(At<'_>) -> Result<T, Refused>,
-    ) -> Result<T, Refused> {
-        let inner = self.begin(way)?;
-        // A conversion may panic on a made-up value instead of returning an error.
-        let value = catch_unwind(AssertUnwindSafe(|| run(At::new(self, inner))));
-        self.slots[way.slot].panics += u32::from(value.is_err());
-        let value = value.unwrap_or(Err(Refused::VALUE));
-        self.finish(way, value.is_ok())?;
-        value
-    }
-
-    fn begin<'a>(&mut self, way: Way<'a>) -> Result<Way<'a>, Refused> {
+    /// Enters the slot of `way`, and returns the way for the value in it. After a success, the
+    /// caller must [`finish`](Self::finish) the slot.
+    pub(super) fn begin<'a>(&mut self, way: Way<'a>) -> Result<Way<'a>, Refused> {
         let slot = &self.slots[way.slot];
         let makes_value = self.makes_value(way);
         if self.pass.depth >= DEPTH_MAX || self.pass.serial >= VALUES_MAX || (slot.is_hopeless && makes_value) {
@@ -257,7 +242,13 @@ impl Tracer {
         Ok(Way { variation, ..way })
     }
 
-    fn finish(&mut self, way: Way<'_>, is_accepted: bool) -> Result<(), Refused> {
+    /// Records that the type at `slot` has panicked on a generated value.
+    pub(super) fn note_panic(&mut self, slot: SlotId) {
+        self.slots[slot].panics += 1;
+    }
+
+    /// Leaves the slot of `way`. Fails if the pass cannot continue.
+    pub(super) fn finish(&mut self, way: Way<'_>, is_accepted: bool) -> Result<(), Refused> {
         // A value whose route was prescribed says nothing about other values of its slot.
         let is_free = self.makes_value(way) && way.route.is_none_or(<[usize]>::is_empty);
         let slot = &mut self.slots[way.slot];
