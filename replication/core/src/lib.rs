@@ -33,6 +33,7 @@ macro_rules! mutated {
 
 pub mod admin;
 pub mod applier;
+pub mod backup;
 pub mod client;
 mod collections;
 pub mod config;

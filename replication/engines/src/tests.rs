@@ -9,8 +9,7 @@ use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::snapshot::SnapshotStore;
-use hovercraft_core::start::Identity;
-use hovercraft_core::storage::{Journal, Persist, Storage, Stored, StoredRecord};
+use hovercraft_core::storage::{Identity, Journal, Persist, Storage, Stored, StoredRecord};
 
 use hovercraft_runtime::entropy;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;

@@ -5,10 +5,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use hovercraft_core::backup::{self, BackupPlace};
 use hovercraft_core::id::ClusterId;
 use hovercraft_core::node::cluster_of_snapshot;
 use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
-use hovercraft_core::start::restore::{self, BackupPlace};
 use hovercraft_core::storage::{StorageError, io_error};
 use serde::{Deserialize, Serialize};
 
@@ -120,17 +120,17 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
 }
 
 /// Returns the latest backup of each timeline (the part of a log that one cluster has written).
-/// They are ordered by the time at which they were written; see [`restore::latest`].
+/// They are ordered by the time at which they were written; see [`backup::latest`].
 pub fn latest(all: &[Backup]) -> Vec<&Backup> {
-    restore::latest(all, Backup::place)
+    backup::latest(all, Backup::place)
 }
 
-/// Chooses the backup that a restore takes; see [`restore::choose`].
+/// Chooses the backup that a restore takes; see [`backup::choose`].
 ///
 /// # Errors
 /// If the choice is ambiguous, returns the backups among which the operator has to choose.
 pub fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Vec<&Backup>> {
-    restore::choose(all, takes_last, Backup::place)
+    backup::choose(all, takes_last, Backup::place)
 }
 
 #[cfg(test)]

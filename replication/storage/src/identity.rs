@@ -10,8 +10,7 @@
 use bytes::{Buf, BufMut};
 use hovercraft_core::id::{ClusterId, GroupId, MemberId};
 use hovercraft_core::membership::Membership;
-use hovercraft_core::start::Identity;
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{Identity, StorageError};
 
 use super::codec;
 

@@ -11,8 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use hovercraft_core::start::Identity;
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{Identity, StorageError};
 
 use super::codec::Payload;
 use super::file_system::{Database, Files};

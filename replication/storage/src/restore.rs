@@ -3,13 +3,12 @@
 use std::io::{self, Read as _, Write};
 use std::path::Path;
 
+use hovercraft_core::backup::{RestoreRefusal, Restored};
 use hovercraft_core::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore, SnapshotWanted};
-use hovercraft_core::start::Identity;
-use hovercraft_core::start::restore::{RestoreRefusal, Restored};
-use hovercraft_core::storage::{HardState, Persist, StorageError};
+use hovercraft_core::storage::{HardState, Identity, Persist, StorageError};
 use hovercraft_core::table::{EngineFiles, Store, has_tables};
 
 use crate::directory::SNAPSHOTS;

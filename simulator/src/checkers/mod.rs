@@ -150,7 +150,8 @@ use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::SnapshotStoreWork;
-use hovercraft_core::start::{Identity, Startup};
+use hovercraft_core::start::Startup;
+use hovercraft_core::storage::Identity;
 use hovercraft_core::{
     Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Skip, Term,
 };

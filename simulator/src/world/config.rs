@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::cluster_of;
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::start::Identity;
+use hovercraft_core::storage::Identity;
 use hovercraft_core::{GroupId, Membership, NodeConfig};
 use hovercraft_multicast::aggregator::{AggregatorConfig, GroupConfig};
 use hovercraft_multicast::gateway::GatewayConfig;

@@ -9,8 +9,8 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::start::{Found, Identity, StartConfig, Startup, Write};
-use hovercraft_core::storage::Stored;
+use hovercraft_core::start::{Found, StartConfig, Startup, Write};
+use hovercraft_core::storage::{Identity, Stored};
 use hovercraft_core::{
     Addresses, Destination, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output, Term, UnixTime,
 };

@@ -60,7 +60,8 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::snapshot::Opened;
-use hovercraft_core::start::{Identity, Refusal, Socket, Startup, Write};
+use hovercraft_core::start::{Refusal, Socket, Startup, Write};
+use hovercraft_core::storage::Identity;
 use hovercraft_core::{
     ClusterId, Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
 };

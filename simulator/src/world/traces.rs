@@ -2,7 +2,8 @@
 //! snapshots. The next start finds them.
 
 use hovercraft_core::config::StaleStore;
-use hovercraft_core::start::{Data, Found, Identity, Write};
+use hovercraft_core::start::{Found, Write};
+use hovercraft_core::storage::{Data, Identity};
 use hovercraft_core::{Incarnation, Node};
 
 /// What a node's processes leave for the next start: the member identity in its store, and a marker

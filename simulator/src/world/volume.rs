@@ -7,8 +7,9 @@ use std::time::Duration;
 use crate::file_system::Trap;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{MemorySnapshotStore, Opened, SnapshotStoreEvent};
-use hovercraft_core::start::{Data, Identity};
-use hovercraft_core::storage::{DiskSpace, Journal, MemoryJournal, Persist, StorageError, Stored, Terms};
+use hovercraft_core::storage::{
+    Data, DiskSpace, Identity, Journal, MemoryJournal, Persist, StorageError, Stored, Terms,
+};
 use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};

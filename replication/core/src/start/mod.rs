@@ -30,12 +30,9 @@
 //!
 //! A leader adds the node as a learner, after it has removed the node's last incarnation. The learner
 //! becomes a voter when it has caught up.
-//!
-//! [`restore`] decides how the data of a node is created from a backup, before its first start.
 
 mod listener;
 mod refusal;
-pub mod restore;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +48,7 @@ use crate::membership::{Addresses, HostName, MemberRole, Membership, UNCLAIMED};
 use crate::node::StatusReport;
 use crate::operator::{Operator, OperatorError, Transport};
 use crate::service::{Incompatibility, Versions};
+use crate::storage::{Data, Identity};
 
 use listener::Listener;
 pub use refusal::Refusal;
@@ -131,26 +129,6 @@ pub struct StartConfig {
     pub status: StatusReport,
 }
 
-/// Identifies the group member that a node is. The identity never changes, and a durable node
-/// stores it with its data.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Identity {
-    /// Id of the replication group to which the node belongs.
-    pub group: GroupId,
-    /// Id of the group member as which this node runs.
-    pub member: MemberId,
-    /// Random number that a node draws when it starts without data. It distinguishes this copy of
-    /// the member's state from any other copy (protocol.md §7.5).
-    pub boot_id: u64,
-    /// Id of the cluster, or `ClusterId::UNKNOWN` if the node did not know the id when it became a
-    /// member. A node that was restored from a backup takes the id from its snapshot instead of
-    /// from this field.
-    pub cluster: ClusterId,
-    /// The membership with which the node's log begins. Later edits of the configuration must not
-    /// change which nodes vote.
-    pub membership: Membership,
-}
-
 /// The contents of a node's data directory at startup, as left by earlier runs. Empty for a node
 /// that keeps its data only in memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -162,26 +140,6 @@ pub struct Found {
     /// gets a new incarnation whenever it loses its storage. The second is evidence that the
     /// directory was rolled back to an earlier state, or `None` if the data is damaged instead.
     pub mark: Option<(Incarnation, Option<StaleStore>)>,
-}
-
-/// The contents of a data directory.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum Data {
-    /// The directory is empty or missing.
-    #[default]
-    None,
-    /// The directory contains the stored data of the cluster member with the given identity.
-    Store(Identity),
-    /// The directory has a store that cannot be loaded, so the node's term and vote are lost.
-    Damaged {
-        /// The incarnation to which the damaged store belongs, if that is still readable. A node
-        /// gets a new incarnation number each time it loses its storage.
-        owner: Option<Incarnation>,
-        /// A description of the damage.
-        what: String,
-    },
-    /// The directory contains files that are not this node's data, or the disk is failing.
-    Unreadable,
 }
 
 /// A change of the files of a node.

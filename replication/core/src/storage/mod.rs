@@ -31,6 +31,7 @@
 mod disk_space;
 pub(crate) mod error;
 pub mod hashes;
+mod identity;
 pub mod journal;
 mod record;
 pub(crate) mod snapshot_info;
@@ -43,6 +44,7 @@ use crate::id::{LogIndex, MemberId, Term};
 pub use crate::storage::disk_space::DiskSpace;
 pub use crate::storage::error::{StorageError, io_error, io_error_at};
 use crate::storage::hashes::ConfirmedHashes;
+pub use crate::storage::identity::{Data, Identity};
 pub use crate::storage::journal::{Journal, MemoryJournal};
 pub use crate::storage::record::{ENTRY_LEN, MESSAGE_LEN_MAX, StoredRecord};
 use crate::storage::snapshot_info::SnapshotInfo;

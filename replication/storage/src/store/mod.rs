@@ -53,8 +53,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hovercraft_core::id::{GroupId, LogIndex, NodeId, Term};
-use hovercraft_core::start::{Data, Identity};
-use hovercraft_core::storage::{DiskSpace, Persist, Storage, StorageError, Stored, Terms, io_error};
+use hovercraft_core::storage::{Data, DiskSpace, Identity, Persist, Storage, StorageError, Stored, Terms, io_error};
 
 use crate::bookmark::{Bookmark, bookmark_path};
 use crate::codec::Payload;

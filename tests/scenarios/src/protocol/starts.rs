@@ -2,9 +2,9 @@
 
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::MembersReport;
+use hovercraft_core::backup::{BackupPlace, latest};
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::operator::{ConfiguredNode, InitError};
-use hovercraft_core::start::restore::{BackupPlace, latest};
 use lab::Scenario;
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::world::{Launch, request_address};

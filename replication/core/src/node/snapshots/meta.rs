@@ -215,10 +215,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::backup::Restored;
     use crate::id::{Incarnation, MemberId, NodeId};
     use crate::membership::Addresses;
     use crate::snapshot::SnapshotInfo;
-    use crate::start::restore::Restored;
     use crate::storage::StorageError;
 
     fn sample() -> Meta {

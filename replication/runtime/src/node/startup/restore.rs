@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use hovercraft_core::backup::RestoreRefusal;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore};
-use hovercraft_core::start::restore::RestoreRefusal;
 use hovercraft_core::storage::StorageError;
 use hovercraft_storage::restore::{RestoreError, has_data};
 
